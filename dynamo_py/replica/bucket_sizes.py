@@ -77,8 +77,10 @@ class BucketMeter:
                 added = len(after) - len(before)
             elif after:
                 added = len(key) + len(after)
+            elif before:
+                added = -len(key) - len(before)
             else:
-                added = -len(key) - len(before) if before else 0
+                added = 0
             if not added:
                 continue
             bucket = key.partition(SEPARATOR)[0]
@@ -148,11 +150,15 @@ class BucketMeter:
     def sample(self, held: Collection[int]) -> bool:
         """Do one step of sampling the partitions ``held``, and return whether more are needed."""
         uncounted = (each for each in sorted(held) if self._cursor(each) is not None)
-        rows_end, bytes_end = self._sampled_rows + STEP_ROWS, self._sampled_bytes + STEP_BYTES
+        rows_end = self._sampled_rows + STEP_ROWS
+        bytes_end = self._sampled_bytes + STEP_BYTES
         for _ in range(STEP_PAGES_MAX):
             if self._sampling is None or self._cursor(self._sampling) is None:
-                is_enough = self._sampled_rows >= SAMPLE_ROWS or self._sampled_bytes >= SAMPLE_BYTES
-                is_enough |= self._sampled_pages >= SAMPLE_PAGES
+                is_enough = (
+                    self._sampled_rows >= SAMPLE_ROWS
+                    or self._sampled_bytes >= SAMPLE_BYTES
+                    or self._sampled_pages >= SAMPLE_PAGES
+                )
                 self._sampling = None if is_enough else next(uncounted, None)
             if self._sampling is None:
                 return False
@@ -184,7 +190,11 @@ class BucketMeter:
         for _, period in self._periods:
             growth.update(period)
         scale = len(held) / max(1, len(counted))
-        growth_ms = max(0, int((now_s - self._periods[0][0]) * 1000))
+        growth_since_s, _ = self._periods[0]
+        growth_ms = max(0, int((now_s - growth_since_s) * 1000))
+        # A unary plus drops the buckets whose count is not positive.
+        largest = (+sizes).most_common(count)
+        fastest_growing = (+growth).most_common(count)
         found = [
             BucketUsage(
                 bucket.decode(errors="replace"),
@@ -192,7 +202,7 @@ class BucketMeter:
                 growth[bucket],
                 growth_ms,
             )
-            for bucket in dict((+sizes).most_common(count) + (+growth).most_common(count))
+            for bucket in dict(largest + fastest_growing)
         ]
         return sorted(found, key=lambda each: -each.bytes)
 

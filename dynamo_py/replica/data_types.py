@@ -66,8 +66,9 @@ def changed(
     state = current_state(held, data_type, now_ms)
     seen = state.seen(actor)
     if is_alone:
-        state, before = state.folded(actor), state
-        if on_fold and state is not before:
+        unfolded = state
+        state = state.folded(actor)
+        if on_fold and state is not unfolded:
             on_fold()
         # The per-actor parts may be combined, so the change must be newer than all of them.
         seen = max(state.seen_times.values(), default=0)
@@ -80,9 +81,9 @@ def changed(
             f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"
             f" {len(value)}: spread it over several keys"
         )
-    until_ms = max((sibling.expires_ms for sibling in alive), default=0)
-    if not expires_ms or (until_ms and data_type == COUNTER):
-        expires_ms = until_ms
+    current_expires_ms = max((sibling.expires_ms for sibling in alive), default=0)
+    if not expires_ms or (current_expires_ms and data_type == COUNTER):
+        expires_ms = current_expires_ms
     return ChangedValue(value, expires_ms)
 
 
@@ -126,10 +127,12 @@ def reject_sibling_of_data_type(held: Record, context: Context, now_ms: Callable
     """
     for sibling in held.siblings:
         if type(sibling) is SiblingWithFields:
-            found = data_type_of(sibling)
-            is_alive = found and sibling.is_value_at(now_ms())
+            data_type = data_type_of(sibling)
+            is_alive = data_type and sibling.is_value_at(now_ms())
             if is_alive and sibling in held.siblings_surviving(context):
-                raise WrongState(f"this key holds a {found}: change it as such, or overwrite it")
+                raise WrongState(
+                    f"this key holds a {data_type}: change it as such, or overwrite it"
+                )
 
 
 def amount_of(record: Record, now_ms: int = 0) -> int:

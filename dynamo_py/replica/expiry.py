@@ -76,7 +76,8 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
     _check_timestamp(held, timestamp)
     unseen = [each for each in held.siblings_surviving(seen) if each.timestamp > seen.timestamp]
     # An earlier attempt may have been applied, and the value may have expired as a result.
-    is_applied = any(each.expiry_stamp == (timestamp, True) for each in held.siblings)
+    stamp = ExpiryStamp(timestamp, is_change=True)
+    is_applied = any(each.expiry_stamp == stamp for each in held.siblings)
     latest = max((each.expiry_stamp.timestamp for each in held.values(now_ms)), default=0)
     if any(each.is_value_at(now_ms) and not data_type_of(each) for each in unseen):
         reason = "the key has been written since it was read"
@@ -86,7 +87,9 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
         reason = "the key has no value"
     else:
         return
-    outline = tuple(replace(each, value=each.value and b"") for each in held.siblings)
+    outline = tuple(
+        replace(each, value=None if each.value is None else b"") for each in held.siblings
+    )
     record = b64encode(encode_record(replace(held, siblings=outline))).decode()
     raise ConditionFailed(reason, record=record, now_ms=now_ms)
 

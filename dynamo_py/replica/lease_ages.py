@@ -50,18 +50,22 @@ class LeaseAges:
 
     def observe(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Restart a lock's age if its value differs between the old and the new record."""
-        writes, timed = _writes_in(after), self._timed.get(key)
-        if writes == (_writes_in(before) if timed is None else timed.writes):
+        writes = _writes_in(after)
+        timed = self._timed.get(key)
+        earlier_writes = _writes_in(before) if timed is None else timed.writes
+        if writes == earlier_writes:
             return
         self._timed.pop(key, None)
         if writes:
-            now_s, claim = self._monotonic(), _claim_in(after)
+            now_s = self._monotonic()
+            claim = _claim_in(after)
             earlier = timed or self._untimed(before)
             is_renewal = claim and earlier.claim and claim.id == earlier.claim.id
             acquired_s = earlier.acquired_s if is_renewal else now_s
             self._timed[key] = _Timed(writes, now_s, claim, acquired_s)
         if len(self._timed) > TIMED_LOCKS_MAX:
-            self._others_since_s = self._timed.popitem(last=False)[1].since_s
+            _, evicted = self._timed.popitem(last=False)
+            self._others_since_s = evicted.since_s
 
     def advance(self, seconds: float) -> None:
         """Add ``seconds`` to all ages. The tests of an application do this instead of sleeping."""
@@ -77,16 +81,21 @@ class LeaseAges:
 
         Returns 0 if this node's replica does not hold the same value as ``record``.
         """
-        writes, timed = _writes_in(record), self._timed.get(key)
+        writes = _writes_in(record)
+        timed = self._timed.get(key)
         if not writes or writes != _writes_in(self._copy_of(partition, key)):
             return 0.0
         return self._monotonic() - (self._others_since_s if timed is None else timed.since_s)
 
     def held(self) -> list[bytes]:
         """Return the keys of the timed locks whose leases have not expired, longest held first."""
-        now_s, timed = self._monotonic(), self._timed
-        keys = [k for k, t in timed.items() if t.claim and now_s - t.since_s < t.claim.ttl_s]
-        return sorted(keys, key=lambda key: timed[key].acquired_s)
+        now_s = self._monotonic()
+        keys = [
+            key
+            for key, timed in self._timed.items()
+            if timed.claim and now_s - timed.since_s < timed.claim.ttl_s
+        ]
+        return sorted(keys, key=lambda key: self._timed[key].acquired_s)
 
     def holder(self, partition: int, key: bytes) -> tuple[str, float] | None:
         """Return a lock's holder and the seconds since its acquisition, or None if it is free."""

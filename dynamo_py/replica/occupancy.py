@@ -69,17 +69,20 @@ class Occupancy:
     def mark_explored(self, partitions: int) -> None:
         """Record that all buckets with rows in these partitions have been added."""
         self.untracked &= ~partitions
-        for bucket in self.seen if partitions else ():
-            self._unknown[bucket] &= ~partitions
+        if partitions:
+            for bucket in self.seen:
+                self._unknown[bucket] &= ~partitions
 
     def forget(self) -> None:
         """Make every partition a candidate, because rows may have appeared without a write."""
-        self.seen, self._unknown, self.untracked = {}, {}, _EVERYWHERE
+        self.seen, self._unknown = {}, {}
+        self.untracked = _EVERYWHERE
         self.explored.clear()
 
     def _track(self, bucket: bytes) -> None:
         if bucket not in self.seen:
-            self.seen[bucket], self._unknown[bucket] = 0, self.untracked
+            self.seen[bucket] = 0
+            self._unknown[bucket] = self.untracked
             if len(self.seen) > TRACKED_BUCKETS_MAX:
                 oldest = next(iter(self.seen))
                 self.untracked |= self.seen.pop(oldest) | self._unknown.pop(oldest)

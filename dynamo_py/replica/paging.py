@@ -87,11 +87,11 @@ def count_keys(
     """
     counts: dict[bytes, tuple[int, int]] = {}
     start: bytes | None = asked.start
-    for _ in range(SEEKS_MAX if asked.names_only else 1):
+    scans = SEEKS_MAX if asked.names_only else 1
+    limit = ROWS_PER_SEEK if asked.names_only else COUNTED_ROWS
+    for _ in range(scans):
         assert start is not None
-        page = replica.scan(
-            asked.partition, start, ROWS_PER_SEEK if asked.names_only else COUNTED_ROWS
-        )
+        page = replica.scan(asked.partition, start, limit)
         for routing, data in page.rows:
             bucket, _, key = routing.partition(SEPARATOR)
             if asked.names_only and bucket in counts:

@@ -70,11 +70,17 @@ class RecordRun(NamedTuple):
     def group_starts(self) -> Iterator[bytes]:
         """Yield a key of each group of a sorted bucket."""
         for bucket, part in buckets_in(self.keys):
+            if not is_sorted(bucket):
+                continue
             at = part.start
-            while is_sorted(bucket) and at < part.stop:
-                yield (key := self.keys[at])
-                group = group_of(key)  # The byte "0" follows the "/" that ends a group's name.
-                at = at + 1 if group == key else bisect_left(self.keys, group + b"0", at)
+            while at < part.stop:
+                key = self.keys[at]
+                yield key
+                group = group_of(key)
+                if group == key:
+                    at += 1
+                else:  # Skip the group. The byte "0" follows the "/" that ends its name.
+                    at = bisect_left(self.keys, group + b"0", at)
 
     def size_bytes(self, part: slice) -> int:
         """Return the size of the keys and the records in a part of the run."""
@@ -125,33 +131,40 @@ def split_run(
     """Return a run of the suitable ``rows``, if they are enough and in order, and the rest."""
     if not RUN_ROWS_MIN <= len(rows) <= RUN_ROWS_MAX:
         return None, rows
-    keys, records = [row[0] for row in rows], [row[1] for row in rows]
-    if not all(map(lt, [b"", *keys], keys)):
+    keys = [key for key, _ in rows]
+    records = [record for _, record in rows]
+    is_ascending = all(map(lt, [b"", *keys], keys))
+    if not is_ascending:
         return None, rows
     chosen = [False] * len(rows)
     decoded: list[RecordChange] = []
     for bucket, part in buckets_in(keys):
-        if not (bucket.startswith(STRONG_KEYS) or is_indexed(keys[part.start])):
-            # Buckets are mostly uniform, and a failing `is_plain` costs more than decoding.
-            if not is_arriving or is_plain(records[part.start]):
-                chosen[part] = _are_plain(records[part])
-            if is_arriving and not all(chosen[part]):
-                for at in range(part.start, part.stop):
-                    if not chosen[at] and (record := _as_collectable(records[at])) is not None:
-                        chosen[at] = True
-                        decoded.append(RecordChange(partition, keys[at], None, records[at], record))
+        if bucket.startswith(STRONG_KEYS) or is_indexed(keys[part.start]):
+            continue
+        # Buckets are mostly uniform, and a failing `is_plain` costs more than decoding.
+        if not is_arriving or is_plain(records[part.start]):
+            chosen[part] = _are_plain(records[part])
+        if is_arriving and not all(chosen[part]):
+            # An arriving run also takes the records that only need entries in the due index.
+            for at in range(part.start, part.stop):
+                if not chosen[at] and (record := _as_collectable(records[at])) is not None:
+                    chosen[at] = True
+                    decoded.append(RecordChange(partition, keys[at], None, records[at], record))
     if all(chosen):
         return RecordRun(partition, keys, records, decoded), ()
     if sum(chosen) < RUN_ROWS_MIN:
         return None, rows
     keys, records = list(compress(keys, chosen)), list(compress(records, chosen))
-    return RecordRun(partition, keys, records, decoded), list(compress(rows, map(not_, chosen)))
+    rest = list(compress(rows, map(not_, chosen)))
+    return RecordRun(partition, keys, records, decoded), rest
 
 
 def rows_per_page(previous: Rows) -> int:
     """Return the number of records to read next, if they are like the ``previous`` ones."""
-    sample = previous[:: 1 + len(previous) // 16]
-    fitting = RUN_BYTES_MAX * len(sample) // (1 + sum(len(record) for _, record in sample))
-    if 2 * sum(is_plain(record) for _, record in sample) < len(sample):
+    stride = 1 + len(previous) // 16
+    sample = [record for _, record in previous[::stride]]
+    fitting = RUN_BYTES_MAX * len(sample) // (1 + sum(map(len, sample)))
+    plain_count = sum(map(is_plain, sample))
+    if plain_count < len(sample) / 2:
         fitting = min(fitting, DECODED_ROWS_MAX)
     return max(RUN_ROWS_MIN, min(RUN_ROWS_MAX, fitting))

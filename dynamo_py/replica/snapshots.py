@@ -86,15 +86,16 @@ class PartitionSnapshot:
 
     def scan(self, start: bytes, limit: int, within: KeyRange) -> RowPage:
         """Return a page of the records that the replica had. See `Replica.scan`."""
-        page, left = self._replica.scan(self._partition, start, limit, within), within.after(start)
-        keys = self._sorted_keys[self._span(left.until(page.next_start))]
+        page = self._replica.scan(self._partition, start, limit, within)
+        remaining = within.after(start)
+        keys = self._sorted_keys[self._span(remaining.until(page.next_start))]
         if not keys:
             return page
         if within.is_reversed:
             keys.reverse()
         images = {key: self._images[key] for key in keys[:limit]}
         end = keys[limit - 1] if len(keys) > limit else None
-        return cut(overlaid(page, Newer(images, end), left), limit, left)
+        return cut(overlaid(page, Newer(images, end), remaining), limit, remaining)
 
     def _span(self, keys: KeyRange) -> slice:
         ordered = self._sorted_keys
@@ -186,12 +187,17 @@ class Snapshots:
         return part if part and part.primaries <= primaries else None
 
     def survey(self, cut_id: bytes, prefix: bytes, primaries: int) -> tuple[int, int]:
-        """Return the `readable` partitions that count towards a majority, and the unsettled."""
+        """Return two bitmaps of partitions.
+
+        The first has the `readable` partitions that count towards a majority, and the second is
+        `CutSnapshot.unsettled`.
+        """
         snapshot = self.by_cut.get(cut_id)
         if not (snapshot and snapshot.is_confirmed and prefix.startswith(snapshot.prefixes)):
             return 0, 0
-        counts = snapshot.is_complete and snapshot.primaries_max <= primaries
-        return snapshot.bitmap if counts else 0, snapshot.unsettled
+        does_count = snapshot.is_complete and snapshot.primaries_max <= primaries
+        counting = snapshot.bitmap if does_count else 0
+        return counting, snapshot.unsettled
 
     def keep_replaced(self, changes: Sequence[RecordChange]) -> None:
         """Keep the before-images of records that have been written, trimmed or removed."""

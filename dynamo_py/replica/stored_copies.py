@@ -156,9 +156,9 @@ class StoredCopies:
             self.replica.records.retry_window_ms = lambda: self.due.after_ms
 
     def _open_index(self, now: Callable[[], float]) -> Index:
-        store, has_fields = self.store, self._storage.has_fields
+        store = self.store
         parts = IndexParts(
-            store, has_fields=has_fields, number_batches=store.number_batches, now=now
+            store, has_fields=self._storage.has_fields, number_batches=store.number_batches, now=now
         )
         return Index(store, parts)
 
@@ -218,7 +218,7 @@ class StoredCopies:
 
     def _derive(self, changes: Sequence[RecordChange]) -> Sequence[RowChange]:
         """Return the changes to the indexes that must be committed together with ``changes``."""
-        if self._updates.latest:
+        if self._updates.latest:  # The previous update has never reached `_on_changes`.
             self._updates.give_up()
         self._updates.latest = changes
         rows = self.due.rows_for(changes)
@@ -282,7 +282,8 @@ class StoredCopies:
         record = decode_record(change.value)
         key = change.key.removeprefix(PROPOSAL) if change.space is Space.META else change.key
         pending = pending_write_in(record)
-        if is_gone_at(record, self._wall_ms()) and (pending is None or pending.value is None):
+        has_pending_value = pending is not None and pending.value is not None
+        if is_gone_at(record, self._wall_ms()) and not has_pending_value:
             return True
         if not (self._storage.has_transactions and is_strong(key)):
             return False

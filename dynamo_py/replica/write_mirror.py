@@ -136,5 +136,9 @@ class WriteMirror:
         session = self._session
         if session is None:
             return None
-        sent = [(to, row) for row in records for to in session.receivers.get(row[0], ())]
+        sent = [
+            (receiver, (partition, key, record))
+            for partition, key, record in records
+            for receiver in session.receivers.get(partition, ())
+        ]
         return MirroredWrite(session, sent, on_commit) if sent else None

@@ -114,9 +114,13 @@ class EntryStore:
         """The time of each partition's last `add`, in ascending order."""
         self._others_until = self._loaded_at
         """An upper bound on the timestamps of the entries that `_added_at` does not cover."""
-        self.trimmed, self.packed_bytes = max(self.trimmed, newest.trimmed), newest.packed_bytes
-        if len(found) < len(stored) or sequence not in (None, newest.sequence):
-            self._queued = dict.fromkeys(stored)
+        self.trimmed = max(self.trimmed, newest.trimmed)
+        self.packed_bytes = newest.packed_bytes
+
+        has_damaged_row = len(found) < len(stored)
+        is_outdated = sequence is not None and sequence != newest.sequence
+        if has_damaged_row or is_outdated:
+            self._queued = dict.fromkeys(stored)  # The next commit deletes all journal rows.
             return False
         for row, key, value in found:
             if row.submissions:
@@ -168,29 +172,37 @@ class EntryStore:
 
     def _count_journal_row(self, row: JournalRow, key: bytes, value: bytes) -> None:
         size_bytes = len(value) + JOURNAL_ROW_BYTES
-        self._journal.append(_Journaled(row.submissions[-1][0], key, size_bytes))
+        last, _ = row.submissions[-1]
+        self._journal.append(_Journaled(last, key, size_bytes))
         self._journal_bytes += size_bytes
         self._slot = (rows.number_in(key) + 1) % JOURNAL_SLOTS
 
     def _pack_oldest(self) -> None:
         """Take one step towards deleting the oldest journal row."""
         partition = next(iter(self._unpacked), None)
-        if partition is not None and self._unpacked[partition][0][0] <= self._journal[0].last:
-            self.pack(partition, self._unpacked.pop(partition))
-        else:
-            oldest = self._journal.popleft()
-            self._journal_bytes -= oldest.size_bytes
-            self._queued[oldest.key] = None
+        if partition is not None:
+            first_timestamp, _ = self._unpacked[partition][0]
+            if first_timestamp <= self._journal[0].last:  # The oldest row is still needed.
+                self.pack(partition, self._unpacked.pop(partition))
+                return
+        self._delete_oldest_journal_row()
+
+    def _delete_oldest_journal_row(self) -> _Journaled:
+        oldest = self._journal.popleft()
+        self._journal_bytes -= oldest.size_bytes
+        self._queued[oldest.key] = None
+        return oldest
 
     def pack(self, partition: int, entries: Sequence[Entry]) -> None:
         """Store entries in packed rows. Their period must not overlap any other entries."""
         now_ms = self._wall_ms()
         for part in rows.in_rows(entries):
-            last = part[-1][0]
+            last, _ = part[-1]
             if last > self._added_at.get(partition, 0):
                 self._others_until = max(self._others_until, last)
             row = PackedRow(min(now_ms, milliseconds(last)), part)
-            value = self._queued[rows.packed_key(partition, last)] = self._packer.pack(row)
+            value = self._packer.pack(row)
+            self._queued[rows.packed_key(partition, last)] = value
             self.packed_bytes += len(value) + rows.ROW_OVERHEAD_BYTES
             self.oldest_ms = min(self.oldest_ms, row.stored_ms)
             self._packed_until[partition] = max(self._last_packed(partition), last)
@@ -202,15 +214,13 @@ class EntryStore:
         if not self._journal or self._journal[0].last > until:
             return False
         while self._journal and self._journal[0].last <= until:
-            oldest = self._journal.popleft()
-            self._journal_bytes -= oldest.size_bytes
-            self._queued[oldest.key] = None
+            oldest = self._delete_oldest_journal_row()
             self.trimmed = max(self.trimmed, oldest.last)
-        left = (
-            (each, _between(its, self.trimmed, math.inf)) for each, its in self._unpacked.items()
-        )
-        kept = sorted((each for each in left if each[1]), key=lambda each: each[1][0])
-        self._unpacked = defaultdict(list, kept)
+        kept = {}
+        for partition, entries in self._unpacked.items():
+            if later := _between(entries, self.trimmed, math.inf):
+                kept[partition] = later
+        self._unpacked = _by_oldest_entry(kept)
         return True
 
     @property
@@ -228,20 +238,21 @@ class EntryStore:
     def first_row(self, partition: int, after: bytes = b"") -> StoredRow | None:
         """Return the partition's oldest packed row that is not being deleted, after a row's key."""
         within = rows.packed_range(partition).after(after)
-        damaged = b""
+        damaged_key = b""
         for key, value in rows.scan_rows(self._store, within, 1):
             if key in self._queued or key not in within:
                 continue
             if value is None:
-                damaged = damaged or key  # It counts as being as old as the next intact row.
+                # It counts as being as old as the next intact row.
+                damaged_key = damaged_key or key
                 continue
-            size_bytes = 0 if damaged else len(value) + rows.ROW_OVERHEAD_BYTES
+            size_bytes = 0 if damaged_key else len(value) + rows.ROW_OVERHEAD_BYTES
             stored_ms = self._packer.unpack(value).stored_ms
-            return StoredRow(rows.last_in(key), damaged or key, size_bytes, stored_ms)
-        if not damaged:
+            return StoredRow(rows.last_in(key), damaged_key or key, size_bytes, stored_ms)
+        if not damaged_key:
             return None
         last = self._last_packed(partition)
-        return StoredRow(last, damaged, 0, milliseconds(last))
+        return StoredRow(last, damaged_key, 0, milliseconds(last))
 
     def delete_damaged(self, partitions: Iterable[int]) -> None:
         """Delete the damaged rows that could expire new cursors. All logs must start again."""
@@ -267,8 +278,7 @@ class EntryStore:
             return
         del self._unpacked[partition]
         if until is not None and (later := _between(entries, until, math.inf)):
-            kept = [*self._unpacked.items(), (partition, later)]
-            self._unpacked = defaultdict(list, sorted(kept, key=lambda each: each[1][0]))
+            self._unpacked = _by_oldest_entry(self._unpacked | {partition: later})
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -286,7 +296,8 @@ class EntryStore:
     def has_entries(self, partition: int, since: int) -> bool:
         """Return whether the partition may have entries after ``since``."""
         unpacked = self._unpacked.get(partition)
-        return (unpacked[-1][0] if unpacked else self._last_packed(partition)) > since
+        last = unpacked[-1][0] if unpacked else self._last_packed(partition)
+        return last > since
 
     def read(self, partition: int, since: int, until: int, limit: int) -> LogPage:
         """Return the entries after ``since`` and up to ``until``.
@@ -334,6 +345,7 @@ class EntryStore:
         last = self._packed_until.get(partition)
         if last is None:
             within = replace(rows.packed_range(partition), is_reversed=True)
+            # Without any row, the empty key gives the time 0. A damaged row has the value None.
             key, value = next(rows.scan_rows(self._store, within, 1), (b"", b""))
             # No row has been packed since `load`, because `pack` fills the cache.
             last = self._loaded_at if value is None else rows.last_in(key)
@@ -356,6 +368,12 @@ class EntryStore:
             assert all(one[0] <= other[0] for one, other in pairwise(entries))
             assert entries[0][0] > self._packed_until.get(partition, 0), "entries overlap a row"
             assert entries[-1][0] <= max(logged, default=0), "an entry would not survive a restart"
+
+
+def _by_oldest_entry(unpacked: dict[int, list[Entry]]) -> defaultdict[int, list[Entry]]:
+    """Return the partitions' lists of entries, ordered by the first entry of each list."""
+    partitions = sorted(unpacked, key=lambda partition: unpacked[partition][0])
+    return defaultdict(list, {partition: unpacked[partition] for partition in partitions})
 
 
 def _between(entries: list[Entry], since: int, until: float) -> list[Entry]:

@@ -93,7 +93,8 @@ class ChangeLog:
         """Make all running logs start now, because some of their entries may be lost."""
         self.entries.delete_damaged(sorted(self.coverage))
         for partition, coverage in sorted(self.coverage.items()):
-            now, left_at = self.clock.now(), rows.left_at(coverage.gaps)
+            now = self.clock.now()
+            left_at = rows.left_at(coverage.gaps)
             self.cover(partition, Coverage(now, gaps=rows.as_gaps([(left_at, OPEN)], now)))
 
     # --- logging ----------------------------------------------------------------------------------
@@ -147,7 +148,8 @@ class ChangeLog:
 
     def downtimes_after(self, timestamp: int) -> list[rows.Period]:
         """Return this node's first downtimes that have ended after ``timestamp``."""
-        return [each for each in self._downtimes if each[1] > timestamp][:INHERITED_DOWNTIMES_MAX]
+        later = [(start, end) for start, end in self._downtimes if end > timestamp]
+        return later[:INHERITED_DOWNTIMES_MAX]
 
     def steady_since(self, time: int) -> int:
         """Return a bitmap of the logs whose `Coverage.last_event` is before ``time``."""
@@ -155,7 +157,8 @@ class ChangeLog:
             events = sorted((each.last_event, at) for at, each in self.coverage.items())
             self._events = bitmap_of(self.coverage), events
         logged, events = self._events
-        return logged & ~bitmap_of(at for _, at in events[bisect_left(events, (time, 0)) :])
+        later_events = events[bisect_left(events, (time, 0)) :]
+        return logged & ~bitmap_of(partition for _, partition in later_events)
 
     def start_of(self, coverage: Coverage) -> int:
         """Return the time after which a partition's log is complete and has not been trimmed."""
@@ -166,8 +169,10 @@ class ChangeLog:
         self.clock.now()  # This ends the latest downtime.
         owned_since = max(coverage.start, coverage.taken_over)
         own = [(start, end) for start, end in self._downtimes if start >= owned_since]
-        kept = [each for each in (*coverage.downtimes, *own) if each[1] > self.entries.trimmed]
-        return tuple(sorted(kept, key=lambda each: each[0] - each[1])[:INHERITED_DOWNTIMES_MAX])
+        periods = (*coverage.downtimes, *own)
+        kept = [(start, end) for start, end in periods if end > self.entries.trimmed]
+        longest_first = sorted(kept, key=lambda period: period[1] - period[0], reverse=True)
+        return tuple(longest_first[:INHERITED_DOWNTIMES_MAX])
 
     def _record_downtime(self, start: int, end: int) -> None:
         self._downtimes = [*self._downtimes, (start, end)][-DOWNTIMES_MAX:]
@@ -186,7 +191,8 @@ class ChangeLog:
         """Keep the log for this node's successors, with the downtimes that it had as a primary."""
         coverage = self.coverage.get(partition)
         if coverage is not None and self.may_have_readers:
-            downtimes, now = self.downtimes_of(coverage), self.clock.now()
+            downtimes = self.downtimes_of(coverage)
+            now = self.clock.now()
             gaps = rows.as_gaps([*coverage.gaps, (now, OPEN)], self.start_of(coverage))
             self.cover(partition, Coverage(coverage.start, now, downtimes, gaps))
         else:
@@ -205,7 +211,7 @@ class ChangeLog:
         coverage = self.coverage.get(partition)
         if coverage is None:
             self.cover(partition, Coverage(self.clock.now()))
-        elif rows.left_at(coverage.gaps) != OPEN:
+        elif rows.left_at(coverage.gaps) != OPEN:  # There is an open gap, which ends now.
             gaps = rows.overlaps(coverage.gaps, [(0, self.clock.now())])
             self.cover(partition, coverage._replace(gaps=tuple(gaps)))
 

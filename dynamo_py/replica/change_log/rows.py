@@ -16,6 +16,7 @@ Values are MessagePack, and numbers in keys are big-endian. Format 1 has no ``g`
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
@@ -121,7 +122,11 @@ class Packer:
 
 def overlaps(first: Sequence[Period], second: Sequence[Period]) -> list[Period]:
     """Return the periods that are within both a period of ``first`` and one of ``second``."""
-    pairs = {(max(one[0], other[0]), min(one[1], other[1])) for one in first for other in second}
+    pairs = {
+        (max(start, other_start), min(end, other_end))
+        for start, end in first
+        for other_start, other_end in second
+    }
     return sorted((start, end) for start, end in pairs if start < end)
 
 
@@ -132,7 +137,10 @@ def is_within(timestamp: int, periods: Iterable[Period]) -> bool:
 
 def left_at(gaps: Sequence[Period]) -> int:
     """Return the start of the open gap, or `OPEN` if there is none."""
-    return gaps[-1][0] if gaps and gaps[-1][1] == OPEN else OPEN
+    if not gaps:
+        return OPEN
+    start, end = gaps[-1]
+    return start if end == OPEN else OPEN
 
 
 def as_gaps(periods: Iterable[Period], after: int) -> tuple[Period, ...]:
@@ -140,12 +148,15 @@ def as_gaps(periods: Iterable[Period], after: int) -> tuple[Period, ...]:
     gaps: list[Period] = []
     for start, end in overlaps(list(periods), [(after, OPEN)]):
         if gaps and start < gaps[-1][1]:
-            gaps[-1] = gaps[-1][0], max(end, gaps[-1][1])
+            previous_start, previous_end = gaps[-1]
+            gaps[-1] = previous_start, max(end, previous_end)
         else:
             gaps.append((start, end))
-    while len(gaps) > GAPS_MAX:
-        _, at = min((gaps[at + 1][0] - gaps[at][1], at) for at in range(len(gaps) - 1))
-        gaps[at : at + 2] = [(gaps[at][0], gaps[at + 1][1])]
+    while len(gaps) > GAPS_MAX:  # Join the two gaps that are closest to each other.
+        distances = [next_start - end for (_, end), (next_start, _) in pairwise(gaps)]
+        at = distances.index(min(distances))
+        (start, _), (_, end) = gaps[at : at + 2]
+        gaps[at : at + 2] = [(start, end)]
     return tuple(gaps)
 
 
@@ -211,6 +222,7 @@ def load_coverage(store: RowStore, page_rows: int) -> dict[int, Coverage]:
     with_gaps = dict(scan_rows(store, with_prefix(GAPS), page_rows))
     found = {}
     for key, value in scan_rows(store, with_prefix(COVERAGE), page_rows):
+        # A partition without gaps has no second row. A damaged row has the value None.
         whole = with_gaps.get(GAPS + key[1:], value)
         if value and whole:
             plain, coverage = decode_coverage(value), decode_coverage(whole)

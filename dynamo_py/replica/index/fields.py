@@ -178,14 +178,17 @@ def _columns(start: object, paths: tuple[tuple[str, ...], ...]) -> Iterator[Colu
     inner_paths = tuple(path[len(shared) :] for path in compress(paths, inside))
     outer_paths = tuple(path for path, is_in in zip(paths, inside, strict=True) if not is_in)
     elements = _at(start, shared) or (None,)
-    inners: Iterator[Columns] = (c for each in elements for c in _columns(each, inner_paths))
+    inners: Iterator[Columns] = (
+        columns for element in elements for columns in _columns(element, inner_paths)
+    )
     for outer in _columns(start, outer_paths):
         current = inners
         if len(outer_paths) > 1:  # A second list may need these columns for each of its elements.
             current, inners = tee(inners)
         for inner in current:
-            inner_left, outer_left = iter(inner), iter(outer)
-            yield [next(inner_left if is_in else outer_left) for is_in in inside]
+            # Put the inner and the outer columns back into the order of ``paths``.
+            inner_columns, outer_columns = iter(inner), iter(outer)
+            yield [next(inner_columns if is_in else outer_columns) for is_in in inside]
 
 
 @lru_cache(maxsize=1024)

@@ -49,9 +49,10 @@ class FilteredSearch(EntrySearch):
         yield from self.steps(own_key, passing, limit=limit)
 
     def _passes(self, sibling: Sibling) -> Generator[tuple[()], None, bool]:
+        """Return whether a sibling passes all filters, and yield between the steps."""
         for search in self._required:
             steps = search.steps(b"", (sibling,), limit=1)
-            found = next(steps)
+            found = next(steps)  # Only the last item is the result.
             for found in steps:  # noqa: B007
                 yield ()
             if not found:

@@ -225,7 +225,8 @@ class Index:
         self.parts.hurry(part_id_of(asked))
         fields = indexed_fields(self.buckets.properties_of_key(asked.bucket))
         search = EntrySearch(fields, asked)
-        page, steps_left = EntryPage([], None), SEARCH_STEPS_MAX
+        page = EntryPage([], None)
+        steps_left = SEARCH_STEPS_MAX
         shapes = filter(search.selection.has_shape, self._stored_shapes(asked))
         # The literal terms come last, because the page's end limits how many of them are skipped.
         for shape in (*shapes, ""):
@@ -234,14 +235,14 @@ class Index:
             # Search each sibling separately, because the merged record may keep any subset of them.
             for sibling in indexed_values(fields, decode_record(record)):
                 steps = search.steps(key[len(asked.bucket) :], (sibling,), limit=_limit(asked) + 1)
-                derived = next(steps)
+                derived = next(steps)  # Only the last item is the result.
                 for derived in steps:  # noqa: B007
                     steps_left -= 1
                     if steps_left < 0:
                         return None
                 page = _merged(page, EntryPage(list(derived), None), asked)
         if not asked.conditions and has_long_term((asked.start, *page.entries, page.end)):
-            return None
+            return None  # Only release 0.3 sends no conditions, and its terms are shorter.
         return page
 
     def shapes(self, asked: GetEntries) -> list[str]:
@@ -261,7 +262,8 @@ class Index:
         prefix = b"".join((asked.bucket, asked.field.encode(), b","))
         for name in self._distinct(prefix, lambda rest: b"".join(rest.partition(SEPARATOR)[:2])):
             shape = name[:-1].decode("latin-1")
-            if shape and not shape.strip(KINDS):  # The name of an HTTP header may have a comma.
+            # The name of an HTTP header may have a comma too, so check that this is a shape.
+            if shape and all(kind in KINDS for kind in shape):
                 yield shape
 
     def _distinct(self, prefix: bytes, start_of: Callable[[bytes], bytes]) -> Iterator[bytes]:
@@ -299,7 +301,7 @@ class Index:
             start = page.next_start
             if entries or start is None:
                 break
-        return EntryPage(entries, start and start[len(prefix) :])
+        return EntryPage(entries, None if start is None else start[len(prefix) :])
 
 
 def part_id_of(asked: GetEntries) -> PartId:
@@ -336,10 +338,12 @@ def _limit(asked: GetEntries) -> int:
 def _merged(one: EntryPage, other: EntryPage, asked: GetEntries) -> EntryPage:
     """Merge two pages up to the earlier of their ends, and cut the result to the size of a page."""
     ends = [end for end in (one.end, other.end) if end is not None]
-    end = (max if asked.reverse else min)(ends, default=None)
-    seen = KeyRange(is_reversed=asked.reverse).until(end)
-    found = {entry for entry in (*one.entries, *other.entries) if entry in seen}
-    entries, size_bytes = sorted(found, reverse=asked.reverse), 0
+    earliest = max if asked.reverse else min
+    end = earliest(ends, default=None)
+    covered = KeyRange(is_reversed=asked.reverse).until(end)
+    found = {entry for entry in (*one.entries, *other.entries) if entry in covered}
+    entries = sorted(found, reverse=asked.reverse)
+    size_bytes = 0
     for count, entry in enumerate(entries[:-1], 1):
         size_bytes += len(entry)
         if count >= _limit(asked) or size_bytes >= PAGE_BYTES_MAX:

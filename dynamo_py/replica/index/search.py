@@ -159,7 +159,8 @@ class EntrySearch:
         The result is then empty if that entry was on an earlier page. A compound index ignores
         ``each_term``.
         """
-        asked, self._work = self._asked, 0
+        asked = self._asked
+        self._work = 0
         each_term = asked.each_term and len(fields_of(asked.field)) == 1
         count = limit if each_term else 1
         known: dict[int, tuple[object, list[bytes]]] = {}
@@ -188,7 +189,8 @@ class EntrySearch:
 
         Most fields are not lists, and this computes their term only once.
         """
-        selection, kinds = self.selection, self.selection.kinds[0]
+        selection = self.selection
+        kinds = selection.kinds[0]
         if type(value) is str and selection.is_json and ("D" in kinds or "S" in kinds):
             value = _parsed(value, kinds)
         term = term_of(value)
@@ -203,14 +205,17 @@ class EntrySearch:
 
         With ``resumed_key``, skip the heads whose entry for that key was on an earlier page.
         """
-        within, heads = self.selection.exact, list[bytes]()
+        within = self.selection.exact
+        heads: list[bytes] = []
         for values in self._sorted_runs(column, 0):
             if values is None:
                 yield ()
                 continue
             start = bisect_left(values, within.low, key=_exact_head)
             end = bisect_left(values, within.high, start, key=_exact_head)
-            wanted = values[start:end][:: -1 if within.is_reversed else 1]
+            wanted = values[start:end]
+            if within.is_reversed:
+                wanted.reverse()
             if resumed_key is not None:
                 passed = bisect_left(
                     wanted, True, key=lambda v: _head(v) + resumed_key in self.left
@@ -250,19 +255,23 @@ class EntrySearch:
             if values is None:
                 yield ()
                 continue
-            cuts = [f(values, b, key=_term) for b in bounds for f in (bisect_left, bisect_right)]
+            # Cut the values into groups whose terms compare alike with both bounds.
+            cuts = [bisect_left(values, bound, key=_term) for bound in bounds]
+            cuts += [bisect_right(values, bound, key=_term) for bound in bounds]
             edges = sorted((0, *cuts, len(values)))
             for start, end in pairwise(edges):
                 if start < end:
                     term = _term(values[end - 1 if self._asked.reverse else start])
-                    place = sum((term >= bound) + (term > bound) for bound in bounds)
-                    best[place] = self._first((term, best.get(place, term)), 1)[0]
-        is_missing = at and not best and not any(map(term_of, indexable(column)))
+                    group = bisect_left(bounds, term) + bisect_right(bounds, term)
+                    best[group] = self._first((term, best.get(group, term)), 1)[0]
+        # Only the first field of a compound index must be present.
+        is_missing = at > 0 and not best and not any(map(term_of, indexable(column)))
         return [MISSING] if is_missing and "0" in selection.kinds[at] else list(best.values())
 
     def _sorted_runs(self, column: Collection[object], at: int) -> Iterator[list[Any] | None]:
         """Yield the selected elements of a column as sorted lists, and None if a pause is due."""
-        kinds, elements = self.selection.kinds[at], iter(column)
+        kinds = self.selection.kinds[at]
+        elements = iter(column)
         is_parsing = self.selection.is_json and ("D" in kinds or "S" in kinds)
         while step := list(islice(elements, STEP_ELEMENTS)):
             if is_parsing:
@@ -284,8 +293,10 @@ class EntrySearch:
 def _parsed(text: str, kinds: str) -> object:
     """Return the time or number in a text if ``kinds`` selects it, and otherwise the text."""
     parsed = parse_text(text)
-    is_selected = parsed is not None and ("S" if type(parsed) is TimeText else "D") in kinds
-    return parsed if is_selected else text
+    if parsed is None:
+        return text
+    kind = "S" if type(parsed) is TimeText else "D"
+    return parsed if kind in kinds else text
 
 
 def _term(value: object) -> bytes:

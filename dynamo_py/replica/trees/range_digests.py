@@ -45,7 +45,7 @@ KeysAfter = tuple[bytes, bytes | None]
 
 def ends_range(key: bytes) -> bool:
     """Return whether ``key`` marks the end of a range. This depends only on the key's hash."""
-    return not leaf_of(key) % RANGE_KEYS
+    return leaf_of(key) % RANGE_KEYS == 0
 
 
 class RangeDigests:
@@ -91,7 +91,8 @@ class RangeDigests:
         that only marked such progress.
         """
         self.join(key)
-        start, at = self.start_of(key), bisect_left(self.ends, key)
+        start = self.start_of(key)
+        at = bisect_left(self.ends, key)
         self.digests[at] ^= digest
         self.digests.insert(at, digest)
         self.ends.insert(at, key)
@@ -121,7 +122,8 @@ class RangeDigests:
         It is None at a bound that is no boundary here, and 0 at the first bound that is.
         """
         found: list[int | None] = []
-        reached, digest = None, 0
+        reached = None  # The number of ranges up to the previous bound that is a boundary.
+        digest = 0
         for bound in bounds:
             count = self._ranges_until(bound)
             if count is None or count < (reached or 0):
@@ -134,8 +136,11 @@ class RangeDigests:
         return found
 
     def _ranges_until(self, bound: bytes | None) -> int | None:
-        if not bound:
-            return len(self.digests) if bound is None else 0
+        """Return the number of ranges up to ``bound``, or None if it is no boundary."""
+        if bound is None:
+            return len(self.digests)
+        if bound == b"":
+            return 0
         at = _index(self.ends, bound)
         return None if at is None else at + 1
 
@@ -158,6 +163,7 @@ def differing_spans(
 
     The parts on both sides of a bound that either replica lacks are compared as a single part.
     """
+    # The XOR of the two running digests changes across a part exactly if that part differs.
     gaps = [None if a is None or b is None else a ^ b for a, b in zip(mine, theirs, strict=True)]
     kept = [at for at, gap in enumerate(gaps) if gap is not None or at in (0, len(gaps) - 1)]
     return [
@@ -172,8 +178,12 @@ def overlapping(ranges: Iterable[KeysAfter], others: Sequence[KeysAfter]) -> lis
     starts = [start for start, _ in others]
     found = []
     for start, end in ranges:
-        before = len(starts) if end is None else bisect_left(starts, end)
-        if before and ((last := others[before - 1][1]) is None or last > start):
+        # Of the others that start before this range ends, the last reaches furthest.
+        count = len(starts) if end is None else bisect_left(starts, end)
+        if count == 0:
+            continue
+        _, other_end = others[count - 1]
+        if other_end is None or other_end > start:
             found.append((start, end))
     return found
 

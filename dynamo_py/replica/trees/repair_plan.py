@@ -88,10 +88,12 @@ def _compare(copy: bytes | None, theirs: VersionVector) -> tuple[bool, bool]:
     if copy is None:
         return True, False
     record = decode_record(copy)
-    has_theirs, has_mine = record.vector.descends(theirs), theirs.descends(record.vector)
-    if has_theirs == has_mine:
+    has_their_writes = record.vector.descends(theirs)
+    peer_has_my_writes = theirs.descends(record.vector)
+    if has_their_writes == peer_has_my_writes:  # The vectors are concurrent or equal.
         return True, True
-    if has_mine:
+    # One side is behind, but may have a change of an expiry time, which no vector shows.
+    if peer_has_my_writes:
         return True, any(each.expiry_stamp.is_change for each in record.siblings)
     return any(_may_have_other_expiry(each, theirs) for each in record.siblings), True
 

@@ -100,16 +100,17 @@ class ReplicaTree:
     def change(self, kind: int, key: bytes, digest: int, grown_bytes: int) -> None:
         """Apply an edit of the kind `ADDED`, `REPLACED` or `REMOVED`."""
         # Every replica runs this for every put, so it inlines `leaf_of` and `ends_range`.
-        hashes, ranges, leaf = self.hashes, self.ranges, hash_pair(key)[1] % LEAVES
+        hashes, ranges = self.hashes, self.ranges
+        leaf = hash_pair(key)[1] % LEAVES
         hashes.leaves[leaf] ^= digest
         hashes.known_root = None
         self.total ^= digest
         self.size_bytes += grown_bytes
-        if kind:
+        if kind != REPLACED:
             self.keys += kind
             if hashes.is_sparse and len(hashes.leaves) > SPARSE_LEAVES_MAX:
                 hashes.expand()
-            if not leaf % RANGE_KEYS:
+            if leaf % RANGE_KEYS == 0:
                 self._change_boundary(kind, key)
             if key > ranges.greatest:
                 ranges.greatest = key
@@ -139,24 +140,32 @@ class ReplicaTree:
         first = 0
         while first < len(keys):
             # Take the keys up to the end of their range, or up to a key that changes the ranges.
-            at, total, boundary = bisect_left(ranges.ends, keys[first]), 0, None
-            stop = bisect_right(keys, ranges.ends[at]) if at < len(ranges.ends) else len(keys)
+            range_index = bisect_left(ranges.ends, keys[first])
+            range_digest = 0
+            boundary = None
+            is_last_range = range_index == len(ranges.ends)
+            stop = len(keys) if is_last_range else bisect_right(keys, ranges.ends[range_index])
             for index in range(first, stop):
                 key = keys[index]
+                # This inlines `leaf_of`, `digest_of` and `ends_range`.
                 leaf = hash_pair(key)[1] % LEAVES
                 digest = hash_pair(len(key).to_bytes(4) + key + records[index])[0]
-                if not leaf % RANGE_KEYS:
-                    stop, boundary = index, (key, digest)
+                if leaf % RANGE_KEYS == 0:
+                    stop = index
+                    boundary = key, digest
                     break
                 leaves[leaf] ^= digest
-                total ^= digest
-            ranges.digests[at] ^= total
-            self.total ^= total
+                range_digest ^= digest
+            ranges.digests[range_index] ^= range_digest
+            self.total ^= range_digest
             self.keys += kind * (stop - first)
+            first = stop
             if boundary:
-                self.change(kind, *boundary, 0)
-            first = stop + bool(boundary)
-        ranges.greatest = max(ranges.greatest, *keys[-1:], b"")
+                boundary_key, boundary_digest = boundary
+                self.change(kind, boundary_key, boundary_digest, 0)
+                first += 1
+        if keys:
+            ranges.greatest = max(ranges.greatest, keys[-1])
         self.size_bytes += kind * (sum(map(len, keys)) + sum(map(len, records)))
         self.hashes.known_root = None
 
@@ -182,11 +191,18 @@ class ReplicaTree:
     def from_image(cls, image: TreeImage) -> ReplicaTree:
         """Return the tree that ``image`` was made from."""
         tree = cls()
-        tree.hashes.leaves, tree.hashes.known_root = unpacked(image.leaves), None
-        tree.ranges.ends, tree.ranges.digests = image.ends, unpacked(image.digests)
-        tree.hashes.is_sparse, tree.total = False, reduce(xor, tree.ranges.digests)
-        tree.ranges.uncut, tree.ranges.greatest = image.uncut, image.greatest
+        tree.hashes.leaves = unpacked(image.leaves)
+        tree.hashes.is_sparse = False
+        tree.hashes.known_root = None
+        tree.ranges.ends = image.ends
+        tree.ranges.digests = unpacked(image.digests)
+        tree.ranges.uncut = image.uncut
+        tree.ranges.greatest = image.greatest
+        tree.total = reduce(xor, tree.ranges.digests)
         tree.groups.update(image.groups)
-        tree.keys, tree.size_bytes = image.keys, image.size_bytes
-        tree.cursor, tree.is_saved, tree.scanned_ms = None, True, image.scanned_ms
+        tree.keys = image.keys
+        tree.size_bytes = image.size_bytes
+        tree.scanned_ms = image.scanned_ms
+        tree.cursor = None
+        tree.is_saved = True
         return tree

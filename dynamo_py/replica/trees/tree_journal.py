@@ -103,7 +103,7 @@ class TreeJournal:
     def uncommitted_partitions(self) -> set[int]:
         """Return the partitions whose latest edits may not be committed."""
         lists = (self._last_written, *(edits for _, edits in self._unwritten))
-        return {edit[0] for edits in lists for edit in edits}
+        return {partition for edits in lists for partition, *_ in edits}
 
     def add(self, edits: list[TreeEdit]) -> None:
         """Commit ``edits`` with the latest submission or, if it is too late, the next batch."""
@@ -111,20 +111,24 @@ class TreeJournal:
 
     def rows_for_batch(self, sequence: int) -> list[RowChange]:
         """Return the rows to commit with the oldest pending batch, whose number is ``sequence``."""
-        head, unwritten, rows = self._head, self._unwritten, []
-        while unwritten and unwritten[0][0] <= self._batches.dropped + 1:
+        head, unwritten = self._head, self._unwritten
+        rows = []
+        position = self._batches.dropped + 1  # The position of the oldest pending batch.
+        while unwritten and unwritten[0][0] <= position:
             head.edits += unwritten.popleft()[1]
         self._last_written = head.edits
         if len(head.edits) > HEAD_EDITS_MAX:
             value = _encode(head.edits)
             rows.append(RowChange(Space.META, TREES, _key(head.end), value))
             head.checksums += self._count(value)
-            head.end, head.edits = head.end + 1, []
+            head.end += 1
+            head.edits = []
         head.sequence = sequence
         rows.append(RowChange(Space.META, TREES, HEAD, _encode(head)))
         return rows
 
     def _count(self, value: bytes) -> int:
+        """Add a row to the list of rows and to the size, and return its checksum."""
         checksum = crc32(value)
         self._rows.append((checksum, len(value)))
         self.size_bytes += len(value)
@@ -132,11 +136,13 @@ class TreeJournal:
 
     def trim(self, first: int) -> list[RowChange]:
         """Forget the rows before the number ``first``, and return the changes that remove them."""
-        head, removals = self._head, []
+        head = self._head
+        removals = []
         while head.first < first:
             checksum, size_bytes = self._rows.popleft()
             removals.append(RowChange(Space.META, TREES, _key(head.first), None))
-            head.first, head.checksums = head.first + 1, head.checksums - checksum
+            head.first += 1
+            head.checksums -= checksum
             self.size_bytes -= size_bytes
         return removals
 

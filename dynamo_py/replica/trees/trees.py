@@ -114,7 +114,9 @@ class Trees:
                 continue  # A damaged record was removed, which the tree does not include.
             if unhashed or (new is not None and len(new) >= LARGE_VALUE_BYTES):
                 old, new = self._defer_large(partition, key, old, new)
-            digest = 0 if old is None else change.before_digest or digest_of(key, old)
+            digest = 0
+            if old is not None:
+                digest = change.before_digest or digest_of(key, old)
             if new is not None:
                 digest ^= digest_of(key, new)
             tree.change(kind, key, digest, grown_bytes)
@@ -162,12 +164,16 @@ class Trees:
 
     def _hash_more(self, partition: int) -> None:
         """Hash the next part of one of the partition's waiting large records."""
-        for key in self.unhashed(partition)[:1]:
-            if not self._unhashed[partition, key].step():
-                digest = self._unhashed.pop((partition, key)).digest()
-                self.by_partition[partition].change(REPLACED, key, digest, 0)
-                self._report(partition, REPLACED, key, digest)
-                self._report(partition, RESOLVED, key)
+        keys = self.unhashed(partition)
+        if not keys:
+            return
+        key = keys[0]
+        has_more = self._unhashed[partition, key].step()
+        if not has_more:
+            digest = self._unhashed.pop((partition, key)).digest()
+            self.by_partition[partition].change(REPLACED, key, digest, 0)
+            self._report(partition, REPLACED, key, digest)
+            self._report(partition, RESOLVED, key)
 
     def _report(self, partition: int, kind: int, key: bytes, digest: int = 0) -> None:
         if self.by_partition[partition].is_saved:
@@ -290,13 +296,15 @@ class Trees:
         tree.change_all(ADDED, page.rows)
         self.revision += 1
         self.on_page(partition, tree.cursor, page)
-        tree.cursor, tree.scanned_ms = page.next_start, self._wall_ms()
+        tree.cursor = page.next_start
+        tree.scanned_ms = self._wall_ms()
         if tree.cursor is None:
             self._scanning.discard(partition)
         if page.damaged_keys:
             tree.damaged.update(page.damaged_keys)
             self._on_damage(partition)
-        rows = max(len(page.rows), (tree.size_bytes - before_bytes) // 1024)
+        read_kib = (tree.size_bytes - before_bytes) // 1024
+        rows = max(len(page.rows), read_kib)
         return min(1, (rows + PAGE_COST_ROWS) / PAGE_ROWS)
 
     def next_uncut(self, partition: int) -> tuple[bytes, bytes] | None:
@@ -311,7 +319,9 @@ class Trees:
         """Reread one page before a new range boundary. Return whether there was such a boundary."""
         if (uncut := self.next_uncut(partition)) is None:
             return False
-        tree, (start, end), digest = self.by_partition[partition], uncut, 0
+        start, end = uncut
+        tree = self.by_partition[partition]
+        digest = 0
         page = self._store.scan(Space.RECORDS, partition, start, PAGE_ROWS, ALL_KEYS.until(end))
         for key, record in page.rows:
             if key not in tree.damaged:
@@ -345,7 +355,8 @@ class Trees:
 
     def sum_of(self, partitions: Sequence[int]) -> int | None:
         """Return a hash of all records in these partitions. Like `tree`, it may return None."""
-        trees, asked = self.by_partition, set(partitions)
+        trees = self.by_partition
+        asked = set(partitions)
         for partition in sorted(asked.difference(trees)):
             self.want(partition)
         if asked & self._scanning or any(each in asked for each, _ in self._unhashed):
@@ -364,12 +375,12 @@ class Trees:
         unbalance it either. Takes O(n), where n is the number of groups with at least a few hundred
         keys.
         """
-        samples = LARGE_GROUP_KEYS // RANGE_KEYS
+        boundaries_min = LARGE_GROUP_KEYS // RANGE_KEYS
         found = (
-            (group, ends * RANGE_KEYS)
+            (group, boundaries * RANGE_KEYS)
             for tree in self.by_partition.values()
-            for group, ends in tree.groups.items()
-            if ends >= samples
+            for group, boundaries in tree.groups.items()
+            if boundaries >= boundaries_min
         )
         return nlargest(count, found, key=itemgetter(1))
 
