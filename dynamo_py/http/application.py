@@ -80,7 +80,7 @@ def _names_of(node: NodeApi) -> set[str]:
     config = node.config
     addresses = [config.listen, config.peer_listen, config.http_listen]
     addresses += [config.advertise, config.peer_advertise, config.http_advertise]
-    if node.has_cluster and (seen := node.view.nodes.get(node.view.me)) is not None:
-        addresses += [seen.client_address, seen.peer_address, seen.http_address]
+    if node.has_cluster and (member := node.view.nodes.get(node.view.me)) is not None:
+        addresses += [member.client_address, member.peer_address, member.http_address]
     hosts = [(address or "").rpartition(":")[0] for address in addresses]
     return {name.lower().removesuffix(".") for name in (*config.http.names, *hosts)}

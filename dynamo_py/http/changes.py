@@ -76,7 +76,8 @@ async def feed_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     query = request.query
     if "since" in query:  # Ignoring CouchDB's parameter would silently repeat all keys.
         raise InvalidRequest("since: this parameter is called cursor")
-    follow, has_values = (is_true(query, name, default=True) for name in ("follow", "values"))
+    follow = is_true(query, "follow", default=True)
+    has_values = is_true(query, "values", default=True)
     requests = _LocalRequests(node, request)
     reader = FeedReader(
         requests,
@@ -105,7 +106,7 @@ class _NodeClosed(Exception):
 
 
 class _PageWork:
-    """The results that the first stream with a page leaves for the other streams with that page."""
+    """A cache of one page's decoded records and encoded events, for the streams that share it."""
 
     def __init__(self, page: object = None) -> None:
         self._page = page  # Keeps the page's id from being reused.
@@ -132,11 +133,18 @@ class _LocalRequests:
         """The work on the last reply."""
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        node, reply, work = self._node, AwaitedReply(), self.work
+        node = self._node
+        reply = AwaitedReply()
+        work = self.work
 
         def on_reply(outcome: Message | DynamoError) -> None:
-            nonlocal work  # All streams of a page get here before the first of them continues.
-            work = _WORK.get(id(outcome)) or _WORK.setdefault(id(outcome), _PageWork(outcome))
+            # All streams of a page get here before the first of them continues, so they find the
+            # same entry.
+            nonlocal work
+            shared = _WORK.get(id(outcome))
+            if shared is None:
+                shared = _WORK[id(outcome)] = _PageWork(outcome)
+            work = shared
             reply(outcome)
 
         self._check_login()
@@ -200,18 +208,12 @@ class _Events:
             return self._end_with(closed.error)
 
     async def _next_piece(self) -> bytes:
-        reader, events = self._reader, []
-        if (wait_s := self._comment_at_s - trio.current_time()) > 0:
+        reader = self._reader
+        wait_s = self._comment_at_s - trio.current_time()
+        if wait_s > 0:
             with trio.CancelScope(deadline=self._comment_at_s + LATE_S):
                 await reader.fill(wait_s)
-        encoded, self._requests.work = self._requests.work.events, _PageWork()
-        while (change := reader.take()) is not None:
-            name = change.key, change.cursor, self._has_values
-            if (event := encoded.get(name)) is None:
-                data = event_data(self._document(change))
-                event = encoded[name] = f"id: {change.cursor}\n".encode() + data
-            events.append(event)
-            self._sent_cursor = change.cursor
+        events = self._take_change_events()
         self._is_ended = reader.is_caught_up and not self._follow
         if reader.cursor != self._sent_cursor:
             events.append(cursor_event(reader.cursor, is_dispatched=self._is_event_source))
@@ -222,6 +224,21 @@ class _Events:
             self._comment_at_s = latest_s - latest_s % (COMMENT_S / 2)
             events.insert(0, b": keep-alive\n")
         return b"".join(events)
+
+    def _take_change_events(self) -> list[bytes]:
+        """Return an event for each change that the reader holds, reusing other streams' events."""
+        shared_events = self._requests.work.events
+        self._requests.work = _PageWork()  # A waiting stream must not keep the page in memory.
+        events = []
+        while (change := self._reader.take()) is not None:
+            cache_key = change.key, change.cursor, self._has_values
+            event = shared_events.get(cache_key)
+            if event is None:
+                data = event_data(self._document(change))
+                event = shared_events[cache_key] = f"id: {change.cursor}\n".encode() + data
+            events.append(event)
+            self._sent_cursor = change.cursor
+        return events
 
     def _document(self, change: ChangedRecord) -> dict[str, Any]:
         properties = self._node.view.buckets.properties_of_key(change.key)

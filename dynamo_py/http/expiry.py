@@ -51,16 +51,18 @@ class ExpiryRoutes(Resource):
     @route("PUT", _PATHS, {204: DONE, 404: NOT_FOUND}, query=WRITE, body=NewTtl)
     async def set_ttl(self, request: HttpRequest) -> HttpResponse:
         """Change when a key expires, without writing its value again."""
-        key, monotonic = self._key(request), self.node.environment.clock.monotonic
+        key = self._key(request)
+        monotonic = self.node.environment.clock.monotonic
         new = body_of(request, NewTtl)
         deadline = monotonic() + timeout_s_of(request.query)
-        if not await change_expiry(
+        exists = await change_expiry(
             partial(self.ask, request, kind=Message),
             self.node.writes,
             expiry_change(key, ttl_ms(new.ttl), write_quorum(request.query), 0),
             lambda: max(0.0, deadline - monotonic()),
             is_last_write_wins=self._is_last_write_wins(key),
-        ):
+        )
+        if not exists:
             raise await self.not_found(request, key)
         return HttpResponse(204)
 

@@ -35,7 +35,8 @@ class Health(Resource):
     @route("GET", "/health", {200: PAGE})
     def get_health(self, request: HttpRequest, respond: Respond) -> None:
         """Check whether the node is serving requests and is fully in sync."""
-        node, reason = self.node, self.node.why_not_serving()
+        node = self.node
+        reason = node.why_not_serving()
         if node.is_drained:
             respond(text_response("drained", 503))
         elif node.is_damaged:

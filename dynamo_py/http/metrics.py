@@ -63,9 +63,10 @@ class _Histograms(Collector):
         """Yield one histogram family for each metric name."""
         bounds = [*map(str, BOUNDS_S), "+Inf"]
         for name, by_operation in sorted(self._histograms.items()):
-            labels = ["operation"] if any(by_operation) else []
+            has_operations = any(by_operation)  # Otherwise, the only key is "".
+            labels = ["operation"] if has_operations else []
             metric = HistogramMetricFamily(PREFIX + name, METRIC_TEXTS[name], labels=labels)
             for operation, histogram in by_operation.items():
-                steps = list(zip(bounds, accumulate(histogram.counts), strict=True))
-                metric.add_metric([operation] if labels else [], steps, histogram.sum_s)
+                buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
+                metric.add_metric([operation] if labels else [], buckets, histogram.sum_s)
             yield metric

@@ -49,7 +49,8 @@ def document_of(routes: Routes, replicas: int) -> dict[str, Any]:
         declaration = getattr(handler, "declaration", None)
         if declaration is not None:
             paths.setdefault(path, {})[method.lower()] = _operation_of(path, method, handler)
-            types += [declaration.body] if isinstance(declaration.body, type) else []
+            if isinstance(declaration.body, type):
+                types.append(declaration.body)
     _, schemas = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     return {
         "openapi": "3.1.0",
@@ -81,11 +82,13 @@ def _operation_of(path: str, method: str, handler: Any) -> dict[str, Any]:
     methods, so the ids for its additional paths and methods are altered to keep them unique.
     """
     declaration: RouteDeclaration = handler.declaration
-    name, summary = handler.__name__, handler.__doc__.partition("\n")[0].removesuffix(".")
-    if method != declaration.methods[0]:
+    name = handler.__name__
+    summary = handler.__doc__.partition("\n")[0].removesuffix(".")
+    if method != declaration.methods[0]:  # For example, `store_object` becomes `post_object`.
         name = f"{method.lower()}_{name.partition('_')[2]}"
-    is_legacy = path != declaration.paths[0] and path.startswith("/riak")
-    if path != declaration.paths[0]:
+    is_additional_path = path != declaration.paths[0]
+    is_legacy = is_additional_path and path.startswith("/riak")
+    if is_additional_path:
         name += "_at_riak" if is_legacy else "_in_type"
     parameters = [_parameter("path", each, PATH[each]) for each in re.findall(r"{(\w+)}", path)]
     parameters += [_parameter("query", each, QUERY[each]) for each in declaration.query.split()]
@@ -114,13 +117,18 @@ def _operation_of(path: str, method: str, handler: Any) -> dict[str, Any]:
 
 def _status_type() -> type:
     """Return the type of the JSON document that ``GET /status`` returns."""
-    job, lost = (
-        msgspec.defstruct(kind.__name__, list(get_type_hints(kind, include_extras=True).items()))
-        for kind in (JobFigures, LostMajority)
+    node = _with_named_fields(NodeStatus, jobs=GenericAlias(list, _struct_of(JobFigures)))
+    return _with_named_fields(
+        Status,
+        nodes=GenericAlias(list, node),
+        lost_majorities=GenericAlias(list, _struct_of(LostMajority)),
     )
-    node = _with_named_fields(NodeStatus, jobs=GenericAlias(list, job))
-    nodes, lost_majorities = GenericAlias(list, node), GenericAlias(list, lost)
-    return _with_named_fields(Status, nodes=nodes, lost_majorities=lost_majorities)
+
+
+def _struct_of(named_tuple: type) -> type:
+    """Return a variant of a named tuple that is encoded as a JSON object instead of an array."""
+    fields = get_type_hints(named_tuple, include_extras=True)
+    return msgspec.defstruct(named_tuple.__name__, list(fields.items()))
 
 
 def _with_named_fields(kind: type, **replaced: Any) -> type:

@@ -77,17 +77,17 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     ``bucket`` is the prefix that all routing keys of the bucket start with.
     """
     query = request.query
-    reverse, values = (is_true(query, name) for name in ("reverse", "values"))
-    limit = None
-    if "limit" in query and (limit := whole_number(query["limit"])) is None:
-        raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
+    reverse = is_true(query, "reverse")
+    has_values = is_true(query, "values")
+    limit = _limit_in(query)
     properties = view_of(node).buckets.properties_of_key(bucket)
-    show = partial(_item, properties) if values else None
+    show = partial(_item, properties) if has_values else None
     scan: Scanned
     if query.keys().isdisjoint(_FIND_PARAMETERS):
         prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
         within = scan_range(bucket, prefix, start, stop, reverse=reverse)
-        requests, cursor = _LocalRequester(node, request), query.get("cursor") or None
+        requests = _LocalRequester(node, request)
+        cursor = query.get("cursor") or None
         scan = BucketScan(requests, within, show=show, limit=limit, cursor=cursor)
     else:
         scan = finding_for(node, request, bucket, show=show, limit=limit)
@@ -96,6 +96,15 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     second = await anext(chunks, None)
     body = first if second is None else _joined(first, second, chunks)
     return HttpResponse(200, body, {"Content-Type": JSON})
+
+
+def _limit_in(query: Mapping[str, str]) -> int | None:
+    if "limit" not in query:
+        return None
+    limit = whole_number(query["limit"])
+    if limit is None:
+        raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
+    return limit
 
 
 def finding_for(
@@ -107,9 +116,11 @@ def finding_for(
     limit: int | None,
 ) -> IndexScan:
     """Return an iterator over the matches of the index query in the request's parameters."""
-    query, properties = request.query, view_of(node).buckets.properties_of_key(bucket)
+    query = request.query
+    properties = view_of(node).buckets.properties_of_key(bucket)
     asked = _find_in(query, bucket, properties, reverse=is_true(query, "reverse"))
-    where = filters_of(written_where(query["where"].split(REPEATED) if "where" in query else ()))
+    where_texts = query["where"].split(REPEATED) if "where" in query else ()
+    where = filters_of(written_where(where_texts))
     return IndexScan(
         _LocalRequester(node, request),
         IndexQuery(message=msgspec.structs.replace(asked, where=where), codec=properties.codec),
@@ -130,7 +141,8 @@ def _find_in(
         )
     if "start" in query or "stop" in query:
         raise HttpError(400, "start and stop select keys; for a range of a field, use from and to")
-    field, names = query["field"], properties.indexed.split(",")
+    field = query["field"]
+    names = properties.indexed.split(",")
     if field not in names:  # A URL turns the + of a compound index into a space.
         field = next((name for name in names if name.replace("+", " ") == field), field)
     ends = written_range(field, query.get("value"), query.get("from"), query.get("to"))
@@ -159,7 +171,9 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
     An error is raised if no chunk has been yielded yet. A later error ends the body with an
     ``error`` field and a cursor from which the client can resume.
     """
-    text, separator, is_started = b'{"items":[', b"", False
+    text = b'{"items":['
+    separator = b""
+    is_started = False
     end: dict[str, str] = {}
     try:
         async for found in scan:
@@ -169,14 +183,16 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
             separator = b","
             if len(text) >= CHUNK_BYTES:
                 yield text
-                text, is_started = b"", True
+                text = b""
+                is_started = True
     except DynamoError as error:
         if not is_started:
             raise
         end = {"error": error.message}
     if isinstance(scan, IndexScan) and scan.warning:
         end["warning"] = scan.warning
-    yield text + b"]," + msgspec.json.encode({"cursor": scan.cursor, **end})[1:]
+    last_fields = msgspec.json.encode({"cursor": scan.cursor, **end}).removeprefix(b"{")
+    yield text + b"]," + last_fields
 
 
 # --- items ----------------------------------------------------------------------------------------
@@ -187,7 +203,8 @@ def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
 
     The item has a ``value``, or ``values`` if the key has siblings (a GET would return status 300).
     """
-    key, reply = text_of(found.key), Fetched(found.record, found.now_ms, [], False, 0)
+    key = text_of(found.key)
+    reply = Fetched(found.record, found.now_ms, replied=[], degraded=False, primaries=0)
     values = [json_value(value) for value in found_in(reply, properties).values]
     return {"key": key, "value": values[0]} if len(values) == 1 else {"key": key, "values": values}
 
@@ -197,7 +214,8 @@ def json_value(value: RiakValue) -> Any:
 
     JSON and CBOR values are embedded as JSON, other text as a string, and binary data as base64.
     """
-    body, kind = value.body, value.content_type.partition(";")[0].strip().lower()
+    body = value.body
+    kind = value.content_type.partition(";")[0].strip().lower()
     with suppress(InvalidRequest, TypeError, ValueError, OverflowError, *UNREADABLE):
         if kind == "application/cbor" and is_cheap_to_display(body):
             return msgspec.Raw(msgspec.json.encode(codec_named("cbor").decode(body), enc_hook=str))
@@ -205,6 +223,7 @@ def json_value(value: RiakValue) -> Any:
         if kind != "application/json":
             return text
         return msgspec.json.decode(body, type=msgspec.Raw)
+    # The body is not what its content type says, or it is binary.
     try:
         return body.decode()
     except UnicodeDecodeError:

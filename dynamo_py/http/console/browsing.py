@@ -121,31 +121,36 @@ class Browser(Resource):
         The page is complete when ``looked`` is 1. Until then, the browser must repeat the request.
         """
         listing = self._listing(request)
-        before = dict(listing.waiting)
+        waiting_before = dict(listing.waiting)
         partitions = self.node.view.ring.partitions
-        width = max(1, partitions // PARTITIONS_IN_FLIGHT_MAX)
-        firsts = iter(range(0, partitions, width))
+        arc_length = max(1, partitions // PARTITIONS_IN_FLIGHT_MAX)
+        arc_starts = iter(range(0, partitions, arc_length))
 
-        async def gather() -> None:
-            first = next(firsts, partitions)
-            for partition in range(first, first + width):
+        async def read_arc() -> None:
+            first = next(arc_starts, partitions)  # A small ring has fewer arcs than tasks.
+            stop = first + arc_length
+            for partition in range(first, stop):
                 while (start := listing.waiting.get(partition)) is not None:
-                    is_shared = listing.waiting.get(partition + 1) == start
-                    further = first + width - partition - 1 if is_shared else 0
+                    # One request can cover several partitions only from the same key.
+                    next_has_same_start = listing.waiting.get(partition + 1) == start
+                    further = stop - partition - 1 if next_has_same_start else 0
                     message = CountKeys(partition, start, names_only=True, further=further)
                     listing.add(partition, start, await self.ask(request, message, KeyCounts))
 
         with trio.move_on_after(listing.time_limit_s):
-            await in_parallel(gather, PARTITIONS_IN_FLIGHT_MAX)
-        if before != listing.waiting:
+            await in_parallel(read_arc, PARTITIONS_IN_FLIGHT_MAX)
+        if waiting_before != listing.waiting:
             listing.advanced_s = self._monotonic()
-        elif before:  # No progress, so allow the busy node more time.
+        elif waiting_before:  # No progress, so allow the busy node more time.
             listing.time_limit_s *= 2
         return json_response({"user": request.user, **listing.document()})
 
     def _listing(self, request: HttpRequest) -> _Listing:
-        prefix, cursor = (request.query.get(name, "") for name in ("prefix", "cursor"))
-        now_s, key = self._monotonic(), (request.user, prefix, cursor)
+        """Return the cached page for this request or a new page, and mark it as recently used."""
+        prefix = request.query.get("prefix", "")
+        cursor = request.query.get("cursor", "")
+        now_s = self._monotonic()
+        key = (request.user, prefix, cursor)
         listing = self._listings.pop(key, None)
         if listing is None or now_s - listing.advanced_s > LISTING_S:
             partitions = self.node.view.ring.partitions
@@ -232,8 +237,10 @@ class Browser(Resource):
 
         Returns the pages, and the fields that tell the browser how to continue.
         """
-        query, view = request.query, view_of(self.node)
-        bucket, prefix = bucket_prefix(query.get("bucket", "")), key_of(query.get("prefix", ""))
+        query = request.query
+        view = view_of(self.node)
+        bucket = bucket_prefix(query.get("bucket", ""))
+        prefix = key_of(query.get("prefix", ""))
         asked = scan_range(bucket, prefix, reverse=is_chosen(query, "reverse"))
         partition, start = _read_cursor(query.get("cursor", ""))
         end = view.ring.partitions
@@ -244,20 +251,25 @@ class Browser(Resource):
         scan = Scan(0, asked.prefix, b"", 0, Quorum(), view.client_digest)
         scan = replace(scan, with_records=with_records, reverse=asked.reverse)
         pages: list[ScanPage] = []
-        deadline_s, concurrency, wanted = self._monotonic() + ANSWER_S, 1, keys_max
+        deadline_s = self._monotonic() + ANSWER_S
+        concurrency = 1
+        wanted = keys_max
         while partition < end and wanted > 0 and self._monotonic() < deadline_s:
             first = replace(scan, partition=partition, start=start, limit=wanted)
-            for scanned in await self._scan(request, first, min(concurrency, end - partition), end):
+            count = min(concurrency, end - partition)
+            for scanned in await self._scan(request, first, count, end):
                 page = _groups_in(scanned) if lists_groups else scanned
                 pages.append(page)
                 wanted -= len(page.keys)
                 if page.next_start is not None:
                     start = page.next_start
                     break
-                partition, start = partition + 1 + page.further, b""
+                partition += 1 + page.further
+                start = b""
                 if wanted <= 0:
                     break
-            # Most partitions hold only a few keys of the bucket.
+            # Most partitions hold only a few keys of the bucket, so read more of them in the next
+            # round, unless a single page already covers several.
             concurrency = 1 if page.further else min(2 * concurrency, PARTITIONS_IN_FLIGHT_MAX)
         return pages, {
             "looked": partition / end,
@@ -273,10 +285,10 @@ class Browser(Resource):
         The last page may also cover further partitions before ``end``.
         """
         pages: dict[int, ScanPage] = {}
-        waiting = iter(range(count))
+        offsets = iter(range(count))
 
         async def ask() -> None:
-            offset = next(waiting)
+            offset = next(offsets)
             start = b"" if offset else first.start
             message = replace(first, partition=first.partition + offset, start=start)
             if offset == count - 1 and not start:
@@ -293,7 +305,8 @@ def _groups_in(page: ScanPage) -> ScanPage:
     start = page.next_start
     if start is not None and groups and groups[-1].endswith(GROUP_END):
         size_left = KEY_BYTES_MAX - len(groups[-1].partition(SEPARATOR)[2])
-        start = max(start, groups[-1] + b"\xff" * size_left)
+        last_possible_key = groups[-1] + b"\xff" * size_left
+        start = max(start, last_possible_key)
     return replace(page, keys=groups, next_start=start)
 
 

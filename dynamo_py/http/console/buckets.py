@@ -46,7 +46,8 @@ class BucketPage(Resource):
         bucket = request.query.get("bucket", "")
         prefix = bucket_prefix(bucket)
         check_bucket(bucket, self.node, request)
-        view, bucket_type = view_of(self.node), type_of(bucket)
+        view = view_of(self.node)
+        bucket_type = type_of(bucket)
         entry = view.buckets.get(bucket)
         own = INITIAL_PROPERTIES.get(bucket, NO_PROPERTIES) if entry is None else entry.properties
         has_type = bucket_type not in ("", bucket)

@@ -59,12 +59,12 @@ class ClusterPage(ConsolePage):
             name = self.node.config.name
             summary = starting(name, self.node.why_not_serving(), self.node.exposure)
             return {"name": name, **_summary(summary)}
-        found = await self._situation(request)
-        status = found.status
-        left_bytes, left_s = left_to_move(found)
-        summary = summarize(found)
-        if is_large(found.nodes):
-            findings = condensed_findings(summary.findings, found.status_of)
+        situation = await self._situation(request)
+        status = situation.status
+        left_bytes, left_s = left_to_move(situation)
+        summary = summarize(situation)
+        if is_large(situation.nodes):
+            findings = condensed_findings(summary.findings, situation.status_of)
             summary = replace(summary, findings=findings)
         return {
             "name": self.node.config.name,
@@ -73,24 +73,24 @@ class ClusterPage(ConsolePage):
             "release": status.release,
             "partitions": status.partitions,
             "replicas": status.replicas,
-            "copies": found.copies,
+            "copies": situation.copies,
             "ring": f"{self.node.view.client_digest:x}",
             "nodes": [_node(node) for node in status.nodes],
             "jobs": _jobs(status),
-            "regions": [each._asdict() for each in found.regions],
+            "regions": [each._asdict() for each in situation.regions],
             "staged": staged_changes(self.node.view.members),
             "waiting": status.waiting_for,
             "warnings": status.warnings,
-            "hints": [kept._asdict() for kept in found.hints.kept[:ROWS_MAX]],
-            "hints_total": sum(kept.hints for kept in found.hints.kept),
-            "moving": _moves(found.transfers.transfers),
+            "hints": [kept._asdict() for kept in situation.hints.kept[:ROWS_MAX]],
+            "hints_total": sum(kept.hints for kept in situation.hints.kept),
+            "moving": _moves(situation.transfers.transfers),
             "left_bytes": left_bytes,
             "left_s": left_s,
-            "cleaning": sum(count for _, count in found.transfers.cleaning),
-            "sync": _sync(found.sync),
+            "cleaning": sum(count for _, count in situation.transfers.cleaning),
+            "sync": _sync(situation.sync),
             "silent": sorted(
-                {*found.hints.silent, *found.sync.silent, *found.transfers.silent}
-                - {node.name for node in found.down}
+                {*situation.hints.silent, *situation.sync.silent, *situation.transfers.silent}
+                - {node.name for node in situation.down}
             ),
         }
 
@@ -108,14 +108,17 @@ class ClusterPage(ConsolePage):
         """Collect the reports that describe the cluster's state, without waiting for probes."""
         status = await self.ask_cached(request, GetStatus(), Status, age_s=STATUS_AGE_S)
         is_moving = any(node.membership != "member" or node.incomplete > 0 for node in status.nodes)
-        slow = (GetSync, GetActivity) if is_moving else (GetSync, GetActivity, GetTransfers)
+        slowly_changing: tuple[type[Message], ...] = (GetSync, GetActivity)
+        if not is_moving:
+            slowly_changing += (GetTransfers,)
 
         async def ask(message: Request[M], /) -> M:
             kind = cast(type[M], DECLARED[type(message)].answer)
-            age_s = REST_AGE_S if isinstance(message, slow) else STATUS_AGE_S
+            age_s = REST_AGE_S if isinstance(message, slowly_changing) else STATUS_AGE_S
             return await self.ask_cached(request, message, kind, age_s=age_s)
 
-        return await situation_with(status, (await ask(GetVitals(PROBE_AGE_MS))).nodes, ask)
+        vitals = await ask(GetVitals(PROBE_AGE_MS))
+        return await situation_with(status, vitals.nodes, ask)
 
 
 def _summary(found: Summary) -> dict[str, Any]:
@@ -153,7 +156,8 @@ def _moves(transfers: list[TransferFigures]) -> list[dict[str, Any]]:
     moves = []
     for (giver, receiver), group in _grouped(transfers, lambda t: (t.giver, t.receiver)).items():
         total = sum(max(each.bytes_total, each.bytes) for each in group)
-        done, rate = sum(each.bytes for each in group), sum(map(bytes_per_second, group))
+        done = sum(each.bytes for each in group)
+        rate = sum(map(bytes_per_second, group))
         moves.append(
             {
                 "from": giver,
@@ -172,11 +176,11 @@ def _moves(transfers: list[TransferFigures]) -> list[dict[str, Any]]:
 _HEALTHY_STATES = ("copying", "copied")
 
 
-def _sync(found: Sync) -> dict[str, Any]:
+def _sync(report: Sync) -> dict[str, Any]:
     """Count the replica pairs that are equal, and list why the others may differ."""
     problems = []
-    open_pairs = [pair for pair in found.pairs if pair.problem]
-    compared = [pair for pair in open_pairs if problem_kind_of(pair) != PairProblem.NOT_COMPARED]
+    unequal = [pair for pair in report.pairs if pair.problem]
+    compared = [pair for pair in unequal if problem_kind_of(pair) != PairProblem.NOT_COMPARED]
     for (node, peer, problem), pairs in _grouped(compared, _pair_problem).items():
         known_ms = [pair.age_ms for pair in pairs if pair.age_ms >= 0]
         differences = sum(pair.differences for pair in pairs)
@@ -191,14 +195,14 @@ def _sync(found: Sync) -> dict[str, Any]:
                 "equal_s": max(known_ms) / 1000 if len(known_ms) == len(pairs) else None,
             }
         )
+    oldest_ms = max((pair.age_ms for pair in report.pairs if not pair.problem), default=0)
     return {
-        "pairs": len(found.pairs),
-        "equal": len(found.pairs) - len(open_pairs),
-        "new": len(open_pairs) - len(compared),
-        "oldest_s": max((pair.age_ms for pair in found.pairs if not pair.problem), default=0)
-        / 1000,
+        "pairs": len(report.pairs),
+        "equal": len(report.pairs) - len(unequal),
+        "new": len(unequal) - len(compared),
+        "oldest_s": oldest_ms / 1000,
         "problems": problems[:ROWS_MAX],
-        "silent": found.silent,
+        "silent": report.silent,
     }
 
 

@@ -38,17 +38,19 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
 
     def change(self) -> Operation:
         """Convert this edit to an `Operation`. Raises `InvalidRequest` if the edit is invalid."""
-        if not all(self.field) or (self.data_type == "map") != bool(self.field):
+        is_map = self.data_type == "map"
+        has_path = bool(self.field)
+        if not all(self.field) or is_map != has_path:
             raise InvalidRequest("a field of a map needs a name")
         name = PATH_SEPARATOR.join(self.field)
         return Operation(
-            frozenset([name] if self.drop else []),
-            {} if self.amount is None else {name: self.amount},
-            {} if self.remove is None else {name: (_from_id(self.remove),)},
-            {} if self.add is None else {name: (_encode(self.add),)},
-            {} if self.assign is None else {name: _encode(self.assign)},
-            {} if self.flag is None else {name: self.flag},
-            seen_in(self.context) if self.context else None,
+            dropped=frozenset([name] if self.drop else []),
+            amounts={} if self.amount is None else {name: self.amount},
+            removed={} if self.remove is None else {name: (_from_id(self.remove),)},
+            added={} if self.add is None else {name: (_encode(self.add),)},
+            values={} if self.assign is None else {name: _encode(self.assign)},
+            flags={} if self.flag is None else {name: self.flag},
+            seen=seen_in(self.context) if self.context else None,
         )
 
 
@@ -64,26 +66,26 @@ def _parts(state: TypeState, data_type: str) -> dict[str, Any]:
     if data_type != "map":
         return _part(state, "", data_type)
     root = _part(state, "", "map")
-    maps = {"": root["fields"]}
+    fields_by_path = {"": root["fields"]}
     for path, types in sorted(state.types.items()):  # Sorting puts a map before its fields.
         parent, _, name = path.rpartition(PATH_SEPARATOR)
-        for each in sorted(types):  # Concurrent writes can give a field several types.
-            part = {"name": name, **_part(state, path, each)}
-            maps[parent].append(part)
-            if each == "map":
-                maps[path] = part["fields"]
+        for field_type in sorted(types):  # Concurrent writes can give a field several types.
+            part = {"name": name, **_part(state, path, field_type)}
+            fields_by_path[parent].append(part)
+            if field_type == "map":
+                fields_by_path[path] = part["fields"]
     return root
 
 
 def _part(state: TypeState, path: str, data_type: str) -> dict[str, Any]:
-    found: dict[str, Any] = {"type": data_type}
+    part: dict[str, Any] = {"type": data_type}
     match data_type:
         case "counter":
-            found["text"] = str(state.amount(path))  # JavaScript numbers have only 53 bits.
+            part["text"] = str(state.amount(path))  # JavaScript numbers have only 53 bits.
         case "set":
             members = sorted((text_of(each), each) for each in state.members(path))
-            found["total"] = len(members)
-            found["members"] = [
+            part["total"] = len(members)
+            part["members"] = [
                 {"text": text, "id": base64.b64encode(member).decode()}
                 for text, member in members[:MEMBERS_MAX]
             ]
@@ -92,12 +94,12 @@ def _part(state: TypeState, path: str, data_type: str) -> dict[str, Any]:
             text = text_of(value)
             # A browser's input field would drop line breaks.
             is_text = isinstance(_decode(value), str) and "\n" not in text and "\r" not in text
-            found |= {"text": text, "is_text": is_text}
+            part |= {"text": text, "is_text": is_text}
         case "flag":
-            found["is_set"] = state.is_set(path)
+            part["is_set"] = state.is_set(path)
         case _:
-            found["fields"] = []
-    return found
+            part["fields"] = []
+    return part
 
 
 def _from_id(member: str) -> bytes:

@@ -8,6 +8,7 @@ from importlib.resources import files
 from typing import NamedTuple
 
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse
+from dynamo_py.http.protocol.responses import GZIP_TAG
 from dynamo_py.http.serving.descriptions import DONE, answer
 from dynamo_py.http.serving.resource import Resource, route
 
@@ -49,12 +50,13 @@ class StaticFiles(Resource):
 
 def file_response(name: str, request: HttpRequest) -> HttpResponse:
     """Return the response for a static file. Raises `HttpError` 404 if it does not exist."""
-    found = _files().get(name)
-    if found is None:
+    file = _files().get(name)
+    if file is None:
         raise HttpError(404, "the console has no such file")
-    headers = {**_HEADERS, "ETag": found.tag, "Content-Type": _TYPES[name.rpartition(".")[2]]}
-    is_known = found.tag in request.headers.get("if-none-match", "").replace("-gzip", "")
-    return HttpResponse(304 if is_known else 200, found.body, headers)
+    headers = {**_HEADERS, "ETag": file.tag, "Content-Type": _TYPES[name.rpartition(".")[2]]}
+    cached_tags = request.headers.get("if-none-match", "").replace(GZIP_TAG, "")
+    is_known = file.tag in cached_tags
+    return HttpResponse(304 if is_known else 200, file.body, headers)
 
 
 class _File(NamedTuple):

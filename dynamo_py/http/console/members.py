@@ -108,8 +108,10 @@ def _moves(plan: Plan) -> list[dict[str, Any]]:
     moves: dict[tuple[str, str], dict[str, Any]] = {}
     for move in plan.moves:
         pair = (move.giver, move.receiver)
-        each = moves.setdefault(pair, {"from": pair[0], "to": pair[1], "tokens": 0, "bytes": 0})
-        each["tokens"] += 1
-        is_known = move.bytes >= 0 and each["bytes"] is not None
-        each["bytes"] = each["bytes"] + move.bytes if is_known else None
+        total = moves.setdefault(
+            pair, {"from": move.giver, "to": move.receiver, "tokens": 0, "bytes": 0}
+        )
+        total["tokens"] += 1
+        is_known = move.bytes >= 0 and total["bytes"] is not None
+        total["bytes"] = total["bytes"] + move.bytes if is_known else None
     return [moves[pair] for pair in sorted(moves)]

@@ -29,7 +29,7 @@ from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key, why_refused, write_to
 from dynamo_py.wire.client.buckets import BucketProperties
-from dynamo_py.wire.client.cluster import Explain, Explanation
+from dynamo_py.wire.client.cluster import Explain, Explanation, Holding
 from dynamo_py.wire.client.values import Fetched, Stored
 from dynamo_py.wire.keys import split_routing_key
 from dynamo_py.wire.locks import LOCK_PREFIX
@@ -70,7 +70,8 @@ class ObjectPage(Resource):
         return json_response(document | {"read_only": read_only})
 
     def _document(self, routing: bytes, found: Fetched) -> dict[str, Any]:
-        record, properties = _record_in(found), self._properties(routing)
+        record = _record_in(found)
+        properties = self._properties(routing)
         values = live_values(record, found.now_ms)
         bucket, key = split_routing_key(routing)
         concurrency = records.concurrency_of(routing, properties)
@@ -80,14 +81,7 @@ class ObjectPage(Resource):
             winner = visible[0] if len(visible) == 1 else None
         shown = records.distinct(values)
         hidden = {each.dot for each in values} - {each.dot for each in shown}
-        merged = None
-        if len(values) > 1 and properties.resolver == BY_FIELD:
-            by_field = [records.text_of(each, properties) for each in merged_by_field(values)]
-            if len(by_field) == 1 and len(by_field[0].text) <= texts.MERGED_CHARACTERS_MAX:
-                merged = texts.for_editor(by_field[0])
-        elif len(values) > 1 and not any(map(data_type_of, values)):
-            siblings = [records.text_of(each, properties) for each in values]
-            merged = texts.merged(siblings, properties.resolver)
+        merged = _proposed_merge(values, properties)
         return {
             "siblings": [
                 records.sibling_document(routing, each, values, properties, found.now_ms)
@@ -118,8 +112,8 @@ class ObjectPage(Resource):
 
     def _required_type(self, bucket: str) -> str | None:
         """Return the data type that the bucket's type requires, or None if it requires none."""
-        bucket_type, found, _ = bucket.partition("/")
-        return data_type_in(self.node.view.buckets, bucket_type) if found else None
+        bucket_type, slash, _ = bucket.partition("/")
+        return data_type_in(self.node.view.buckets, bucket_type) if slash else None
 
     @route("PUT", "/console/data/object", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
     async def console_put(self, request: HttpRequest) -> HttpResponse:
@@ -128,8 +122,10 @@ class ObjectPage(Resource):
         An edited value keeps its expiry time, its codec and its fields. A new value gets the codec
         and the TTL of its bucket.
         """
-        key, edit = self._key(request), body_of(request, ObjectEdit)
-        properties, offload = self._properties(key), self.node.environment.offload
+        key = self._key(request)
+        edit = body_of(request, ObjectEdit)
+        properties = self._properties(key)
+        offload = self.node.environment.offload
         if not edit.like:
             if edit.text is None:
                 raise InvalidRequest("there is nothing to store: send a text, or name a value")
@@ -145,7 +141,8 @@ class ObjectPage(Resource):
     @route("POST", "/console/data/delete", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
     async def console_delete(self, request: HttpRequest) -> HttpResponse:
         """Delete the displayed siblings of a key."""
-        key, edit = self._key(request), body_of(request, ObjectEdit)
+        key = self._key(request)
+        edit = body_of(request, ObjectEdit)
         return _stored_response(await self.put(request, key, None, _context_of(edit)))
 
     @route(
@@ -153,15 +150,17 @@ class ObjectPage(Resource):
     )
     async def console_change(self, request: HttpRequest) -> HttpResponse:
         """Change a counter, set or map."""
-        key, step = self._key(request), body_of(request, data_types.Step)
+        key = self._key(request)
+        step = body_of(request, data_types.Step)
         if step.remove is not None and self._required_type(split_routing_key(key)[0]) == "gset":
             raise InvalidRequest("nothing can be removed from a set of this bucket type")
-        change, kept = encode_change(step.change()), {}
+        change = encode_change(step.change())
+        expiry = {}
         if self._properties(key).ttl_ms:  # The bucket's TTL would otherwise start again.
             found = await self.get(request, key)
             if values := _record_in(found).values(found.now_ms):
-                kept = _same_expiry(values, found)
-        stored = await self.put(request, key, change, data_type=step.data_type, **kept)
+                expiry = _same_expiry(values, found)
+        stored = await self.put(request, key, change, data_type=step.data_type, **expiry)
         return _stored_response(stored)
 
     @route("GET", "/console/data/explain", {200: DOCUMENT}, query="bucket key")
@@ -193,6 +192,21 @@ class ObjectPage(Resource):
 
 def _record_in(found: Fetched) -> Record:
     return decode_record(found.record) if found.record else EMPTY
+
+
+def _proposed_merge(values: tuple[Sibling, ...], properties: BucketProperties) -> str | None:
+    """Return the text that the console proposes in place of several siblings, if it has one."""
+    if len(values) < 2:
+        return None
+    if properties.resolver == BY_FIELD:
+        by_field = [records.text_of(each, properties) for each in merged_by_field(values)]
+        if len(by_field) == 1 and len(by_field[0].text) <= texts.MERGED_CHARACTERS_MAX:
+            return texts.for_editor(by_field[0])
+        return None
+    if any(map(data_type_of, values)):
+        return None
+    siblings = [records.text_of(each, properties) for each in values]
+    return texts.merged(siblings, properties.resolver)
 
 
 def _plain_values(found: Fetched, dots: Sequence[str]) -> list[Sibling]:
@@ -239,7 +253,7 @@ def _same_expiry(values: Sequence[Sibling], found: Fetched) -> dict[str, Any]:
     """
     kept = {"expires_ms": 0, "expiry_seen": _record_in(found).expiry_timestamp()}
     times_ms = [each.expires_ms for each in values]
-    if not all(times_ms):
+    if 0 in times_ms:  # One of the values never expires.
         return kept
     # A coordinator of release 0.3 understands only `ttl_ms`.
     ttl_ms = min(max(times_ms) - found.now_ms, TTL_S_MAX * 1000)
@@ -266,19 +280,7 @@ def verdict(found: Explanation) -> str:
     known = [each for each in primaries if each.answer in ("record", "hint", "nothing")]
     silent = [each.node for each in primaries if each not in known]
     hinted = sorted({name for each in found.holdings for name in each.hinted_for})
-    versions = Counter(frozenset(each.dots) for each in known).most_common()
-    parts = []
-    if len(versions) > 1 and versions[0][1] > versions[1][1]:
-        others = [each.node for each in known if set(each.dots) != versions[0][0]]
-        parts.append(f"{_and(others)} {_has(others)} another version than the others")
-    elif len(versions) > 1:
-        parts.append("the replicas have different versions")
-    elif versions and not versions[0][0]:
-        parts.append("no replica has this key")
-    elif versions:
-        all_ = "both" if len(known) == 2 else f"all {len(known)}"
-        same = f"{all_} replicas that answered have the same"
-        parts.append(same if len(known) > 1 else "the only replica that answered has it")
+    parts = [_comparison(known)] if known else []
     if silent:
         parts.append(f"{_and(silent)} did not answer")
     if hinted:
@@ -286,6 +288,24 @@ def verdict(found: Explanation) -> str:
     if found.is_held:
         parts.append("an unfinished transaction holds the key")
     return "; ".join(parts)
+
+
+def _comparison(replicas: Sequence[Holding]) -> str:
+    """Say whether the replicas, of which there is at least one, have the same version."""
+    versions = Counter(frozenset(each.dots) for each in replicas).most_common()
+    commonest_dots, commonest_count = versions[0]
+    if len(versions) > 1:
+        _, second_count = versions[1]
+        if commonest_count == second_count:
+            return "the replicas have different versions"
+        others = [each.node for each in replicas if set(each.dots) != commonest_dots]
+        return f"{_and(others)} {_has(others)} another version than the others"
+    if not commonest_dots:
+        return "no replica has this key"
+    if len(replicas) == 1:
+        return "the only replica that answered has it"
+    how_many = "both" if len(replicas) == 2 else f"all {len(replicas)}"
+    return f"{how_many} replicas that answered have the same"
 
 
 def _and(names: Sequence[str]) -> str:

@@ -37,11 +37,13 @@ class ConsolePage(Resource):
         """
         if self.node.has_cluster:
             age_s = max(age_s, min(AGE_S_MAX, len(self.node.view.nodes) / NODES_PER_S))
-        key, now_s = (request.user, repr(message)), self.node.environment.clock.monotonic()
-        at_s, answer = self._cache.pop(key, (0.0, None))
-        if not isinstance(answer, kind) or now_s - at_s >= age_s:
-            at_s, answer = now_s, await self.ask(request, message, kind)
+        key = (request.user, repr(message))
+        now_s = self.node.environment.clock.monotonic()
+        asked_at_s, answer = self._cache.pop(key, (0.0, None))
+        if not isinstance(answer, kind) or now_s - asked_at_s >= age_s:
+            asked_at_s = now_s
+            answer = await self.ask(request, message, kind)
         while len(self._cache) >= CACHED_MAX:
             del self._cache[next(iter(self._cache))]
-        self._cache[key] = at_s, answer
+        self._cache[key] = asked_at_s, answer
         return answer

@@ -63,7 +63,8 @@ def in_order(siblings: Iterable[Sibling]) -> list[Sibling]:
 
 def distinct(values: Iterable[Sibling]) -> list[Sibling]:
     """Return one sibling per value. The siblings of a counter, set or map form a single value."""
-    return list({data_type_of(each) or each.dot: each for each in in_order(values)}.values())
+    newest = {data_type_of(each) or each.dot: each for each in in_order(values)}
+    return list(newest.values())
 
 
 def sibling_document(
@@ -74,11 +75,12 @@ def sibling_document(
     now_ms: int,
 ) -> dict[str, Any]:
     """Return everything that the console shows of one sibling. ``values`` are the key's values."""
-    data_type, parts = data_type_of(sibling), None
+    data_type = data_type_of(sibling)
+    parts = None
     shown = text_of(sibling, properties)
     if sibling.value is None:
         shown = ValueText("", "deleted")
-    elif all(each.write_id != sibling.write_id for each in values):
+    elif sibling.write_id not in {each.write_id for each in values}:
         shown = ValueText("", "expired") if data_type else shown._replace(form="expired")
     elif data_type:
         shown = shown._replace(form="bytes")
@@ -86,17 +88,17 @@ def sibling_document(
             with suppress(*_BAD_STATE):
                 parts = data_types.document(merged_state(values, data_type), data_type)
                 shown = ValueText("", data_type)
-    held = fields_of(sibling)
+    stored_fields = fields_of(sibling)
     return {
         "dot": dot_text(sibling.dot),
         **_times(routing, sibling, now_ms),
         "bytes": len(sibling.value or b""),
-        "content_type": held.get(fields.CONTENT_TYPE, b"").decode(errors="replace"),
+        "content_type": stored_fields.get(fields.CONTENT_TYPE, b"").decode(errors="replace"),
         "headers": [
-            (header + name.removeprefix(start), value.decode(errors="replace"))
-            for name, value in held.items()
-            for start, header in _HEADERS.items()
-            if name.startswith(start)
+            (header + name.removeprefix(prefix), value.decode(errors="replace"))
+            for name, value in stored_fields.items()
+            for prefix, header in _HEADERS.items()
+            if name.startswith(prefix)
         ],
         "form": shown.form,
         "codec": shown.codec,
@@ -114,9 +116,9 @@ def row(routing: bytes, stored: bytes, properties: BucketProperties, now_ms: int
     has_one_winner = concurrency_of(routing, properties) == "last_write_wins"
     values = visible_values(record, now_ms, has_one_winner)
     shown = in_order(distinct(values))
-    found = {"key": quote(routing.partition(SEPARATOR)[2], safe=""), "values": len(shown)}
+    columns = {"key": quote(routing.partition(SEPARATOR)[2], safe=""), "values": len(shown)}
     if not shown:
-        return found | {"text": "", "form": "deleted"}
+        return columns | {"text": "", "form": "deleted"}
     newest = shown[-1]
     text, form, *_ = text_of(newest, properties)
     if (data_type := data_type_of(newest)) in DATA_TYPES:
@@ -125,7 +127,7 @@ def row(routing: bytes, stored: bytes, properties: BucketProperties, now_ms: int
             text, form = msgspec.json.encode(value).decode(), data_type
     if len(text) > PREVIEW_CHARACTERS_MAX:
         text = text[:PREVIEW_CHARACTERS_MAX] + "…"
-    return found | {"text": text, "form": form, **_times(routing, newest, now_ms)}
+    return columns | {"text": text, "form": form, **_times(routing, newest, now_ms)}
 
 
 def _times(routing: bytes, sibling: Sibling, now_ms: int) -> dict[str, Any]:

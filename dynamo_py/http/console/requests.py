@@ -40,9 +40,9 @@ class RequestsPage(ConsolePage):
         return json_response(_document(found))
 
 
-def _document(found: Activity) -> dict[str, Any]:
+def _document(activity: Activity) -> dict[str, Any]:
     """Return the request stats as a JSON document, both in total and for each node."""
-    nodes = found.nodes
+    nodes = activity.nodes
     return {
         "all": _stats_of(nodes),
         "nodes": [{"name": node.node, **_stats_of([node])} for node in nodes],
@@ -75,7 +75,7 @@ def _document(found: Activity) -> dict[str, Any]:
             }
             for node, each in latest_slow(nodes)
         ],
-        "silent": found.silent,
+        "silent": activity.silent,
     }
 
 
@@ -98,9 +98,9 @@ def _errors(nodes: Sequence[NodeActivity]) -> list[dict[str, Any]]:
 
     The kind that occurred most recently comes first.
     """
-    found = [(error.age_ms, node.node, error) for node in nodes for error in node.errors]
+    errors = [(error.age_ms, node.node, error) for node in nodes for error in node.errors]
     kinds: dict[str, dict[str, Any]] = {}
-    for age_ms, node, error in sorted(found):
+    for age_ms, node, error in sorted(errors):
         first = {"kind": error.kind, "count": 0, "age_ms": age_ms, "last": error.last, "node": node}
         kinds.setdefault(error.kind, first)["count"] += error.errors
     return list(kinds.values())

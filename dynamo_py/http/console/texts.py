@@ -68,8 +68,14 @@ def value_text(data: bytes, fields: Mapping[str, bytes], codec: str) -> ValueTex
     charset = declared[1] if declared else "utf-8"
     if codec == "json":
         with suppress(InvalidRequest, UnicodeError):
-            _check_json(text := data.decode())
+            text = data.decode()
+            _check_json(text)
             return ValueText(text, "text", "json")
+    return _plain_text(data, charset)
+
+
+def _plain_text(data: bytes, charset: str) -> ValueText:
+    """Decode ``data`` if the text encodes to the same bytes again, and otherwise show it in hex."""
     try:
         if codecs.lookup(charset).name in _SLOW_CHARSETS:
             return _hex(data)
@@ -93,7 +99,7 @@ def _cbor_text(data: bytes) -> ValueText:
     cbor = codec_named("cbor")
     value = cbor.decode(data)
     text = _dumps(value)
-    text.encode()
+    text.encode()  # Rejects lone surrogates.
     is_exact = cbor.encode(json.loads(text)) == cbor.encode(value)
     return ValueText(text, "text" if is_exact else "cbor", "cbor")
 
@@ -113,9 +119,13 @@ def for_editor(value: ValueText) -> str:
     """Return the text that the console shows for ``value``. JSON is indented."""
     if value.codec == "raw":
         return value.text
-    parts, depth = [], 0
+    parts = []
+    depth = 0
     for token in _TOKEN.findall(value.text):
-        depth += (token in ("[", "{")) - (token in ("]", "}"))
+        if token in ("[", "{"):
+            depth += 1
+        elif token in ("]", "}"):
+            depth -= 1
         line = "\n" + "  " * min(depth, INDENTS_MAX)
         if token in ("[", "{", ","):
             parts.append(token + line)
@@ -171,10 +181,12 @@ def merged(values: Sequence[ValueText], resolver: str) -> str | None:
             return text
         decoded = [json.loads(each.text) for each in values]
         exact = partial(json.loads, parse_float=Decimal)
-        if [exact(each.text) for each in values] != [exact(_dumps(each)) for each in decoded]:
+        stored = [exact(each.text) for each in values]
+        rewritten = [exact(_dumps(each)) for each in decoded]
+        if stored != rewritten:  # Decoding has rounded a number.
             return None
         text = _dumps(resolve(decoded))
-        text.encode()
+        text.encode()  # Rejects lone surrogates.
         return for_editor(first._replace(text=text))
     except (InvalidRequest, ValueError, ArithmeticError, RecursionError):
         return None

@@ -141,7 +141,7 @@ class HttpConnection:
         """When the connection became idle, or when the current request started to arrive."""
         self._is_trickling = False
         """Whether the socket accumulates data before a read, because of `TRICKLE_S`."""
-        self._closes_at_s: float | None = None
+        self._closes_at_s: float | None = None  # Set once a request has been refused.
 
     @property
     def held_bytes(self) -> int:
@@ -177,19 +177,14 @@ class HttpConnection:
         """
         parser = self._parser
         was_between = parser.stage is Stage.BETWEEN
-        found = parser.feed(data)
-        if found or was_between:
+        completed = parser.feed(data)
+        if completed or was_between:
             self._since_s = self._monotonic()
             if self._is_trickling:
-                self._is_trickling = False
-                self.connection.gather(1)
+                self._stop_gathering()
         elif len(data) < TRICKLE_BYTES and self._closes_at_s is None:
-            now_s = self._monotonic()
-            if now_s - self._since_s > TRICKLE_S:
-                self._is_trickling = True
-                self.connection.gather(min(parser.missing_bytes or TRICKLE_BYTES, TRICKLE_BYTES))
-                self.sweep_at_s = min(self.sweep_at_s, now_s + TRICKLE_CHECK_S)
-        self._waiting += found
+            self._gather_if_trickling()
+        self._waiting += completed
         if parser.stage is Stage.BODY and not self._is_quota_requested:
             self._request_quota(parser.body_bytes)
         self._serve_waiting()
@@ -197,6 +192,20 @@ class HttpConnection:
         if self._is_full or self._waits_for_quota:
             self._is_paused = True
             raise Paused
+
+    def _gather_if_trickling(self) -> None:
+        """Let the socket accumulate data before the next read, if `TRICKLE_S` has passed."""
+        now_s = self._monotonic()
+        if now_s - self._since_s > TRICKLE_S:
+            self._is_trickling = True
+            missing_bytes = self._parser.missing_bytes or TRICKLE_BYTES
+            self.connection.gather(min(missing_bytes, TRICKLE_BYTES))
+            self.sweep_at_s = min(self.sweep_at_s, now_s + TRICKLE_CHECK_S)
+
+    def _stop_gathering(self) -> None:
+        """Read every byte as soon as it arrives again."""
+        self._is_trickling = False
+        self.connection.gather(1)
 
     def _request_quota(self, size_bytes: int) -> None:
         """If the body is large, request upload quota and stop reading until it is granted."""
@@ -281,7 +290,8 @@ class HttpConnection:
         current, body = self._current, response.body
         assert current is not None, "asked"
         assert not isinstance(body, bytes), "in pieces"
-        takes_chunks, self._idle_s = current.takes_chunks, IDLE_S
+        takes_chunks = current.takes_chunks
+        self._idle_s = IDLE_S
         self._send(self._head(current, response, None))
         if response.is_event_stream and self._has_client_ended:
             self.close()
@@ -299,7 +309,7 @@ class HttpConnection:
                     self._send(LAST_CHUNK)
         self._streaming = None
         self._since_s = self._monotonic()  # Do not log the time spent streaming as a slow request.
-        current.is_last |= not takes_chunks
+        current.is_last |= not takes_chunks  # Without chunks, only closing marks the body's end.
         self._finish(current)
 
     def _head(self, current: ParsedRequest, response: HttpResponse, length: int | None) -> bytes:
@@ -423,13 +433,13 @@ class HttpConnection:
         self.sweep_at_s = now_s + (TRICKLE_CHECK_S if self._is_trickling else HEAD_S)
         # Headers and chunked bodies end with a newline, so the request may be complete now.
         if self._is_trickling and self.connection.may_contain(b"\n"):
-            self._is_trickling = False
-            self.connection.gather(1)
+            self._stop_gathering()
         if self.is_idle and not self._waits_for_quota:
             is_between = self._parser.stage is Stage.BETWEEN
-            timeout_s = (
-                self._idle_s if is_between else HEAD_S + self._parser.held_bytes / BODY_BYTES_PER_S
-            )
+            if is_between:
+                timeout_s = self._idle_s
+            else:
+                timeout_s = HEAD_S + self._parser.held_bytes / BODY_BYTES_PER_S
             deadline_s = self._since_s + timeout_s
             if now_s <= deadline_s:
                 self.sweep_at_s = min(self.sweep_at_s, deadline_s)

@@ -114,12 +114,10 @@ class RequestParser:
 
     def _cache_head(self, head: bytes | memoryview) -> None:
         """Cache the headers of a GET, if the input contained exactly that one complete request."""
-        headers, is_complete = self._headers, self.stage is Stage.BETWEEN and not self.is_ended
-        if (
-            is_complete
-            and headers.keys().isdisjoint(_UNCACHEABLE_HEADERS)
-            and not _has_body(headers)
-        ):
+        headers = self._headers
+        is_complete = self.stage is Stage.BETWEEN and not self.is_ended
+        is_cacheable = headers.keys().isdisjoint(_UNCACHEABLE_HEADERS)
+        if is_complete and is_cacheable and not _has_body(headers):
             self._cached_head, self._cached_headers = bytes(head), headers
 
     def _parse(self, data: bytes | memoryview) -> list[ParsedRequest | HttpError]:
@@ -128,8 +126,9 @@ class RequestParser:
         while not self.is_ended:
             try:
                 self._parser.feed_data(data)
-            except HttpParserUpgrade as stop:
-                data = data[stop.args[0] :]
+            except HttpParserUpgrade as upgrade:
+                parsed_bytes = upgrade.args[0]
+                data = data[parsed_bytes:]
                 self._resume_after_upgrade()
             except HttpParserError as error:
                 if not self.is_ended:  # Ignore data that follows `Connection: close`.
@@ -285,16 +284,17 @@ class RequestParser:
         therefore creates a new parser, and feeds it synthetic headers that only declare the length
         of the body.
         """
-        method, before = self._parser.get_method(), (self._target, self._headers, self._head_bytes)
+        method = self._parser.get_method()
+        real_head = (self._target, self._headers, self._head_bytes)
         keeps_open = self._parser.should_keep_alive()
         self._parser = HttpRequestParser(self)
         if self.stage is Stage.BODY:
-            length = before[1].get("content-length")
+            length = self._headers.get("content-length")
             framing = f"Content-Length: {length}" if length else "Transfer-Encoding: chunked"
             closing = "" if keeps_open else "Connection: close\r\n"
             head = f"{method.decode()} / HTTP/1.1\r\nHost: -\r\n{closing}{framing}\r\n\r\n"
             self._parser.feed_data(head.encode())
-            self._target, self._headers, self._head_bytes = before
+            self._target, self._headers, self._head_bytes = real_head
             self.is_continue_awaited = "expect" in self._headers
 
 

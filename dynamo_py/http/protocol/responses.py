@@ -26,6 +26,10 @@ _ALREADY_COMPRESSED = re.compile(
 _TAG = re.compile(r'(?im)^(etag: "[^"\r\n]*)"')
 _STATUS_LINES = {status.value: f"HTTP/1.1 {status} {status.phrase}" for status in HTTPStatus}
 _WITHOUT_BODY = (204, 304)
+_DAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
+_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
+_GZIP_FORMAT = zlib.MAX_WBITS + 16
+"""The ``wbits`` with which zlib writes a gzip header and trailer."""
 _LINE_ENDS = re.compile(r"[\r\n\0]+")
 
 
@@ -33,11 +37,8 @@ _LINE_ENDS = re.compile(r"[\r\n\0]+")
 def http_date(seconds: int) -> str:
     """Format a Unix time as an HTTP date."""
     at = time.gmtime(seconds)
-    day = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")[at.tm_wday]
-    month = (
-        *("Jan", "Feb", "Mar", "Apr", "May", "Jun"),
-        *("Jul", "Aug", "Sep", "Oct", "Nov", "Dec"),
-    )[at.tm_mon - 1]
+    day = _DAYS[at.tm_wday]
+    month = _MONTHS[at.tm_mon - 1]
     return f"{day}, {at.tm_mday:02} {month} {at.tm_year:04} {time.strftime('%H:%M:%S', at)} GMT"
 
 
@@ -114,6 +115,6 @@ def compressed(response: HttpResponse) -> HttpResponse:
     lines = _TAG.sub(rf'\1{GZIP_TAG}"', header_lines(response))
     if response.status in _WITHOUT_BODY:
         return HttpResponse(response.status, lines=lines)
-    compressor = zlib.compressobj(1, wbits=zlib.MAX_WBITS + 16)
+    compressor = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP_FORMAT)
     body = compressor.compress(response.body) + compressor.flush()
     return HttpResponse(response.status, body, lines=f"{lines}Content-Encoding: gzip\r\n")

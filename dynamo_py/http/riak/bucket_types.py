@@ -35,7 +35,8 @@ class BucketTypes(Resource):
     @route("GET", _PATH, {200: PROPERTIES})
     async def get_type(self, request: HttpRequest) -> HttpResponse:
         """Get the properties of a bucket type."""
-        view, name = view_of(self.node), request.parameters["type"]
+        view = view_of(self.node)
+        name = request.parameters["type"]
         require_type(self.node, request, name)
         bucket = bucket_of("", name)
         if bucket:
@@ -46,10 +47,12 @@ class BucketTypes(Resource):
     @route("PUT", _PATH, {204: DONE}, body=SET_PROPERTIES)
     async def set_type(self, request: HttpRequest) -> HttpResponse:
         """Create a bucket type, or change its properties."""
-        view, name = view_of(self.node), request.parameters["type"]
+        view = view_of(self.node)
+        name = request.parameters["type"]
         if name == DEFAULT_TYPE:
             raise HttpError(403, "the default type cannot be changed: set its buckets' properties")
-        bucket, wanted = bucket_of("", name), wanted_in(request)
+        bucket = bucket_of("", name)
+        wanted = wanted_in(request)
         check_as(SetBucket(bucket), self.node, request)
         entry = view.buckets.get(bucket)
         held = view.buckets.properties_of(bucket) if entry is None else entry.properties
@@ -70,12 +73,14 @@ def _check(wanted: dict[str, Any], kept: dict[str, Any], *, is_new: bool) -> Non
     data_type = wanted.get("datatype", kept.get("datatype"))
     if data_type is not None and data_type not in IN_STORE:
         raise HttpError(400, f"datatype: {', '.join(IN_STORE)}, not {data_type!r}")
-    if data_type is not None and (
-        wanted.get("allow_mult") is False or wanted.get("last_write_wins") is True
-    ):
+    forbids_siblings = wanted.get("allow_mult") is False or wanted.get("last_write_wins") is True
+    if data_type is not None and forbids_siblings:
         raise HttpError(409, "a type with a datatype has allow_mult=true")
+    if is_new:
+        return
     for name in _FIXED:
-        if not is_new and name in wanted and (wanted[name] or None) != (kept.get(name) or None):
+        # A property that is false equals a property that is unset.
+        if name in wanted and (wanted[name] or None) != (kept.get(name) or None):
             raise HttpError(409, f"{name} stays as it was when the type was made")
 
 

@@ -22,10 +22,10 @@ def validator_s(record: Record) -> int:
 
     No earlier value of the key was served with this date.
     """
-    seconds = [milliseconds(timestamp_of(each)) // 1000 for each in record.superseded]
+    earlier_writes_s = [milliseconds(timestamp_of(each)) // 1000 for each in record.superseded]
     # If the record has dropped older writes from its history, they may be from the same second.
-    date_s = seconds[0] if len(seconds) >= ATTEMPTS_MAX else -1
-    for written_s in (*seconds, milliseconds(record.timestamp()) // 1000):
+    date_s = earlier_writes_s[0] if len(earlier_writes_s) >= ATTEMPTS_MAX else -1
+    for written_s in (*earlier_writes_s, milliseconds(record.timestamp()) // 1000):
         date_s = following_s(date_s, written_s)
     return date_s
 
@@ -43,6 +43,8 @@ def delay_s(since_s: float, date_s: int, now_ms: int) -> float:
     clients send the current time instead of ``Last-Modified``. A date in the future causes no wait.
     """
     now_s = now_ms // 1000
-    if following_s(date_s, now_s) > since_s or since_s > max(now_s, date_s):
+    is_dated_later = following_s(date_s, now_s) > since_s
+    is_in_future = since_s > max(now_s, date_s)
+    if is_dated_later or is_in_future:
         return 0.0
-    return 1 - now_ms % 1000 / 1000
+    return 1 - now_ms % 1000 / 1000  # Until the next second starts.

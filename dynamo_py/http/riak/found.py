@@ -81,13 +81,15 @@ class RiakObject:
         self.is_deleted = bool(record.siblings) and not siblings
         """Whether the key has no value, but still has a tombstone or an expired value."""
         self.context = encode_context(record.context()) if record.siblings else b""
-        self._vclock, count = self.context, len(siblings)
+        self._vclock = self.context
+        count_before_merge = len(siblings)
         if properties.resolver == BY_FIELD:
             siblings = merged_by_field(siblings)
             self._vclock = _with_small_baseline(self.context, record, siblings)
         self.validator_s = 0
         """In a strong bucket, the date that conditions are compared with; otherwise 0."""
-        if record.vector.number and len(siblings) == 1:
+        is_strong = record.vector.number != 0
+        if is_strong and len(siblings) == 1:
             self.validator_s = dates.validator_s(record)
             dated = timestamp_at(self.validator_s * 1000)
             siblings = (msgspec.structs.replace(siblings[0], timestamp=dated),)
@@ -97,7 +99,9 @@ class RiakObject:
             self.values += _merged(siblings, now_ms)
         else:
             self.values = [_value_of(siblings[0], now_ms, properties)] if siblings else []
-        if len(siblings) < count:  # An older sibling that arrives late also changes the value.
+        if len(siblings) < count_before_merge:
+            # An older sibling that arrives late also changes the merged value, so the ETag must
+            # depend on all siblings.
             self.values = [msgspec.structs.replace(self.values[0], tag=self._tag_of_all())]
 
     def _tag_of_all(self) -> str:
@@ -124,16 +128,17 @@ class RiakObject:
         """
         if not has_conditions(request.headers):
             return None
-        headers, about = request.headers, value or self
-        modified_s = self.validator_s or about.modified_s
-        return refusal(headers, tag=about.tag, modified_s=modified_s, is_read=is_read)
+        subject = value or self
+        modified_s = self.validator_s or subject.modified_s
+        return refusal(request.headers, tag=subject.tag, modified_s=modified_s, is_read=is_read)
 
     def response(self, request: HttpRequest, up: str) -> HttpResponse:
         """Return the HTTP response for a get, or for a write with ``returnbody=true``.
 
         ``up`` is the bucket's URL path, which the response links to.
         """
-        lines, values = "", self.values
+        lines = ""
+        values = self.values
         if self.context:
             lines = f"X-Riak-Vclock: {b2a_base64(self._vclock, newline=False).decode()}\r\n"
         if "vtag" in request.query:
@@ -148,6 +153,12 @@ class RiakObject:
             status = self.refusal(request, is_read=True, value=value) or 200
             lines += f'{value.lines}ETag: "{value.tag}"\r\n{_link(value, up)}{_VALUE_HEADERS}'
             return HttpResponse(status, b"" if status == 412 else value.body, lines=lines)
+        return self._siblings_response(request, values, up, lines)
+
+    def _siblings_response(
+        self, request: HttpRequest, values: list[RiakValue], up: str, lines: str
+    ) -> HttpResponse:
+        """Return the response for several ``values``. ``lines`` are the header lines so far."""
         status = self.refusal(request, is_read=True) or 300
         modified = http_date(self.modified_s)
         lines += f'ETag: "{self.tag}"\r\nLast-Modified: {modified}\r\n'
@@ -177,6 +188,7 @@ def found_in(reply: Fetched, properties: BucketProperties) -> RiakObject:
     stored = reply.record
     if stored is not None and len(stored) <= CACHED_BYTES_MAX:
         cached = _cached_object(stored, properties)
+        # The dates of a cached object are not capped at the current time. See `_modified_s`.
         if cached is not None and cached.modified_s * 1000 <= reply.now_ms:
             return cached
     return RiakObject(stored, reply.now_ms, properties)
@@ -190,21 +202,23 @@ def _cached_object(stored: bytes, properties: BucketProperties) -> RiakObject | 
 
 def _value_of(sibling: Sibling, now_ms: int, properties: BucketProperties) -> RiakValue:
     body = sibling.value or b""
-    held: Mapping[str, bytes] = {}
+    metadata: Mapping[str, bytes] = {}
     if type(sibling) is SiblingWithFields:
         if data_type_of(sibling):
             return _merged((sibling,), now_ms)[0]
-        held = dict(sibling.fields)
+        metadata = dict(sibling.fields)
     modified_s = _modified_s(sibling, now_ms)
-    kind = _text(held, fields.CONTENT_TYPE) if held else ""
+    kind = _text(metadata, fields.CONTENT_TYPE) if metadata else ""
     lines = (
         f"Content-Type: {kind or _guessed_type(body, properties)}\r\n"
         f"Last-Modified: {http_date(modified_s)}\r\n"
     )
-    if not held:
+    if not metadata:
         return RiakValue(body, dot_text(sibling.dot), modified_s, lines)
-    lines += "".join([f"{clean(name)}: {clean(value)}\r\n" for name, value in _from_fields(held)])
-    return RiakValue(body, dot_text(sibling.dot), modified_s, lines, _text(held, fields.LINKS))
+    lines += "".join(
+        [f"{clean(name)}: {clean(value)}\r\n" for name, value in _from_fields(metadata)]
+    )
+    return RiakValue(body, dot_text(sibling.dot), modified_s, lines, _text(metadata, fields.LINKS))
 
 
 def _data_type_of(sibling: Sibling) -> str:
@@ -253,12 +267,12 @@ def _guessed_type(body: bytes, properties: BucketProperties) -> str:
     return TEXT
 
 
-def _text(held: Mapping[str, bytes], name: str) -> str:
-    return clean(held.get(name, b"").decode("latin-1"))
+def _text(metadata: Mapping[str, bytes], name: str) -> str:
+    return clean(metadata.get(name, b"").decode("latin-1"))
 
 
-def _from_fields(held: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
-    for name, value in held.items():
+def _from_fields(metadata: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
+    for name, value in metadata.items():
         text = value.decode("latin-1")
         if name == fields.CONTENT_ENCODING:
             yield "Content-Encoding", text

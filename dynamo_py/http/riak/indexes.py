@@ -129,9 +129,11 @@ class Indexes(Lists):
 
     async def _found(self, request: HttpRequest, search: _Search) -> AsyncIterator[list[Entry]]:
         """Query the nodes' secondary indexes, and yield the results page by page."""
-        wait_s, start = timeout_s_of(request.query, LIST_S), search.start
+        wait_s = timeout_s_of(request.query, LIST_S)
+        start = search.start
         while start is not None:
-            reply, asked = AwaitedReply(), search.find_request(start)
+            reply = AwaitedReply()
+            asked = search.find_request(start)
             self.node.take_request(asked, timeout_s=wait_s, user=request.user, on_reply=reply)
             page = expected(FoundPage, await reply.wait(), asked)
             yield search.entries_in(page)
@@ -170,7 +172,8 @@ class Query(NamedTuple):
 
 def query_in(request: HttpRequest) -> Query:
     """Parse the index query in a request. Raises `HttpError` 400 if it is invalid."""
-    parameters, asked = request.parameters, request.query
+    parameters = request.parameters
+    asked = request.query
     field = parameters["field"].lower()
     check_choices(asked)
     first = _term(field, key_of(parameters["first"]))
@@ -178,7 +181,8 @@ def query_in(request: HttpRequest) -> Query:
     if "last" in parameters:
         last = _term(field, key_of(parameters["last"]))
     has_terms = is_chosen(asked, "return_terms") and "last" in parameters and field not in _BY_KEY
-    results_max, after = _results_max(asked), _after(asked, field)
+    results_max = _results_max(asked)
+    after = _after(asked, field)
     if field == "$bucket":
         first, last = b"", None
     regex = TermRegex(asked["term_regex"]) if asked.get("term_regex") else None
@@ -198,7 +202,7 @@ def _term(field: str, text: bytes) -> Term:
     if field.endswith("_int"):
         if _NUMBER.fullmatch(text) is None:
             raise HttpError(400, f"{field}: {text_of(text[:40])} is no whole number")
-        return int(text, 16)
+        return int(text, 16)  # See `Term`.
     if not field.endswith("_bin") and field not in _BY_KEY:
         raise HttpError(400, f"{field}: an index ends in _bin or _int, or is $key or $bucket")
     return text
@@ -300,13 +304,14 @@ class _Search:
         if self.query.after is None:
             return b""
         term, key = self.query.after
-        head = entry_of(term_of(term) or b"", b"")
+        head = _head_of(term)
         return head if is_truncated(head) else head + key
 
     def find_request(self, start: bytes) -> Find:
         """Return the request for the index entries after ``start``."""
         query = self.query
-        low, high = term_of(query.first) or b"", b"" if query.last is None else term_of(query.last)
+        low = term_of(query.first) or b""
+        high = b"" if query.last is None else term_of(query.last)
         limit = query.results_max or FOUND_PAGE
         name = fields.INDEX + query.field
         bounds = [Condition("literal", low, high or b"")]
@@ -314,22 +319,16 @@ class _Search:
 
     def entries_in(self, page: FoundPage) -> list[Entry]:
         """Return the results in one reply from the index. See `_collect`."""
-        name, entries = fields.INDEX + self.query.field, list[Entry]()
+        name = fields.INDEX + self.query.field
+        entries: list[Entry] = []
         # A record appears once for each of its terms, and may have thousands. Parse it only once.
         heads: dict[tuple[bytes, bytes], set[bytes]] = {}
         for routing, record, position in zip(page.keys, page.records, page.positions, strict=True):
             key = split_routing_key(routing)[1]
             heads.setdefault((key, record), set()).add(position.removesuffix(key))
-        for (key, record), wanted in heads.items():
-            contents = [
-                content
-                for sibling in decode_record(record).siblings
-                if type(sibling) is SiblingWithFields
-                for field, content in sibling.fields
-                if field == name
-            ]
-            terms = _stored_terms(self.query.field, contents)
-            entries += ((t, key) for t in terms if entry_of(term_of(t) or b"", b"") in wanted)
+        for (key, record), matching_heads in heads.items():
+            terms = _stored_terms(self.query.field, _field_contents(record, name))
+            entries += [(term, key) for term in terms if _head_of(term) in matching_heads]
         return self._collect(sorted(entries))
 
     @property
@@ -348,9 +347,27 @@ class _Search:
         """Return whether the partition's keys after ``next_start`` can be skipped."""
         if next_start is None or not self.is_by_key:
             return False
-        next_key, last = next_start[len(self._prefix) :], self.query.last
+        next_key = next_start[len(self._prefix) :]
+        last = self.query.last
         is_after_page = self._end is not None and next_key >= self._end[1]
-        return is_after_page or (isinstance(last, bytes) and next_key >= last)
+        is_after_range = isinstance(last, bytes) and next_key >= last
+        return is_after_page or is_after_range
+
+
+def _head_of(term: Term) -> bytes:
+    """Return the part of an index position that precedes the key."""
+    return entry_of(term_of(term) or b"", b"")
+
+
+def _field_contents(record: bytes, name: str) -> list[bytes]:
+    """Return the content of the field ``name`` in each sibling that has that field."""
+    return [
+        content
+        for sibling in decode_record(record).siblings
+        if type(sibling) is SiblingWithFields
+        for field, content in sibling.fields
+        if field == name
+    ]
 
 
 def _stored_terms(field: str, contents: list[bytes]) -> set[Term]:

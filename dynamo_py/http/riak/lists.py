@@ -144,20 +144,21 @@ class Lists(Resource):
         wait_s = timeout_s_of(request.query, LIST_S)
         waiting = ArcQueue(view_of(self.node).ring.partitions, {})
         while waiting:
-            asked: list[tuple[range, bytes, Message, AwaitedReply]] = []
-            while waiting and len(asked) < PARTITIONS_IN_FLIGHT_MAX:
-                (arc, start), reply = waiting.take(), AwaitedReply()
+            in_flight: list[tuple[range, bytes, Message, AwaitedReply]] = []
+            while waiting and len(in_flight) < PARTITIONS_IN_FLIGHT_MAX:
+                arc, start = waiting.take()
+                reply = AwaitedReply()
                 sent = replace(message(arc.start, start), further=len(arc) - 1)
                 self.node.take_request(sent, timeout_s=wait_s, user=request.user, on_reply=reply)
-                asked.append((arc, start, sent, reply))
-            found: list[Found] = []
-            for arc, start, question, reply in asked:
+                in_flight.append((arc, start, sent, reply))
+            items: list[Found] = []
+            for arc, start, asked, reply in in_flight:
                 page = await reply.wait()
-                more, next_start = found_in(page, question)
-                found += more
+                page_items, next_start = found_in(page, asked)
+                items += page_items
                 assert isinstance(page, ScanPage | KeyCounts)
                 waiting.put_back(arc, start, advance_of(page)._replace(next_start=next_start))
-            yield found
+            yield items
 
 
 def _list_mode(request: HttpRequest, field: str) -> str | None:

@@ -169,11 +169,14 @@ class Objects(Resource):
         response = await self._store(request, key, status=201)
         bucket, bucket_type = request.parameters["bucket"], request.parameters.get("type")
         path = path_of(bucket, key, bucket_type) if bucket_type else path_of(bucket, key)
-        response.status, response.headers = 201, {**dict(response.headers), "Location": path}
+        response.status = 201
+        response.headers = {**dict(response.headers), "Location": path}
         return response
 
     async def _store(self, request: HttpRequest, name: bytes, *, status: int) -> HttpResponse:
-        target, query = requested_bucket(self.node, request), request.query
+        """Store the request's body. ``status`` applies if the response returns the value."""
+        target = requested_bucket(self.node, request)
+        query = request.query
         key = prefixed_key(target.prefix, name)
         fields = fields_of(request)
         check_choices(query)
@@ -181,14 +184,16 @@ class Objects(Resource):
         if codec := properties.codec:
             check_key(key, self.node, request)
             await self.decode(request, partial(check_readable, request.body, target.bucket, codec))
-        context, before = context_and_baseline(request)
+        context, baseline = context_and_baseline(request)
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
 
-        async def put(seen: bytes) -> None:
-            named = fields
+        async def put(replaced: bytes) -> None:
+            all_fields = fields
             if context and properties.resolver == BY_FIELD:
-                named = fields | await self._field_times(request, key, context, before)
-            await self.put(request, key, request.body, seen, if_absent=if_absent, fields=named)
+                all_fields = fields | await self._field_times(request, key, context, baseline)
+            await self.put(
+                request, key, request.body, replaced, if_absent=if_absent, fields=all_fields
+            )
 
         try:
             if _is_conditional(request):
@@ -205,9 +210,8 @@ class Objects(Resource):
             raise
         if not is_chosen(query, "returnbody"):
             return HttpResponse(204)
-        stored = (await self._read(request, key)).response(
-            _without_conditions(request), target.path
-        )
+        current = await self._read(request, key)
+        stored = current.response(_without_conditions(request), target.path)
         if stored.status == 200:
             stored.status = status if stored.body else 204
         return stored
@@ -223,7 +227,8 @@ class Objects(Resource):
         """Delete the versions that `X-Riak-Vclock` identifies, or by default all versions."""
         prefix = requested_bucket(self.node, request).prefix
         key = prefixed_key(prefix, key_of(request.parameters["key"]))
-        context, is_conditional = context_of(request), _is_conditional(request)
+        context = context_of(request)
+        is_conditional = _is_conditional(request)
         deletes_all = is_strong(key) and context is None and not is_conditional
         delete = partial(self.put, request, key, None, replaces_all=deletes_all)
         if context is None or is_conditional:
@@ -233,17 +238,21 @@ class Objects(Resource):
         return HttpResponse(204)
 
     async def _field_times(
-        self, request: HttpRequest, key: bytes, context: bytes, before: Baseline | None
+        self, request: HttpRequest, key: bytes, context: bytes, baseline: Baseline | None
     ) -> dict[str, bytes]:
-        """Return the named field that records the changes in the body, if it is an object."""
+        """Return the metadata that records which fields of the body have changed since the read.
+
+        It is empty unless the body is an object. ``baseline`` describes the fields that the client
+        has read. If the context carries none, it is recovered from the stored record.
+        """
         check_key(key, self.node, request)
-        if before is None:
+        if baseline is None:
             if await self.decode(request, partial(members_of, request.body)) is None:
                 return {}
             reply = await self.get(request, key)
             recover = partial(by_field.recovered_baseline, context, reply, RAW)
-            before = await self.node.environment.offload(recover)
-        record = partial(by_field.recorded, before, RAW, request.body, request.body)
+            baseline = await self.node.environment.offload(recover)
+        record = partial(by_field.recorded, baseline, RAW, request.body, request.body)
         change = await self.decode(request, record)
         return {} if change is None else change.fields
 
@@ -261,8 +270,10 @@ class Objects(Resource):
         conditions may also hold for the new value, as ``If-Match: *`` does. So unless the request
         has its own context, the read and the check are retried until the timeout.
         """
-        given, environment = context_of(request), self.node.environment
-        monotonic, conflicts = environment.clock.monotonic, 0
+        given_context = context_of(request)
+        environment = self.node.environment
+        monotonic = environment.clock.monotonic
+        conflicts = 0
         since_s = unmodified_since_s(request.headers) if is_strong(key) else None
         end_s = monotonic() + timeout_s_of(request.query)
         while (started_s := monotonic()) < end_s:
@@ -275,25 +286,37 @@ class Objects(Resource):
                 if wait_s := delay_s(since_s, found.validator_s, reply.now_ms):
                     await trio.sleep(min(wait_s, max(0.0, end_s - monotonic())))
                     continue
-            if given is not None:
-                await write(given)
+            if given_context is not None:
+                await write(given_context)
                 return
             if is_delete and not found.values:
-                properties = self.node.view.buckets.properties_of_key(key)
-                if has_expired_value(reply):  # A replica that is cut off may have extended it.
-                    await write(found.context)
-                elif must_repeat(key, reply, write_quorum(request.query), properties):
-                    with suppress(ProtocolError):  # The key's primary runs an older release.
-                        await self.put(request, key, None, found.context, repeats_delete=True)
+                await self._delete_without_value(request, key, reply, found.context, write)
                 raise await self.not_found(request, key)
             with suppress(ConditionFailed):
                 await write(found.context if is_delete or is_strong(key) else b"")
                 return
-            now_s, conflicts = monotonic(), conflicts + 1
+            now_s = monotonic()
+            conflicts += 1
             if conflicts > 1:
                 pause_s = pause_s_max(conflicts, now_s - started_s, max(0.0, end_s - now_s))
                 await trio.sleep(environment.random.uniform(0, pause_s))
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
+
+    async def _delete_without_value(
+        self,
+        request: HttpRequest,
+        key: bytes,
+        reply: Fetched,
+        context: bytes,
+        delete: Callable[[bytes], Awaitable[object]],
+    ) -> None:
+        """Send the write that a delete may need even though ``reply`` shows no value."""
+        properties = self.node.view.buckets.properties_of_key(key)
+        if has_expired_value(reply):  # A replica that is cut off may have extended it.
+            await delete(context)
+        elif must_repeat(key, reply, write_quorum(request.query), properties):
+            with suppress(ProtocolError):  # The key's primary runs an older release.
+                await self.put(request, key, None, context, repeats_delete=True)
 
     def _check_conditions(self, request: HttpRequest, found: RiakObject) -> None:
         """Raise `HttpError` if the request's conditions do not hold for ``found``.
@@ -319,11 +342,14 @@ def _has_same_writes(given: bytes | None, current: bytes) -> bool:
 
     The version number of a strong key is ignored, because `expire` raises it without a write.
     """
-    if given is None or given == current:
-        return given == current
-    now = decode_context(current)
+    if given is None:
+        return False
+    if given == current:
+        return True
+    decoded = decode_context(current)
+    has_version_number = decoded.vector.number != 0
     try:
-        return bool(now.vector.number) and decode_context(given).seen == now.seen
+        return has_version_number and decode_context(given).seen == decoded.seen
     except InvalidRequest:
         return False
 

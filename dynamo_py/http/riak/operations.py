@@ -94,11 +94,8 @@ class _OperationBuilder:
                 self._add_map(name, operation)
 
     def _add_set(self, name: str, operation: Any) -> None:
-        if (
-            not isinstance(operation, dict)
-            or not operation
-            or operation.keys() - set(_SET_OPERATIONS)
-        ):
+        is_object = isinstance(operation, dict)
+        if not is_object or not operation or operation.keys() - set(_SET_OPERATIONS):
             raise _not_an_operation(operation, f"set: an object with {', '.join(_SET_OPERATIONS)}")
         for word, members in operation.items():
             several = members if word.endswith("_all") else [members]
@@ -110,7 +107,8 @@ class _OperationBuilder:
     def _add_map(self, name: str, operation: Any) -> None:
         if not isinstance(operation, dict) or operation.keys() - {"update", "remove"}:
             raise _not_an_operation(operation, 'map: {"update": {…}, "remove": […]}')
-        updates, removed = operation.get("update", {}), operation.get("remove", [])
+        updates = operation.get("update", {})
+        removed = operation.get("remove", [])
         removed = [removed] if isinstance(removed, str) else removed
         if not isinstance(updates, dict) or not isinstance(removed, list):
             raise _not_an_operation(operation, "map: an object to update, a list to remove")
@@ -190,15 +188,15 @@ def _value_of(state: TypeState, data_type: str) -> Any:
         return state.amount()
     if data_type != "map":
         return _members_of(state, "")
-    found: dict[str, Any] = {}
-    for name, types in sorted(state.types.items()):  # Sorting puts a map before its fields.
-        *maps, last = name.split(PATH_SEPARATOR)
-        inner = found
-        for each in maps:
-            inner = inner[f"{each}_map"]
+    root: dict[str, Any] = {}
+    for path, types in sorted(state.types.items()):  # Sorting puts a map before its fields.
+        *parent_names, field = path.split(PATH_SEPARATOR)
+        parent = root
+        for parent_name in parent_names:
+            parent = parent[f"{parent_name}_map"]
         for its_type in types:
-            inner[f"{last}_{its_type}"] = _field_value(state, name, its_type)
-    return found
+            parent[f"{field}_{its_type}"] = _field_value(state, path, its_type)
+    return root
 
 
 def _field_value(state: TypeState, name: str, its_type: str) -> Any:

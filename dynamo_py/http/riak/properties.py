@@ -64,10 +64,10 @@ def document_of(name: str, bucket: str, view: ClusterView) -> dict[str, Any]:
     """Return the properties of ``bucket`` in Riak's format. ``name`` is its name in Riak's API."""
     properties = view.buckets.properties_of(bucket)
     keeps_newest_only = properties.resolver == LAST_WRITE_WINS
-    quorums = {
-        field: _TEXTS.get(value := getattr(properties, field), value) or usual
-        for field, usual in _QUORUMS.items()
-    }
+    quorums = {}
+    for field, default in _QUORUMS.items():
+        count = getattr(properties, field)
+        quorums[field] = _TEXTS.get(count, count) or default
     return {
         "name": name,
         "n_val": view.ring.replicas,
@@ -100,6 +100,22 @@ def change_of(
     currently in effect. Raises `HttpError` 400 if a property is invalid.
     """
     _check_names(wanted, held.indexed)
+    _check_values(wanted, replicas)
+    quorums: dict[str, Any] = {
+        name: _count_of(name, wanted[name]) for name in _QUORUMS if name in wanted
+    }
+    http = _new_http_property(bucket, wanted, held)
+    return SetBucket(
+        bucket,
+        **quorums,
+        resolver=_new_resolver(wanted, held),
+        http=http,
+        keeps_indexes=None if http is None else True,
+    )
+
+
+def _check_values(wanted: dict[str, Any], replicas: int) -> None:
+    """Reject invalid flags, and invalid numbers in the properties that have no effect here."""
     for name in _FLAGS:
         if not isinstance(wanted.get(name, True), bool):
             raise HttpError(400, f"{name}: true or false, not {wanted[name]!r}")
@@ -108,31 +124,30 @@ def change_of(
         raise HttpError(400, f"n_val: 1 to {REPLICAS_MAX}, not {n_val!r}")
     for name in wanted.keys() & set(_IGNORED_QUORUMS):
         check_quorum(name, _count_of(name, wanted[name]), replicas)
-    resolver = None
+
+
+def _new_resolver(wanted: dict[str, Any], held: BucketProperties) -> str | None:
+    """Return the resolver that Riak's flags select: "" to unset it, or None to keep it."""
     if wanted.get("last_write_wins") or wanted.get("allow_mult") is False:
-        resolver = LAST_WRITE_WINS
-    elif held.resolver == LAST_WRITE_WINS and (
-        wanted.get("allow_mult") or wanted.get("last_write_wins") is False
-    ):
-        resolver = ""
-    quorums: dict[str, Any] = {
-        name: _count_of(name, wanted[name]) for name in _QUORUMS if name in wanted
-    }
-    others = wanted.keys() - {*_QUORUMS, "name", "allow_mult", "last_write_wins"}
-    http = None
-    if others:
-        before = msgspec.json.decode(held.http) if held.http else {}
-        kept = {**before, **{name: wanted[name] for name in sorted(others)}}
-        if type_of(bucket) in ("", bucket):
-            # Clients send back every property they read. Omit defaults to keep `Ring` replies
-            # small.
-            kept = {
-                name: value for name, value in kept.items() if _IGNORED_DEFAULTS.get(name) != value
-            }
-        http = msgspec.json.encode(kept).decode() if kept else ""
-    return SetBucket(
-        bucket, **quorums, resolver=resolver, http=http, keeps_indexes=http is not None or None
-    )
+        return LAST_WRITE_WINS
+    wants_siblings = wanted.get("allow_mult") or wanted.get("last_write_wins") is False
+    if wants_siblings and held.resolver == LAST_WRITE_WINS:
+        return ""
+    return None
+
+
+def _new_http_property(bucket: str, wanted: dict[str, Any], held: BucketProperties) -> str | None:
+    """Return the new JSON of the HTTP-only properties, or None if ``wanted`` has none of them."""
+    names = wanted.keys() - {*_QUORUMS, "name", "allow_mult", "last_write_wins"}
+    if not names:
+        return None
+    before = msgspec.json.decode(held.http) if held.http else {}
+    kept = {**before, **{name: wanted[name] for name in sorted(names)}}
+    inherits_from_type = type_of(bucket) not in ("", bucket)
+    if not inherits_from_type:
+        # Clients send back every property they read. Omit defaults to keep `Ring` replies small.
+        kept = {name: value for name, value in kept.items() if _IGNORED_DEFAULTS.get(name) != value}
+    return msgspec.json.encode(kept).decode() if kept else ""
 
 
 def _check_names(wanted: dict[str, Any], indexed: str) -> None:
@@ -203,7 +218,8 @@ class Properties(Resource):
         """Change the properties of a bucket."""
         bucket = requested_bucket(self.node, request).native
         check_as(SetBucket(bucket), self.node, request)
-        view, wanted = view_of(self.node), wanted_in(request)
+        view = view_of(self.node)
+        wanted = wanted_in(request)
         buckets = view.buckets
         if wanted.get("allow_mult") and is_last_write_wins(buckets.properties_of(type_of(bucket))):
             raise HttpError(409, "allow_mult: the bucket type has false, and so have its buckets")

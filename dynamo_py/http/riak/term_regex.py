@@ -35,23 +35,27 @@ class TermRegex:
         self._is_start_anchored = text.startswith("^")
         self._is_end_anchored = text.endswith("$") and not text.endswith("\\$")
         self._characters: list[_Character] = []
-        at, end = int(self._is_start_anchored), len(text) - self._is_end_anchored
+        at = 1 if self._is_start_anchored else 0
+        end = len(text) - 1 if self._is_end_anchored else len(text)
         while at < end:
             found = _CHARACTER.match(text, at, end)
             if found is None or len(text) > LENGTH_MAX:
                 raise _refused(text)
-            character, count = found.groups()
+            character, quantifier = found.groups()
             try:
                 pattern = re.compile(character, re.S)
             except re.error:
                 raise _refused(text) from None
-            self._characters.append(_Character(pattern, count in ("*", "?"), count in ("*", "+")))
+            is_optional = quantifier in ("*", "?")
+            is_repeated = quantifier in ("*", "+")
+            self._characters.append(_Character(pattern, is_optional, is_repeated))
             at = found.end()
 
     def matches(self, term: str) -> bool:
         """Return whether ``term`` contains a match for the pattern."""
         if len(term) > TERM_LENGTH_MAX:
             return False
+        # A position is the index of the pattern's next element. `last` means a complete match.
         last = len(self._characters)
         positions = self._with_optional_skipped({0})
         for character in term:

@@ -27,19 +27,19 @@ def fields_of(request: HttpRequest) -> dict[str, bytes]:
     if fields.CONTENT_TYPE_FORM.fullmatch(content_type) is None:
         text = f"Content-Type: {content_type}: it must be of the form type/subtype"
         raise HttpError(415, text, {"Accept": "*/*"})
-    found = {fields.CONTENT_TYPE: content_type}
+    metadata = {fields.CONTENT_TYPE: content_type}
     for name, text in headers.items():
         if name.startswith(_METADATA):
-            found[fields.METADATA + name.removeprefix(_METADATA)] = text
+            metadata[fields.METADATA + name.removeprefix(_METADATA)] = text
         elif name.startswith(_INDEX):
             index = name.removeprefix(_INDEX)
             terms_in(index, text.encode("latin-1"))  # Rejects terms that no query could find.
-            found[fields.INDEX + index] = text
+            metadata[fields.INDEX + index] = text
     if encoding := headers.get("content-encoding"):
-        found[fields.CONTENT_ENCODING] = encoding
+        metadata[fields.CONTENT_ENCODING] = encoding
     if links := _links_of(headers.get("link", "")):
-        found[fields.LINKS] = links
-    return {name: text.encode("latin-1") for name, text in found.items()}
+        metadata[fields.LINKS] = links
+    return {name: text.encode("latin-1") for name, text in metadata.items()}
 
 
 def _links_of(header: str) -> str:

@@ -125,7 +125,8 @@ def _is_private(host: str) -> bool:
 def _name_in(host: str) -> str:
     """Return the host name or IP address in a ``Host`` header, without the port."""
     name, colon, port = host.lower().rpartition(":")
-    return (name if colon and not port.strip("0123456789") else host.lower()).removesuffix(".")
+    has_port = colon and not port.strip("0123456789")  # An IPv6 address contains colons too.
+    return (name if has_port else host.lower()).removesuffix(".")
 
 
 def _ip_address(text: str) -> IPv4Address | IPv6Address | None:

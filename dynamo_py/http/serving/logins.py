@@ -49,8 +49,8 @@ class Logins:
         login = None
         if presented is not None:
             _require_encryption(http.connection)
-            known, login = http.login
-            if presented != known or login is None or not self._control.is_valid(login):
+            verified_header, login = http.login
+            if presented != verified_header or login is None or not self._control.is_valid(login):
                 return False
         elif http.connection.certificate is not None:
             login = self._control.authentication.of_certificate(

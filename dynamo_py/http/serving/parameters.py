@@ -30,7 +30,7 @@ def read_quorum(query: Mapping[str, str]) -> Quorum:
     """Return the read quorum in the query: ``r`` replicas, including ``pr`` primaries."""
     if not query:
         return ANY
-    return Quorum(max(1, r) if (r := _count(query, "r")) > 0 else r, 0, _count(query, "pr"))
+    return Quorum(_count(query, "r"), 0, _count(query, "pr"))
 
 
 def write_quorum(query: Mapping[str, str]) -> Quorum:
@@ -65,7 +65,8 @@ def whole_number(text: str) -> int | None:
     """Parse a non-negative integer, capped at `NUMBER_MAX`. Return None if ``text`` is invalid."""
     if not (text.isascii() and text.isdigit()):
         return None
-    return min(int(text.lstrip("0")[:20] or 0), NUMBER_MAX)
+    digits = text.lstrip("0")[:20]  # `int` rejects very long texts. The result is capped anyway.
+    return min(int(digits or 0), NUMBER_MAX)
 
 
 def timeout_s_of(query: Mapping[str, str], usual_s: float = TIMEOUT_S) -> float:

@@ -166,7 +166,11 @@ class Resource:
             raise
 
     async def not_found(self, request: HttpRequest, key: bytes) -> HttpError:
-        """Return the 404 for a change of a key without a value, once its quorum has that state."""
+        """Return the 404 for a change of a key that has no value.
+
+        With ``w=everywhere``, it first waits until the other regions have this region's record,
+        because an earlier delete may have reached only this region.
+        """
         asked = ConfirmEverywhere(key, True, write_quorum(request.query).answers)
         if self.node.view.remote:
             await self.ask(request, asked, Done)

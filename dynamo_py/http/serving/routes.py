@@ -51,8 +51,8 @@ class Routes:
         """Register all routes that the methods of ``resource`` declare."""
         for name, method in vars(type(resource)).items():
             if (declaration := getattr(method, "declaration", None)) is not None:
-                for path, each in product(declaration.paths, declaration.methods):
-                    self.add(each, path, getattr(resource, name))
+                for path, http_method in product(declaration.paths, declaration.methods):
+                    self.add(http_method, path, getattr(resource, name))
 
     def add(self, method: str, pattern: str, handler: Handler | PlainHandler) -> None:
         """Register ``handler`` for ``method`` and a pattern such as ``/buckets/{bucket}/keys``.

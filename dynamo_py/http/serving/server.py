@@ -190,8 +190,8 @@ class HttpServer:
         """
         for _ in range(2 * len(self._open)):
             oldest = next(iter(self._open))
-            before = self._open.pop(oldest)
-            if oldest.answered == before:
+            answered_before = self._open.pop(oldest)
+            if oldest.answered == answered_before:
                 break
             self._open[oldest] = oldest.answered
         else:
@@ -202,10 +202,10 @@ class HttpServer:
     async def _sweep(self) -> None:
         while True:
             self._closed += self.event_streams.close_stalled()
-            known = list(self._open)
-            batches = [
-                known[i : i + SWEEP_BATCH_SIZE] for i in range(0, len(known) or 1, SWEEP_BATCH_SIZE)
-            ]
+            connections = list(self._open)
+            # There is at least one batch, so that the loop sleeps even without connections.
+            starts = range(0, max(1, len(connections)), SWEEP_BATCH_SIZE)
+            batches = [connections[start : start + SWEEP_BATCH_SIZE] for start in starts]
             # Spread the work, so that thousands of slow clients cause no stall.
             for batch in batches:
                 await trio.sleep(SWEEP_S / len(batches))

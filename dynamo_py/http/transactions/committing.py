@@ -23,7 +23,8 @@ async def commit_parts(
     condition does not hold and that nothing was written. Its ``part`` is an index into ``parts``.
     """
     commit = Commit(in_commit_order(parts), b"", 0, 0)
-    deadline, conflicts = monotonic() + timeout_s, 0
+    deadline = monotonic() + timeout_s
+    conflicts = 0
     while True:
         began_s = monotonic()
         try:
@@ -39,7 +40,9 @@ async def commit_parts(
                 index = None if error.part is None else parts.index(commit.parts[error.part])
                 raise ConditionFailed(f"nothing was written: {error.message}", part=index) from None
             reason = error.message
-        conflicts, attempt_s, left_s = conflicts + 1, monotonic() - began_s, deadline - monotonic()
-        if left_s <= reserve_s(attempt_s):
+        conflicts += 1
+        attempt_s = monotonic() - began_s
+        remaining_s = deadline - monotonic()
+        if remaining_s <= reserve_s(attempt_s):
             raise DeadlineExceeded(f"{reason}: try again", outcome="not_applied")
-        await pause(pause_s_max(conflicts, attempt_s, left_s))
+        await pause(pause_s_max(conflicts, attempt_s, remaining_s))

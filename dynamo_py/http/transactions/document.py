@@ -84,7 +84,7 @@ def parse_document(data: bytes) -> list[ParsedKey]:
     try:
         text = data.decode(json.detect_encoding(data))
         document = msgspec.json.decode(text, type=TransactionDocument)
-        json.loads(text, object_pairs_hook=_check_unique)
+        json.loads(text, object_pairs_hook=_check_unique)  # msgspec accepts repeated fields.
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise InvalidRequest(
             f'the document is not of the form {{"keys": [{{"bucket": …, "key": …, …}}]}}:'
@@ -187,7 +187,7 @@ def _value_of(item: TransactionKey) -> bytes | None:
         values.append(item.text.encode())
     if item.value_base64 is not UNSET:
         values.append(_from_base64("value_base64", item.value_base64))
-    if len(values) + item.delete > 1:
+    if len(values) > 1 or (values and item.delete):
         raise InvalidRequest("give only one of value, text, value_base64 and delete")
     return values[0] if values else None
 
