@@ -34,7 +34,7 @@ def lowest_of(bitmap: int, default: int) -> int:
 
 def in_at_least(count: int, bitmaps: Iterable[int]) -> int:
     """Return the partitions that are in at least ``count`` of the sets."""
-    reached = [-1] + [0] * count
+    reached = [-1] + [0] * count  # -1 has all bits set: every partition is in at least 0 sets.
     for bitmap in bitmaps:
         add_vote(reached, bitmap)
     return reached[count]

@@ -27,7 +27,7 @@ _STRING_REFERENCE, _SHAREABLE, _REFERENCE, _STRING_NAMESPACE = 25, 28, 29, 256
 _WRAPPING_TAGS = (_SHAREABLE, _STRING_NAMESPACE, 55799)
 """The tags that decode to their content without converting it."""
 _UNASSIGNED_TAG = 6
-_BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
+_UNSIGNED, _NEGATIVE, _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(7)
 """Major types of CBOR (RFC 8949)."""
 _BREAK = 0xFF
 _STRING_COUNTS, _STRING_BYTES_MIN = (24, 256, 65536), (3, 4, 5, 7)
@@ -69,8 +69,10 @@ class _CborWalk:
     """
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
         self._strings: list[float] = []
+        """The size of each string that can be referred to in the current namespace."""
         self._shared: list[float] = []
         """The size of each shareable item. It is infinite until the item ends, as in a cycle."""
         self.expanded_bytes_max = EXPANDED_BYTES_MAX + 2 * len(data)
@@ -87,6 +89,7 @@ class _CborWalk:
         """Read an item's major type and its argument, which is None for an indefinite length."""
         major_type, argument = divmod(self._data[self._at], 32)
         start = self._at = self._at + 1
+        # Values up to 23 are the argument itself. 24 to 27 announce one of 1, 2, 4 or 8 bytes.
         if argument < 24:
             return major_type, argument
         if argument > 27:
@@ -107,17 +110,25 @@ class _CborWalk:
             return size + self._tagged(start, argument, is_converted=is_converted or is_hashed)
         if major_type <= _TEXT and argument is not None:
             self._at += argument
-            if argument >= _STRING_BYTES_MIN[bisect_right(_STRING_COUNTS, len(self._strings))]:
+            bytes_min = _STRING_BYTES_MIN[bisect_right(_STRING_COUNTS, len(self._strings))]
+            if argument >= bytes_min:
                 self._strings.append(argument)
             return size + argument
-        is_map, strings, count = major_type == _MAP, len(self._strings), 0
-        while self._data[self._at] != _BREAK if argument is None else count < argument << is_map:
+        # The item is an array, a map, or a string in chunks.
+        is_map = major_type == _MAP
+        strings_before = len(self._strings)
+        items = argument
+        if is_map and argument is not None:
+            items = 2 * argument  # A key and a value for each entry.
+        count = 0
+        while (self._data[self._at] != _BREAK) if items is None else (count < items):
             is_next_key = is_map and count % 2 == 0
             size += self._item(is_converted=is_converted or is_key, is_key=is_next_key)
             count += 1
-        self._at += argument is None
+        if items is None:
+            self._at += 1  # Skip the break.
         if major_type <= _TEXT:  # The chunks of a string cannot be referred to.
-            del self._strings[strings:]
+            del self._strings[strings_before:]
         return size
 
     def _tagged(self, start: int, tag: int | None, *, is_converted: bool) -> float:
@@ -125,24 +136,27 @@ class _CborWalk:
         end = self._at
         if tag in (_REFERENCE, _STRING_REFERENCE):
             major_type, number = self._head()
-            if major_type or number is None:
+            if major_type != _UNSIGNED or number is None:
                 raise IndexError("a reference must be an unsigned integer")
             size = (self._shared if tag == _REFERENCE else self._strings)[number]
             is_costly = is_converted and size > self._convertible_bytes
             if is_converted and not is_costly:
                 self._convertible_bytes -= size
         else:
-            strings, number = self._strings, len(self._shared)
+            outer_strings = self._strings
+            number = len(self._shared)
             if tag == _SHAREABLE:
                 self._shared.append(math.inf)
             elif tag == _STRING_NAMESPACE:
                 self._strings = []
             size = self._item(is_converted=is_converted or tag not in _WRAPPING_TAGS)
-            self._strings = strings
+            self._strings = outer_strings
             if tag == _SHAREABLE:
                 self._shared[number] = float(size)
             is_costly = tag in _TEXT_TAGS or (tag in _NUMBER_TAGS and size > NUMBER_BYTES_MAX)
         if is_costly:
-            # The last byte of the head holds the whole number of each of these tags.
-            self.changed[end - 1] = _UNASSIGNED_TAG | (_TAG << 5 if end == start + 1 else 0)
+            # The last byte of the head holds the whole number of each of these tags. In a head of
+            # one byte, it also holds the major type.
+            type_bits = _TAG << 5 if end == start + 1 else 0
+            self.changed[end - 1] = type_bits | _UNASSIGNED_TAG
         return size

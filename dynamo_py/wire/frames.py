@@ -231,13 +231,22 @@ class FrameDecoder:
     def _split_off_value(self) -> None:
         """If the incomplete frame has a large value, start collecting that value in `_value`."""
         partial = self._partial
-        item = LARGE_ITEMS.get(partial[_LENGTH_BYTES]) if len(partial) > HEAD_BYTES else None
+        if len(partial) <= HEAD_BYTES:
+            return
+        message_number = partial[_LENGTH_BYTES]
+        item = LARGE_ITEMS.get(message_number)
         found = None if item is None else find_large(partial, HEAD_BYTES, item)
-        if found is not None and sum(found) <= self.pending_bytes + self.lacking_bytes:
-            self._value, (self._value_offset, self._value_bytes) = BytesIO(), found
-            arrived = partial[self._value_offset :]
-            del partial[self._value_offset :]
-            self._append(memoryview(arrived))
+        if found is None:
+            return
+        offset, size_bytes = found
+        if offset + size_bytes > self.pending_bytes + self.lacking_bytes:
+            return  # The value claims to extend beyond its frame.
+        self._value = BytesIO()
+        self._value_offset = offset
+        self._value_bytes = size_bytes
+        arrived = partial[offset:]
+        del partial[offset:]
+        self._append(memoryview(arrived))
 
     def _append(self, data: memoryview) -> None:
         """Append newly received bytes to the incomplete frame."""
@@ -250,8 +259,12 @@ class FrameDecoder:
     def _take_with_value(self) -> Frame:
         """Return the buffered frame, which is now complete and has a large value, and reset."""
         assert self._value is not None
-        envelope, value, offset = self._partial, self._value, self._value_offset - HEAD_BYTES
-        self._partial, self._value = bytearray(), None
+        envelope = self._partial
+        value = self._value
+        offset = self._value_offset - HEAD_BYTES
+        self._partial = bytearray()
+        self._value = None
+        # Correct the length field, so that the frame can be parsed without its value.
         _LENGTH.pack_into(envelope, 0, len(envelope) - _LENGTH_BYTES)
         (frame,), _ = self._parse(memoryview(envelope), None)
         assert isinstance(frame.body, bytes)

@@ -139,15 +139,17 @@ def answer(
     _check(hello, identity, expected_role)
     if hello.node is not None and is_removed(hello.node):
         raise removed_error(identity.cluster, hello.name, identity.standing)
+    if hello.role == PEER:
+        terms = encode_terms(address=remote, process=identity.process)
+    else:
+        terms = encode_terms(region=identity.region)
     welcome = Welcome(
         PROTOCOL_VERSION,
         identity.cluster,
         identity.cluster_id,
         identity.node,
         identity.name,
-        encode_terms(address=remote, process=identity.process)
-        if hello.role == PEER
-        else encode_terms(region=identity.region),
+        terms,
     )
     return Caller(hello.role, hello.node, hello.name), welcome
 
@@ -164,8 +166,7 @@ def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
             f"node {identity.name} belongs to cluster {identity.cluster!r}, not {hello.cluster!r}:"
             " give that name, or another address"
         )
-    ids = (hello.cluster_id, identity.cluster_id)
-    if None not in ids and ids[0] != ids[1]:
+    if _are_different_clusters(hello.cluster_id, identity.cluster_id):
         if hello.role == CLIENT:
             raise WrongState(
                 f"node {identity.name} belongs to another cluster {identity.cluster!r} than the one"
@@ -185,6 +186,11 @@ def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
         raise ProtocolError("a peer must send its node's id in the handshake")
     if hello.role == PEER and hello.node == identity.node:
         raise WrongState(f"node {identity.name} was given its own address as a peer")
+
+
+def _are_different_clusters(one_id: bytes | None, other_id: bytes | None) -> bool:
+    """Return whether both sides know their cluster's id, and the ids differ."""
+    return one_id is not None and other_id is not None and one_id != other_id
 
 
 def _wrong_port_text(identity: Identity, expected_role: str) -> str:
@@ -220,6 +226,5 @@ def accept_welcome(welcome: Welcome, hello: Hello, *, expected_node: bytes | Non
         raise ProtocolError(f"node {welcome.name} speaks protocol {welcome.protocol}")
     if expected_node is not None and welcome.node != expected_node:
         raise WrongState(f"another node, {welcome.name}, answers at this address now")
-    ids = (hello.cluster_id, welcome.cluster_id)
-    if None not in ids and ids[0] != ids[1]:
+    if _are_different_clusters(hello.cluster_id, welcome.cluster_id):
         raise WrongState(f"node {welcome.name} belongs to another cluster")

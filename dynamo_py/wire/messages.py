@@ -206,28 +206,37 @@ def request(
 
 def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Callable[[M], M]:
     def declare(kind: M) -> M:
-        number, needs = declaration.number, declaration.needs
-        if number in RETIRED or any(each.number == number for each in DECLARED.values()):
-            raise TypeError(f"{kind.__name__}: number {number} belongs to another message")
-        if needs is not None and needs.field and not hasattr(kind, needs.field):
-            raise TypeError(f"{kind.__name__} has no {needs.field}, for which it needs a right")
-        for name in declaration.about_keys.attributes() if declaration.about_keys else ():
-            if not hasattr(kind, name):
-                raise TypeError(f"{kind.__name__} has no {name}, which its `about_keys` requires")
-        changes, about = declaration.changes_state, declaration.about_keys
-        if isinstance(changes, FieldTest) and not hasattr(kind, changes.field):
-            raise TypeError(f"{kind.__name__} has no {changes.field}, which `changes_state` names")
-        if about is not None and about.writes and changes is False:
-            raise TypeError(f"{kind.__name__} carries values, so it changes state")
+        _check(kind, declaration)
+        # The base class of a request is `Request[Reply]`.
         (base,) = getattr(kind, "__orig_bases__", (None,))
         answer = next(iter(get_args(base)), None)
-        if needs is ANY_USER and declaration.shows is None and answer is not Done:
+        if declaration.needs is ANY_USER and declaration.shows is None and answer is not Done:
             raise TypeError(f"{kind.__name__} needs a right, or `shows`: any user may send it")
         DECLARED[kind] = declaration._replace(answer=answer)
         FIELDS_BEFORE[kind] = fields_before
         return kind
 
     return declare
+
+
+def _check(kind: type, declaration: Declaration) -> None:
+    """Raise `TypeError` if the number is taken, or if the declaration does not fit the class."""
+    number = declaration.number
+    if number in RETIRED or any(each.number == number for each in DECLARED.values()):
+        raise TypeError(f"{kind.__name__}: number {number} belongs to another message")
+    needs = declaration.needs
+    if needs is not None and needs.field and not hasattr(kind, needs.field):
+        raise TypeError(f"{kind.__name__} has no {needs.field}, for which it needs a right")
+    about = declaration.about_keys
+    if about is not None:
+        for name in about.attributes():
+            if not hasattr(kind, name):
+                raise TypeError(f"{kind.__name__} has no {name}, which its `about_keys` requires")
+    changes = declaration.changes_state
+    if isinstance(changes, FieldTest) and not hasattr(kind, changes.field):
+        raise TypeError(f"{kind.__name__} has no {changes.field}, which `changes_state` names")
+    if about is not None and about.writes and changes is False:
+        raise TypeError(f"{kind.__name__} carries values, so it changes state")
 
 
 @message(1)

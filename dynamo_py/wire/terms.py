@@ -111,7 +111,8 @@ def term_of(value: object) -> bytes | None:
     if isinstance(value, bool):
         return b"v\1" if value else b"v\0"
     if isinstance(value, int | float):
-        return None if value != value else b"n" + _number(value)
+        is_nan = value != value
+        return None if is_nan else b"n" + _number(value)
     if isinstance(value, date):
         if not isinstance(value, datetime):
             value = datetime(value.year, value.month, value.day, tzinfo=UTC)
@@ -147,14 +148,17 @@ def paths_of(field: str) -> tuple[tuple[str, ...], ...]:
 def _unquoted(text: str) -> list[str]:
     if text.startswith('"'):
         with suppress(ValueError):
-            if not _SEPARATORS.isdisjoint(name := json.loads(text)):
+            name = json.loads(text)
+            if not _SEPARATORS.isdisjoint(name):
                 return [name]
     return text.split(".")
 
 
 def has_quoted_step(index: str) -> bool:
     """Return whether the name of an index has a quoted step, which release 0.4 takes literally."""
-    return not index.startswith(HEADER_INDEX) and any(paths_of(f)[1:] for f in fields_of(index))
+    if index.startswith(HEADER_INDEX):
+        return False
+    return any(len(paths_of(field)) > 1 for field in fields_of(index))
 
 
 def is_top_level(index: str) -> bool:
@@ -208,6 +212,7 @@ def _number(value: float) -> bytes:
         whole = int(size)
         digits = whole.to_bytes((whole.bit_length() + 7) // 8, "big")
         encoded = _length(len(digits)) + digits + _pack_fraction(float(size - whole))
+    # Inverting the bytes reverses their order, because a larger negative size must sort first.
     return b"\x80" + encoded if value >= 0 else b"\x7f" + encoded.translate(_INVERTED)
 
 
@@ -234,8 +239,10 @@ def _decimal(value: Decimal) -> bytes:
             return _number(below)
         if printed > value:
             below = math.nextafter(below, -math.inf)
+    # Each digit is one byte, so every second character of the hexadecimal text is a digit.
     digits = bytes(value.as_tuple().digits).rstrip(b"\0").hex()[1::2]
-    size = (value.adjusted() + 2**63).to_bytes(8, "big") + digits.encode() + b"."
+    exponent = (value.adjusted() + 2**63).to_bytes(8, "big")  # The offset makes it unsigned.
+    size = exponent + digits.encode() + b"."
     return _number(below) + (size if value > 0 else size.translate(_INVERTED))
 
 

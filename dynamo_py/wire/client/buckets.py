@@ -182,7 +182,8 @@ def may_read_any(rights: Rights, bucket: str) -> bool:
     resolver.
     """
     prefix = bucket.encode() if bucket.endswith(TYPE_END) else _prefix(bucket)
-    return prefix.startswith(rights.read) or any(s.startswith(prefix) for s in rights.read)
+    may_read_all = prefix.startswith(rights.read)
+    return may_read_all or any(scope.startswith(prefix) for scope in rights.read)
 
 
 def entries_for(rights: Rights, entries: list[BucketEntry]) -> list[BucketEntry]:
@@ -207,15 +208,20 @@ def _visible_counts(user: str, rights: Rights, asked: CountKeys, answer: KeyCoun
     """
     if EVERYTHING in rights.read or not answer.complete:
         return answer
+    # Ignore the scopes that cover only some keys of a bucket.
     scopes = sorted(scope for scope in rights.read if not scope.partition(SEPARATOR)[2])
-    here = next((scope for scope in scopes if asked.start.startswith(scope)), None)
-    if here is None:
+    current_scope = next((scope for scope in scopes if asked.start.startswith(scope)), None)
+    if current_scope is None:
         following = next((scope for scope in scopes if scope > asked.start), None)
         return KeyCounts([], following, further=asked.further)
-    counts = [each for each in answer.counts if _prefix(each.bucket).startswith(here)]
+    counts = [each for each in answer.counts if _prefix(each.bucket).startswith(current_scope)]
     next_start = answer.next_start
-    if next_start is None or not next_start.startswith(here):
-        beyond = (scope for scope in scopes if scope > here and not scope.startswith(here))
+    if next_start is None or not next_start.startswith(current_scope):
+        beyond = (
+            scope
+            for scope in scopes
+            if scope > current_scope and not scope.startswith(current_scope)
+        )
         next_start = next(beyond, None)
     return KeyCounts(counts, next_start, further=answer.further)
 
