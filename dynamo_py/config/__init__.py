@@ -298,26 +298,28 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     def warnings(self) -> list[str]:
         """Return a warning for each invalid setting that is tolerated for compatibility with
         release 0.1."""
-        return [
+        warnings = [
             f"{_with_suggestion(name)} is no setting, and has no effect" for name in self.unknown
-        ] + [
-            f"{self.label(name)}: {words or fault}"
-            for name, words in ACCEPTED_BY_0_1.items()
-            if (fault := self._fault_of(name))
         ]
+        for name, text in ACCEPTED_BY_0_1.items():
+            if fault := self._fault_of(name):
+                warnings.append(f"{self.label(name)}: {text or fault}")
+        return warnings
 
     def _fault_of(self, name: str) -> str:
         """Describe the setting's valid range if its value is outside it; otherwise return ""."""
-        value, allowed = value_of(self, name), SETTINGS[name].range
+        value = value_of(self, name)
+        allowed = SETTINGS[name].range
         return "" if value is None or allowed is None else allowed.fault_of(value)
 
     def _checks(self) -> Iterator[tuple[str, bool, str]]:
         """Yield the checks that a range cannot express, as (setting, is valid, error message)."""
-        q = self.partitions
         yield "name", self.name.isprintable(), str(SETTINGS["name"].range)
         is_plain = all(each.isalnum() or each in "-_." for each in self.region)
         yield "region", is_plain, f"letters, digits, '-', '_' and '.', not {self.region!r}"
-        yield "partitions", q & (q - 1) == 0, f"{SETTINGS['partitions'].range}, not {q}"
+        is_power_of_two = self.partitions & (self.partitions - 1) == 0
+        expected = f"{SETTINGS['partitions'].range}, not {self.partitions}"
+        yield "partitions", is_power_of_two, expected
         yield "data_dir", bool(self.data_dir), "name a directory"
         for name in ("advertise", "peer_advertise", "http_advertise"):
             address = getattr(self, name)
@@ -334,17 +336,20 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
             has_certificates,
             "needs a directory with certificates (security.directory)",
         )
-        has_port, count = not self.seeds or self.peer_listen is not None, len(self.seeds)
+        yield from self._seed_checks()
+
+    def _seed_checks(self) -> Iterator[tuple[str, bool, str]]:
+        """Yield the checks of the settings that depend on ``seeds``, like `_checks`."""
+        has_port = not self.seeds or self.peer_listen is not None
         yield "peer_listen", has_port, "a node with seeds needs an address for its peers"
-        # One host name may resolve to several nodes, so `expect` may exceed the number of seeds.
-        is_attainable = self.expect <= count or any(map(has_host_name, self.seeds))
-        yield (
-            "expect",
-            not self.expect or (count > 0 and is_attainable and count < 2 * self.expect),
-            f"more than half of the {count} seeds, and at most all, not {self.expect}"
-            if count
-            else "it counts the seeds: name them, this node among them",
-        )
+        count = len(self.seeds)
+        if self.expect:
+            yield "expect", count > 0, "it counts the seeds: name them, this node among them"
+            # One host name may resolve to several nodes, so `expect` may exceed the seeds' number.
+            is_attainable = self.expect <= count or any(map(has_host_name, self.seeds))
+            is_majority = 2 * self.expect > count
+            expected = f"more than half of the {count} seeds, and at most all, not {self.expect}"
+            yield "expect", is_attainable and is_majority, expected
         yield "stage", bool(self.seeds) or not self.stage, "only a node with seeds can be staged"
 
 
@@ -386,6 +391,7 @@ def _settings() -> Iterator[tuple[str, Setting]]:
 
 
 def _setting(field: FieldInfo, option: str) -> Setting:
+    """Read a field's declaration. ``option`` applies unless the annotation names another option."""
     annotations = {type(each): each for each in getattr(field.type, "__metadata__", ())}
     change = annotations.get(Changeable, AT_START)
     return Setting(
@@ -413,7 +419,11 @@ def with_values(config: NodeConfig, values: Mapping[str, Any]) -> NodeConfig:
     top = {name: value for name, value in values.items() if "." not in name}
     for section in SECTIONS:
         prefix = f"{section}."
-        inner = {n.removeprefix(prefix): v for n, v in values.items() if n.startswith(prefix)}
+        inner = {
+            name.removeprefix(prefix): value
+            for name, value in values.items()
+            if name.startswith(prefix)
+        }
         top[section] = msgspec.structs.replace(getattr(config, section), **inner)
     return msgspec.structs.replace(config, **top)
 
@@ -460,11 +470,13 @@ def _flattened(fields: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     # That release had no `http` or `security` section. Unknown names are errors there, because a
     # misspelt `security.directory` must not start an unprotected node.
     unknown = sorted(flat.keys() - SETTINGS.keys())
-    rest = {name: value for name, value in fields.items() if name not in SECTIONS}
+    top_level = {name: value for name, value in fields.items() if name not in SECTIONS}
     misspelt = {name for name in unknown if name.startswith(("http.", "security."))}
-    if refused := sorted(misspelt | (rest.keys() - SETTINGS.keys())):
+    refused = sorted(misspelt | (top_level.keys() - SETTINGS.keys()))
+    if refused:
         raise InvalidRequest(f"unknown setting: {', '.join(map(_with_suggestion, refused))}")
-    return {name: flat[name] for name in flat if name in SETTINGS} | rest, unknown
+    known = {name: value for name, value in flat.items() if name in SETTINGS}
+    return known | top_level, unknown
 
 
 def nearest_setting(unknown: str) -> str | None:

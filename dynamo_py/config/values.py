@@ -57,8 +57,11 @@ class Setting(msgspec.Struct, frozen=True):
 
 def choices_of(kind: Any) -> tuple[str, ...]:
     """Return the choices of a `Literal` type in order, or an empty tuple for any other type."""
-    inner = get_args(kind)  # The `Literal` may be wrapped in `Annotated` or ``| None``.
-    return inner if get_origin(kind) is Literal else choices_of(inner[0]) if inner else ()
+    arguments = get_args(kind)
+    if get_origin(kind) is Literal:
+        return arguments
+    # The `Literal` may be wrapped in `Annotated` or ``| None``.
+    return choices_of(arguments[0]) if arguments else ()
 
 
 def converted(value: object, kind: Any) -> Any:
