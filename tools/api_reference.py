@@ -147,6 +147,7 @@ class _Page:
         self._signatures: list[str] = []
 
     def text(self) -> str:
+        """Return the page. The sections are built in order, because each skips earlier names."""
         sections = {title: self._section(names) for title, names in SECTIONS.items()}
         sections |= {f"dynamo_py.{name}": self._module(name) for name in MODULES}
         parts = {title: list(section) for title, section in sections.items()}
@@ -236,6 +237,7 @@ class _Page:
         return "".join(parts)
 
     def _link(self, name: str, owner: str) -> str:
+        """Link to ``name``, preferring a member of ``owner``, the class that the text describes."""
         short = name.removeprefix("dynamo_py.")
         for title in (f"{owner}.{short}", short):
             if title in self._names and title != owner:
@@ -259,17 +261,21 @@ def _text(found: Documented) -> str:
 def _attribute(owner: Documented, found: Documented) -> str:
     """Return the list item for an attribute, field or property."""
     kind = found.annotation
+    is_parameter = "__init__" in owner.members and found.name in owner["__init__"].parameters
     # If ``__init__`` assigns the attribute too, griffe reports that expression, not the default.
-    is_assigned = "__init__" in owner.members and found.name in owner["__init__"].parameters
-    is_assigned = is_assigned and found.lineno > owner["__init__"].lineno > 0
-    value = found.value if "class-attribute" in found.labels and not is_assigned else None
-    if kind is None and "__init__" in owner.members:
-        parameters = owner["__init__"].parameters
-        kind = parameters[found.name].annotation if found.name in parameters else None
-    shown = found.name + (f": {kind}" if kind is not None else "")
-    shown += f" = {value}" if value is not None else ""
+    is_assigned = is_parameter and found.lineno > owner["__init__"].lineno > 0
+    if kind is None and is_parameter:
+        kind = owner["__init__"].parameters[found.name].annotation
+    shown = found.name
+    if kind is not None:
+        shown += f": {kind}"
+    has_default = "class-attribute" in found.labels and not is_assigned
+    if has_default and found.value is not None:
+        shown += f" = {found.value}"
     text = " ".join(_text(found).split())
-    return f"- ``{shown}``" + (f": {text[0].lower() + text[1:]}" if text else "")
+    if not text:
+        return f"- ``{shown}``"
+    return f"- ``{shown}``: {text[0].lower()}{text[1:]}"
 
 
 def _signature(found: Documented) -> str:

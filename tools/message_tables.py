@@ -41,7 +41,7 @@ PAGES = {
     ],
     "reference/node-protocol.md": [each for each in TOPICS if ".peer." in each.__name__],
 }
-NO_MESSAGES = (None, Message, Request, AboutKeys, FieldTest, Declaration)
+NO_MESSAGES = (Message, Request, AboutKeys, FieldTest, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
 HEADING = "\n## Messages\n"
 NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
@@ -80,19 +80,25 @@ def _topic(module: ModuleType) -> str:
     title, _, text = _markdown(ast.get_docstring(tree) or "").partition("\n\n")
     if module is messages:  # Its docstring is meant for developers who add messages.
         title, text = "Connections, failures and traces", ""
-    parts = [f"### {title.rstrip('.')}\n", *([text + "\n"] if text else [])]
-    waiting: list[str] = []
+    parts = [f"### {title.rstrip('.')}\n"]
+    if text:
+        parts.append(text + "\n")
+    # The source defines a response and its parts before the request, but the page shows the request
+    # first.
+    postponed: list[str] = []
     for node in tree.body:
-        kind = getattr(module, node.name) if isinstance(node, ast.ClassDef) else None
-        if isinstance(node, ast.ClassDef) and kind not in NO_MESSAGES:
-            # The source defines a response and its parts before the request, but the page shows the
-            # request first.
-            if kind in DECLARED and (DECLARED[kind].answer or DECLARED[kind].nodes_ask):
-                parts += [_section(kind, node), *reversed(waiting)]
-                waiting.clear()
-            else:
-                waiting.append(_section(kind, node))
-    return "\n".join([*parts, *waiting])
+        if not isinstance(node, ast.ClassDef):
+            continue
+        kind = getattr(module, node.name)
+        if kind in NO_MESSAGES:
+            continue
+        is_request = kind in DECLARED and (DECLARED[kind].answer or DECLARED[kind].nodes_ask)
+        if is_request:
+            parts += [_section(kind, node), *reversed(postponed)]
+            postponed.clear()
+        else:
+            postponed.append(_section(kind, node))
+    return "\n".join([*parts, *postponed])
 
 
 def _section(kind: type, node: ast.ClassDef) -> str:
@@ -118,7 +124,8 @@ def _declaration_sentences(kind: type, declared: Declaration) -> Iterator[str]:
         yield "It changes state."
     if declared.answer is not None:
         has_placement = "placement_digest" in kind.__annotations__
-        yield f"The reply is `{declared.answer.__name__}`{' or `OtherPlacement`' * has_placement}."
+        alternative = " or `OtherPlacement`" if has_placement else ""
+        yield f"The reply is `{declared.answer.__name__}`{alternative}."
     if declared.needs is not None and declared.nodes_ask:
         yield "Nodes also send this request to each other."
 
@@ -133,17 +140,27 @@ def _need(need: Need) -> str:
 
 
 def _rows(kind: type, node: ast.ClassDef, since: int) -> Iterator[str]:
+    """Yield a table row for each field of a type that exists from the level ``since``."""
+    texts = _field_docstrings(node)
+    described = inspect.type_info(kind)
+    assert isinstance(described, inspect.StructType | inspect.NamedTupleType)
+    for index, field in enumerate(described.fields):
+        # The level that added the field is the number of levels that lacked it.
+        level = sum(index >= count for count in FIELDS_BEFORE.get(kind, ()))
+        meaning = texts.get(field.name, "")
+        if level > since:
+            meaning += f" (level {level})"
+        yield f"| `{field.name}` | {_type(field)} | {meaning.strip()} |".replace("|  |", "| |")
+
+
+def _field_docstrings(node: ast.ClassDef) -> dict[str, str]:
+    """Return the docstring of each field of a class, as one line of Markdown."""
     texts = {}
     for pair in pairwise(node.body):
         match pair:
             case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                 texts[name] = _markdown(" ".join(text.split())).rstrip(".")
-    described = inspect.type_info(kind)
-    assert isinstance(described, inspect.StructType | inspect.NamedTupleType)
-    for index, field in enumerate(described.fields):
-        level = sum(index >= count for count in FIELDS_BEFORE.get(kind, ()))
-        meaning = texts.get(field.name, "") + f" (level {level})" * (level > since)
-        yield f"| `{field.name}` | {_type(field)} | {meaning.strip()} |".replace("|  |", "| |")
+    return texts
 
 
 def _type(field: inspect.Field) -> str:
@@ -156,10 +173,11 @@ def _type(field: inspect.Field) -> str:
     default = field.default
     if type(default).__module__ == changes.__name__:  # JSON cannot show their bytes.
         return f"{name}, by default with the defaults of its fields"
-    empty = default in ("", b"", (), [])
-    return (
-        f"{name}, default {'nil' if default is None else 'empty' if empty else json.dumps(default)}"
-    )
+    if default is None:
+        return f"{name}, default nil"
+    if default in ("", b"", (), []):
+        return f"{name}, default empty"
+    return f"{name}, default {json.dumps(default)}"
 
 
 def type_name(kind: inspect.Type) -> str:
@@ -174,12 +192,12 @@ def type_name(kind: inspect.Type) -> str:
             return type_name(inspect.StrType())
         case inspect.TupleType():
             return f"[{', '.join(map(type_name, kind.item_types))}]"
-        case inspect.DictType() if not isinstance(
-            kind.value_type, inspect.BytesType | inspect.UnionType
-        ):
-            return f"map from {type_name(kind.key_type)} to {type_name(kind.value_type)}"
+        case inspect.DictType(value_type=inspect.BytesType()):
+            return "fields"
+        case inspect.DictType(value_type=inspect.UnionType()):
+            return "facts"
         case inspect.DictType():
-            return "fields" if isinstance(kind.value_type, inspect.BytesType) else "facts"
+            return f"map from {type_name(kind.key_type)} to {type_name(kind.value_type)}"
         case inspect.StructType() | inspect.NamedTupleType():
             return str(kind.cls.__name__)
     return next(name for each, name in NAMES_OF_TYPES if each == kind)

@@ -24,17 +24,22 @@ ROW = re.compile(r"^\| `([\w.]+)` \|.*\n", re.M)
 
 def written(page: str) -> str:
     """Return the text of the page with an up-to-date row for each setting."""
-    settings, buckets, rest = page.partition("\n## Buckets\n")
+    node_part, buckets_heading, bucket_part = page.partition("\n## Buckets\n")
     texts = explanations()
-    rows = dict.fromkeys(ROW.findall(settings), "")
-    anchor = next(iter(rows))
+    # The new text for each existing row: that row, followed by the rows of any new settings.
+    replacements = dict.fromkeys(ROW.findall(node_part), "")
+    last_existing = next(iter(replacements))
     for name, setting in SETTINGS.items():
-        anchor = name if name in rows else anchor
-        rows[anchor] += f"| `{name}` | {' | '.join(_cells(setting))} | {texts[name]} |\n"
-    return ROW.sub(lambda row: rows[row[1]], settings).replace("|  |", "| |") + buckets + rest
+        if name in replacements:
+            last_existing = name
+        cells = " | ".join(_cells(setting))
+        replacements[last_existing] += f"| `{name}` | {cells} | {texts[name]} |\n"
+    node_part = ROW.sub(lambda row: replacements[row[1]], node_part).replace("|  |", "| |")
+    return node_part + buckets_heading + bucket_part
 
 
 def _cells(setting: Setting) -> Iterator[str]:
+    """Yield the cells for a setting's option, default and range, and for when it can change."""
     is_switch = isinstance(setting.default, bool)
     words = ("true", "false") if is_switch else choices_of(setting.type)
     yield f"`{setting.option}`" if setting.option else ""

@@ -73,10 +73,10 @@ def written() -> str:
             if isinstance(node, ast.ClassDef) and node.name in names:
                 text = "\n".join(_class(node))
                 classes.append(text)
-                for word in set(re.findall(r"\w+", _without_docstrings(text))) & origins.keys():
-                    if word not in CLASSES:
-                        source_module, import_clause = origins[word]
-                        imports.setdefault(source_module, set()).add(import_clause)
+                words = set(re.findall(r"\w+", _without_docstrings(text)))
+                for used_name in (words & origins.keys()) - CLASSES:
+                    source_module, import_clause = origins[used_name]
+                    imports.setdefault(source_module, set()).add(import_clause)
                 imports.setdefault(module, set()).add(f"{node.name} as Async{node.name}")
     lines = [f"from {module} import {', '.join(sorted(imports[module]))}" for module in imports]
     return _formatted(HEAD + "\n".join(lines) + "\n\n" + "\n\n".join(classes))
@@ -103,6 +103,7 @@ def _without_docstrings(source: str) -> str:
 
 
 def _class(node: ast.ClassDef) -> Iterator[str]:
+    """Yield the source of the wrapper for an async class."""
     for decorator in node.decorator_list:
         yield f"@{ast.unparse(decorator)}"
     generic = next((text for text in map(ast.unparse, node.bases) if "Generic[" in text), "")
@@ -119,10 +120,10 @@ def _class(node: ast.ClassDef) -> Iterator[str]:
         if isinstance(member, ast.AnnAssign) and isinstance(member.target, ast.Name):
             if not member.target.id.startswith("_"):
                 yield from _attribute(member, member.target.id, node.body[at + 1])
-        elif isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef) and (
-            not member.name.startswith("_") or member.name in {*WITHOUT_ASYNC, "__aiter__"}
-        ):
-            yield from _method(member, is_overloaded=member.name in overloaded)
+        elif isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
+            is_special = member.name in {*WITHOUT_ASYNC, "__aiter__"}
+            if is_special or not member.name.startswith("_"):
+                yield from _method(member, is_overloaded=member.name in overloaded)
 
 
 def _is_overload(node: ast.stmt) -> TypeGuard[ast.FunctionDef | ast.AsyncFunctionDef]:
@@ -140,6 +141,7 @@ def _attribute(member: ast.AnnAssign, name: str, text: ast.stmt) -> Iterator[str
 
 
 def _method(node: ast.FunctionDef | ast.AsyncFunctionDef, *, is_overloaded: bool) -> Iterator[str]:
+    """Yield the source of the blocking method that calls the method ``node``."""
     result = "None" if node.returns is None else ast.unparse(node.returns)
     if "overload" in map(ast.unparse, node.decorator_list):
         yield f"    @overload\n    def {node.name}({ast.unparse(node.args)}) -> {result}: ..."
@@ -148,7 +150,7 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef, *, is_overloaded: bool
     if node.name == "__aiter__":
         yield f"    def __iter__(self) -> {result}:\n{text}\n        return self\n"
         return
-    name, raised, instead = WITHOUT_ASYNC.get(node.name, (node.name, "", ""))
+    name, async_error, sync_error = WITHOUT_ASYNC.get(node.name, (node.name, "", ""))
     for decorator in node.decorator_list:
         yield f"    @{ast.unparse(decorator)}"
     parameters = CALLBACK.sub(r"Callable[[\1], \2]", ast.unparse(node.args))
@@ -162,9 +164,9 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef, *, is_overloaded: bool
         call += f"({_passed(node.args)})"
     if isinstance(node, ast.AsyncFunctionDef):
         call = f"self._runner.run({call})"
-    if raised:
+    if async_error:
         yield f"        try:\n            return {_wrapped(result, call)}"
-        yield f"        except {raised}:\n            raise {instead} from None\n"
+        yield f"        except {async_error}:\n            raise {sync_error} from None\n"
     elif result.partition("[")[0] in STARTED:
         yield f"        started = {_wrapped(result, call)}"
         yield "        started.start()\n        return started\n"

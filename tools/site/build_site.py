@@ -66,6 +66,9 @@ DEFINITION_MARK = "\N{WORD JOINER}"
 """An invisible mark around a name or a glossary term that starts a table row. The search index has
 no tables, so search-ranking.js needs the mark to tell a definition from a mention."""
 
+FIRST_CELL = re.compile(r"(?<=\n\| )[^|]+(?= \|)")
+CODE_IN_FIRST_CELL = re.compile(r"(?<=\n\| )`[^`]+`")
+
 PAGES_WITHOUT_SIDEBAR = ("README.md", "docs/README.md")
 """Pages that are alone in their section, so that a sidebar would list only the page itself."""
 
@@ -82,7 +85,8 @@ def configuration(root: Path) -> str:
     """Return mkdocs.yml, with the unlisted pages of docs/reference added to its navigation."""
     text = (HERE / "mkdocs.yml").read_text(encoding="utf-8")
     names = (page.relative_to(root).as_posix() for page in root.glob("docs/reference/*.md"))
-    return text.replace("REFERENCE_PAGES", ", ".join(sorted(n for n in names if n not in text)))
+    unlisted = sorted(name for name in names if name not in text)
+    return text.replace("REFERENCE_PAGES", ", ".join(unlisted))
 
 
 class Collector:
@@ -102,8 +106,8 @@ class Collector:
         text = CODE_OR_LINK.sub(
             lambda match: self._follow_link(page, match), page.read_text(encoding="utf-8")
         )
-        first_cell = r"(?<=\n\| )[^|]+(?= \|)" if page.stem == "glossary" else r"(?<=\n\| )`[^`]+`"
-        text = re.sub(first_cell, lambda cell: DEFINITION_MARK + cell[0] + DEFINITION_MARK, text)
+        definition = FIRST_CELL if page.stem == "glossary" else CODE_IN_FIRST_CELL
+        text = definition.sub(lambda cell: DEFINITION_MARK + cell[0] + DEFINITION_MARK, text)
         name = page.relative_to(self._root).as_posix()
         self._destination(name).write_text(front_matter(name) + text, encoding="utf-8")
 
