@@ -129,10 +129,11 @@ class SecurityConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of failed logins per minute for one user from one host, after which further
     logins are rejected immediately. The limit for all users together is ten times as high."""
     trust_s: Annotated[float, SECONDS, AT_RUNTIME] = 3600.0
-    """Seconds for which a node that reaches neither half of all members nor half of its region
-    still trusts the users and permissions that it knows, before it rejects clients. It does not
-    limit an isolated region. Decrease it if a revoked permission must end sooner on such a node,
-    and increase it if reads and writes must continue."""
+    """Seconds for which a node that is cut off still trusts the users and permissions that it
+    knows, before it rejects clients. A node is cut off if it reaches neither half of all members
+    nor half of its own region, so the limit does not apply to a whole region that is isolated.
+    Decrease it if a revoked permission must end sooner on such a node, and increase it if reads and
+    writes must continue."""
     node_names: Annotated[tuple[str, ...], AT_RUNTIME] = ()
     """Names (URIs, host names or IP addresses) that identify a certificate as a node's certificate.
     A node's certificate must contain at least one of them."""
@@ -248,8 +249,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     change_log_s: Annotated[float, Bounds(1, 31_536_000), AT_RUNTIME, "--change-log-age"] = (
         604_800.0
     )
-    """Number of seconds for which the change log keeps an entry. It must be longer than any reader
-    of a change feed pauses, and than the time between two incremental backups."""
+    """Number of seconds for which the change log keeps an entry. It must exceed the longest pause
+    of any reader of a change feed, and the time between two incremental backups."""
     change_log_bytes: Annotated[int, Bounds(1024**2, words="at least {}"), AT_RUNTIME] = (
         128 * 1024**2
     )

@@ -1,6 +1,8 @@
 """The change feed.
 
-A reader repeats `ReadChanges` with the position from each reply. All times in a position are
+A reader repeats `ReadChanges` with the position from each reply. The nodes read their change logs
+in *sweeps*: each sweep visits all partitions in order, and can take several pages. If a sweep
+cannot read a partition, that partition *waits* for a later sweep. All times in a position are
 timestamps of the nodes' change logs. A set of partitions is a little-endian bitmap.
 """
 
@@ -44,12 +46,12 @@ class SweepOffset(NamedTuple):
     partition: Counter = 0
     """The current partition. All lower partitions are done."""
     floor: Stamp = 0
-    """The time up to which the current partition is done, or 0."""
+    """The time up to which all changes of the current partition have been returned, or 0."""
     ceiling: Stamp = 0
-    """If the partition has too many changes to sort them together, the time up to which they are
-    being read. Otherwise 0."""
+    """Normally 0. If the partition has too many changes to sort them all at once, they are read in
+    several periods, and this is the end of the current period."""
     key: bytes = b""
-    """The last routing key that is done between ``floor`` and ``ceiling``."""
+    """The last routing key that has been returned for the period from ``floor`` to ``ceiling``."""
 
 
 class Backlog(NamedTuple):
@@ -58,17 +60,19 @@ class Backlog(NamedTuple):
     nodes: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
     """Each node that did not answer, with the time up to which its log has been read."""
     partitions: PartitionsByTime = ()
-    """The partitions that had no majority, by the time up to which they have been read."""
+    """The waiting partitions, which had no majority. They are grouped by the time up to which they
+    have been read."""
     unscanned: Bitmap = b""
     """The partitions whose existing keys have not been listed yet."""
     promises: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
     """Each node that has yet to be checked for a rollback, with a time at which it answered, or 0.
-    If a node has several entries, all but the last encode the partitions whose read it attended.
-    """
+    If a node has several entries, only the last is such a time. The earlier entries encode a set of
+    partitions: those in whose last read the node took part."""
     unwitnessed: Bitmap = b""
     """The waiting partitions whose only complete logs were on nodes that the reader had skipped."""
     last_read: PartitionsByTime = ()
-    """The waiting partitions, by the time of the last sweep that has read any of their changes."""
+    """The waiting partitions, grouped by the time of the last sweep that has read any of their
+    changes."""
 
 
 class FeedPosition(NamedTuple):
@@ -97,7 +101,8 @@ class ChangePage(Message, frozen=True):
     records: list[bytes | None]
     """The record of each key, which a majority has stored, or None if the key has no record."""
     base: FeedPosition
-    """With a change's offset in place of its own, the position that resumes after that change."""
+    """The basis for resuming within the page. To resume after one change, replace this position's
+    ``offset`` with that change's entry in ``offsets``."""
     next: FeedPosition
     """The position that resumes after the whole page."""
     now_ms: Counter
@@ -132,7 +137,9 @@ class ReadChanges(Request[ChangePage], frozen=True):
     ring: int = 0
     """The `Ring.digest` that the client knows, or 0 if it uses no ring."""
     for_backup: bool = False
-    """Whether to list partitions in ``expired`` instead of failing, and to ignore restores."""
+    """Whether a backup is reading. If so, a partition whose log does not reach back far enough is
+    listed in ``expired`` instead of failing the request, and restores do not invalidate the
+    position."""
     cut: bytes = b""
     """The id of a cut to read the records from, or empty. Use it for all pages of a sweep that
     starts after the cut. The sweep then ends with a position just before the cut."""

@@ -196,8 +196,8 @@ class Reason(NamedTuple):
     """The number of tokens for ``tokens_blocked``, of keys for ``tombstones_blocked``, and of
     partitions for ``not_admitted``."""
     detail: str = ""
-    """The planned change for ``staged``, such as ``leave``. In words, the obstacle for
-    ``tokens_blocked``, and the change for ``just_staged`` and ``unstaged``."""
+    """For ``staged``, the planned change, such as ``leave``. For ``tokens_blocked``, a description
+    of the obstacle. For ``just_staged`` and ``unstaged``, a description of the change."""
     awaited: SomeNames = SomeNames()
     """The members that are down and cause ``tokens_blocked``, ``removal_unsettled`` or
     ``not_admitted``."""

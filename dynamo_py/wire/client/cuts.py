@@ -53,7 +53,7 @@ class TakeCut(Request[TakenCut], frozen=True):
 
 @request(167, changes_state=True, needs=ANY_USER, since=3)
 class RenewCut(Request[Done], frozen=True):
-    """Keep a cut for one minute from now. It has no effect on a lost cut or on another user's."""
+    """Keep a cut for one minute from now, unless it is lost or belongs to another user."""
 
     cut: bytes
     """The id of the cut."""
@@ -61,7 +61,7 @@ class RenewCut(Request[Done], frozen=True):
 
 @request(168, changes_state=True, needs=ANY_USER, since=3)
 class ReleaseCut(Request[Done], frozen=True):
-    """Discard a cut. It has no effect on a lost cut or on another user's."""
+    """Discard a cut, unless it is already lost or belongs to another user."""
 
     cut: bytes
     """The id of the cut."""

@@ -20,7 +20,7 @@ class Condition(NamedTuple):
 
     A compound index compares its fields like a tuple. The lower bound of a query therefore consists
     of the ``low`` terms of its conditions up to the first empty term, and the upper bound likewise.
-    Fields after the last condition are read as ``parsed``.
+    A field that has no condition, because the list ends before it, has the ``reading`` ``parsed``.
     """
 
     reading: str

@@ -36,7 +36,8 @@ class Region(NamedTuple):
     target_replicas: Counter = 0
     """The N that it is changing to, or `replicas` if it is not changing."""
     is_home: bool = False
-    """Whether it decides the requests of strong buckets. During a move, no region does briefly."""
+    """Whether it is the home region, which decides the requests of strong buckets. While the home
+    moves, there is a short time in which no region is the home."""
     is_local: bool = False
     """Whether the replying node belongs to it."""
     lag_seconds: float = 0.0
@@ -71,12 +72,13 @@ class OtherRegion(NamedTuple):
     replicas: Counter
     """The lower of its current number of replicas and the number that it is changing to."""
     lag_ms: Counter
-    """The age of its oldest write that may not have arrived. A node counts from its own start at
-    most. If the region is unreachable, this is the time since the failure was detected."""
+    """The age of its oldest write that may not have arrived. A node never reports more than its own
+    uptime. If the region is unreachable, this is the time since the failure was detected."""
     is_reachable: bool
     """Whether any of its nodes is up. Always true while it is being filled and has no writes."""
     has_reported: bool
-    """Whether enough of its nodes have answered to know the lag. Otherwise it may be higher."""
+    """Whether enough of its nodes have answered to know the lag. If not, the real lag may be higher
+    than ``lag_ms``."""
 
 
 @message(199, since=4)
@@ -119,7 +121,10 @@ class RemoveRegion(Request[Changed], frozen=True):
 
 @request(193, changes_state=True, needs=ADMIN_ALL, since=3)
 class SetHome(Request[Changed], frozen=True):
-    """Start handing the strong buckets over to another region. `Region.is_home` shows the end."""
+    """Start handing the strong buckets over to another region.
+
+    The move has finished once `Region.is_home` is true for that region.
+    """
 
     name: Name
     """The name of the new home. If it already is the home, the request changes nothing."""

@@ -53,4 +53,5 @@ class Scrub(Request[ScrubReport], frozen=True):
     nodes: list[str]
     """The names of the nodes, or an empty list for all members."""
     runs: list[tuple[str, Counter]]
-    """The ``node`` and ``run`` of each earlier reply. A node that is not listed begins a scrub."""
+    """Empty to begin new scrubs. To ask for their progress, send the ``node`` and ``run`` of each
+    entry in the previous reply. A node that is not listed begins a scrub."""

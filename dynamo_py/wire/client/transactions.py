@@ -64,7 +64,8 @@ class Commit(Request[Done], frozen=True):
     parts: list[CommitPart]
     """One part for each key, at most 64. The first part must write, unless no part does."""
     write_id: NodeId
-    """The id of a strong write, from a lane that has no write of any of these keys in flight."""
+    """A write id, as in a `Put` to a strong bucket. Its lane must have no other write in flight for
+    any of these keys."""
     attempt: Counter
     """As in `Put`."""
     ring: int
@@ -84,7 +85,7 @@ class Commit(Request[Done], frozen=True):
 
     @property
     def first_key(self) -> bytes | None:
-        """The anchor, which the client uses to choose a node."""
+        """The first key (the anchor), which the client uses to choose a node."""
         return self.parts[0].key if self.parts else None
 
     @property

@@ -142,9 +142,10 @@ class Put(Request[Stored], frozen=True):
     """Empty for an ordinary put. With ``counter``, ``set`` or ``map``, ``value`` is an encoded
     change to a CRDT of that type. A change is applied at most once, so a retry has the outcome
     ``unknown`` if the node cannot confirm that the change was applied. With ``expire``, the key's
-    values get a new expiry time but keep their dots. Set ``if_unchanged``, and, except in a strong
-    bucket, send the ``context`` of a read and the hybrid timestamp of the change as ``value`` (8
-    bytes, big-endian). With ``end``, the current value is written again with a new expiry time."""
+    values get a new expiry time but keep their dots. Such a put must set ``if_unchanged``. Except
+    in a strong bucket, it must also have the ``context`` of a read, and its ``value`` must be the
+    hybrid timestamp of the change (8 bytes, big-endian). With ``end``, the current value is written
+    again with a new expiry time."""
     if_unchanged: bool = False
     """Whether to fail with `ConditionFailed` if the key has a write that ``context`` does not cover
     (compare-and-set). Except in strong buckets, the first primary that is up checks only its own
@@ -167,8 +168,9 @@ class Put(Request[Stored], frozen=True):
     With ``if_unchanged``, the highest number (2**64 - 1) makes the put fail if the key holds an
     expired value, or has no record. Nodes before release 0.5 do not check that."""
     repeats_delete: bool = False
-    """Whether this delete only brings the deletion that ``context`` covers to the quorum. The key
-    keeps the time of that deletion, so a concurrent value survives even under last-write-wins."""
+    """Whether this put only repeats an earlier delete, which ``context`` covers, so that it reaches
+    the quorum. The key keeps the time of the earlier delete, so a concurrent value survives even
+    under last-write-wins."""
 
     @property
     def is_decided(self) -> bool:
@@ -319,8 +321,8 @@ class ScanPage(Message, frozen=True):
     """Whether too few in-sync replicas took part, as in `Fetched.degraded`. If so, keys from
     acknowledged writes may be missing."""
     expired: Counter = 0
-    """The number to subtract from ``deleted`` plus the number of ``keys``, to leave out the keys
-    that had already expired."""
+    """The number of keys in ``deleted`` and ``keys`` together that had already expired. Subtract it
+    to count only the keys that still had a value."""
     is_cut: bool = False
     """Whether the page shows the requested ``cut``. If too few replicas still hold that cut, the
     page shows the current records instead."""

@@ -82,7 +82,7 @@ class NodeVitals(NamedTuple):
     disk: DiskVitals = DiskVitals()
     """The state of the node's disk."""
     unreachable: list[str] = []
-    """The names of the members that have not answered the latest probe, or anything since."""
+    """The names of the members that did not answer the latest probe, and are still silent."""
     links: list[LinkVitals] = []
     """The links to the other members. A long list is shortened to the worst links."""
     damage: list[str] = []
@@ -148,7 +148,7 @@ class GetVitals(Request[Vitals], frozen=True):
     """Request the vitals of all members that the receiving node can reach.
 
     In a *probe*, a node syncs its disk a few times, and pings the other members. The reply does not
-    wait for it, so repeat the request until no node `NodeVitals.is_probing`.
+    wait for it, so repeat the request until `NodeVitals.is_probing` is false for all nodes.
     """
 
     probe_age_ms: Span | None = None

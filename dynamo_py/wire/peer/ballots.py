@@ -53,11 +53,13 @@ class Promised(Message, frozen=True):
     retry_floor: StrongSequence = 0
     """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
     home: HomeState = HomeState()
-    """The home region as the node knows it. Like a promise, it binds the node's successors."""
+    """The home region as the node knows it. A node that takes over this node's replica must adopt
+    it, as it adopts the promise."""
     holders_digest: Counter = 0
     """A hash of the node's members and roster. It is 0 if the request named a ballot."""
     is_cleared: bool = False
-    """Whether the node is outside the open home region, and has no proposal in any partition."""
+    """Whether the node belongs to a region other than the current home, and has no proposal in any
+    partition."""
 
 
 @node_request(120, changes_state=only_if("ballot"), since=2, fields_before=(5, 5, 5))
@@ -94,7 +96,8 @@ class Ballots(Message, frozen=True):
     retry_floor: StrongSequence = 0
     """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
     home: HomeState = HomeState()
-    """The home region as the node knows it. Like a promise, it binds the node's successors."""
+    """The home region as the node knows it. A node that takes over this node's replica must adopt
+    it, as it adopts the promise."""
 
 
 @node_request(123, changes_state=False, since=2)
@@ -113,8 +116,8 @@ class ArcPromises(Message, frozen=True):
     highest: Counter
     """The highest ballot that the node has promised in the requested partitions."""
     lacking: bytes
-    """A little-endian bitmap of the node's requested partitions that are not in sync, or have not
-    promised the ballot."""
+    """A little-endian bitmap of the requested partitions in which the node's replica is not in
+    sync, or has not promised the ballot."""
     home: HomeState
     """The home region as the node knows it."""
 
@@ -133,7 +136,7 @@ class AskPromises(Request[ArcPromises], frozen=True):
     ring: int
     """See `GetArc.ring`."""
     ballot: Counter
-    """The ballot to promise at least, or 0 to change nothing."""
+    """The minimum to which the node raises its promises, or 0 to change nothing."""
 
 
 class ChosenRecord(NamedTuple):

@@ -61,7 +61,8 @@ class ChangedKeys(Message, frozen=True):
     absent: list[Counter] = []
     """The partitions whose log was on this node at their ``last_read`` time, but was not read."""
     downtimes: list[tuple[Stamp, Stamp]] = []
-    """The first periods since the requested times in which the node was not running."""
+    """The periods after the requested times in which the node was not running, each as its start
+    and its end. Only the earliest periods are listed."""
     gaps: list[tuple[Counter, Stamp, Stamp]] = []
     """Each partition with the start and end of a period since the requested time in which its log
     served no readers."""
@@ -182,7 +183,8 @@ class LogEntries(Message, frozen=True):
     restores: list[tuple[bytes, Stamp]] = []
     """On the last page, each prefix with the time of its last `ExpireCursors`."""
     gaps: tuple[tuple[Stamp, Stamp], ...] = ()
-    """The periods in which the log served no readers. One that has not ended lasts to 2^62."""
+    """The periods in which the log served no readers. A period that has not ended yet has the end
+    2^62."""
 
 
 @node_request(161, changes_state=False, since=3)

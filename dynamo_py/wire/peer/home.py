@@ -36,7 +36,10 @@ class FencedReplica(Message, frozen=True):
 
 @node_request(203, changes_state=True, since=3)
 class FenceReplica(Request[FencedReplica], frozen=True):
-    """Make a primary store a claim to the home, which stops its part in Paxos."""
+    """Tell a primary that a region has started to take over as the home of strong buckets.
+
+    The primary stores this *claim*, and then stops taking part in Paxos.
+    """
 
     partition: Counter
     """The partition number."""
@@ -63,4 +66,5 @@ class AdoptReplica(Request[Done], frozen=True):
     placement_digest: int
     """The sender's placement digest for the partition."""
     page: FencedReplica
-    """The state to store. It is rejected if its term has opened, or is no longer the latest."""
+    """The state to store. It is rejected if the takeover that it belongs to has finished, or if a
+    later takeover has started."""

@@ -59,7 +59,8 @@ class GetEntries(Request[Entries], frozen=True):
     """Whether the sender needs every matching entry. If this is false, it needs only the first
     entry of each value within the range, although the reply may still have more."""
     conditions: list[Condition] = []
-    """The conditions, as in `Find`. Only release 0.3 sends none. Its entries have shorter terms,
-    so a page that involves a long term counts for no partition."""
+    """The conditions, as in `Find`. Only a sender of release 0.3 leaves them empty. That release
+    truncates terms earlier, so if its page involves a long term, the reply has no partition in
+    ``voting``."""
     records_max: Counter = 0
     """The maximum number of records to return with the entries."""

@@ -86,9 +86,10 @@ class MemberEntry(NamedTuple):
     region: str = ""
     """The id of the node's region. If it is empty, it is omitted like ``machine``."""
     joined_with_roster: bool = False
-    """Whether the cluster had neighbourhoods when the node joined, so that the node has no records
-    until it has a listing. It implies ``has_neighbourhoods``. False wins a merge, whichever entry
-    wins, and is omitted like ``machine``."""
+    """Whether the cluster had neighbourhoods when the node joined. If so, the node has no records
+    until it has a listing in the roster, and ``has_neighbourhoods`` is true. After a merge, the
+    field is true only if it was true in both entries. If it is false, it is omitted like
+    ``machine``."""
 
 
 class AccessEntry(NamedTuple):
@@ -260,13 +261,14 @@ class Progress(Message, frozen=True):
     """With regions, the partitions of which the replying node may have lost records."""
     damaged: list[tuple[Counter, Counter]] = msgspec.field(default_factory=list)
     """The partitions in which the replying process has found damage, each with the milliseconds
-    since it last did."""
+    since the most recent finding."""
     absentees: list[NodeId] | None = None
-    """The members of the region that may have a later report, because they have been unreachable
-    at some time since. Nil if the replying process has received no report directly."""
+    """The members of the region that may have a later report from the starting node, because they
+    have been unreachable at some time since the last report arrived here. None if the replying
+    process has received no report directly."""
     was_too_old: bool = False
-    """Whether the replying process has found its own directory older than a collection, so that it
-    discards each replica that another node has."""
+    """Whether the replying process has found that its own directory predates a tombstone
+    collection. If so, it discards each of its replicas that another node has too."""
     established: list[Counter] = msgspec.field(default_factory=list)
     """The partitions outside ``in_sync`` whose replicas have been in sync, or have copied such a
     replica, and so lack only some writes."""

@@ -271,7 +271,8 @@ class CountShare(Request[ShareCounts], frozen=True):
     count: CountKeys
     """The client's request."""
     partitions: bytes
-    """A little-endian bitmap of the partitions. In both messages, bit 0 is ``count.partition``."""
+    """A little-endian bitmap of the partitions to count. Here and in the reply's ``unfit``, bit 0
+    stands for ``count.partition``."""
 
 
 @node_request(61, changes_state=True)

@@ -33,7 +33,8 @@ class RosterListing(NamedTuple):
     partitions: bytes
     """The partitions of which the member may have records."""
     withdrawn_at: Counter
-    """The progress of the member's store at its last withdrawal. A merge keeps the maximum."""
+    """The number of batches that the member's store had committed when the member last withdrew
+    from a partition. A merge keeps the maximum."""
 
 
 class RosterDelta(NamedTuple):
@@ -53,7 +54,8 @@ class RosterShared(Message, frozen=True):
     """The reply to `ShareRoster`."""
 
     is_stored: bool
-    """Whether the node has the sender's roster on disk. If not, the sender needs another base."""
+    """Whether the node has the sender's roster on disk. If not, the sender must send its roster
+    again as a delta from another ``base``."""
     roster: RosterDelta
     """The node's own roster."""
     admitted: bytes
@@ -82,7 +84,8 @@ class ShareRoster(Request[RosterShared], frozen=True):
     roster: RosterDelta
     """The sender's roster."""
     included: list[Counter]
-    """The digests of some rosters that the sender's roster includes, as bases for the reply."""
+    """The digests of some earlier rosters that the sender's roster includes. The reply can use one
+    of them as its ``base``."""
     partitions: bytes
     """The partitions for which the sender needs a sponsor, or is checking for a rollback."""
     removed: list[NodeId]

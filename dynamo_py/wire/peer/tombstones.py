@@ -68,7 +68,8 @@ class Inspection(Message, frozen=True):
     states: list[KeyState]
     """The state of each key, in request order."""
     process: Counter = 0
-    """The number whose 16 hexadecimal digits name the member's process in its handshakes."""
+    """The id of the member's process. Its handshakes carry the same number as 16 hexadecimal
+    digits."""
 
 
 @node_request(63, changes_state=False)
@@ -201,7 +202,8 @@ class InspectBatch(Request[Inspection], frozen=True):
     collector: NodeId
     """The id of the sender."""
     watch: Counter
-    """The number, modulo 16, of the sender's watch that this inspection replaces."""
+    """A member can watch 16 sets of keys for each collector. This number, modulo 16, selects the
+    set that this inspection replaces."""
     number: Counter
     """A number that identifies this inspection in each later `ConfirmBatch`."""
 

@@ -80,9 +80,10 @@ class TransferTurn(Message, frozen=True):
 
 @node_request(219, since=4, changes_state=True)
 class AskTransferTurn(Request[TransferTurn], frozen=True):
-    """Ask for the turn to transfer tokens, which owners need while a member is down.
+    """Ask for the *turn*: the permission to transfer tokens while a member is down.
 
-    The request goes to the member of the region with the lowest id that is up.
+    Only one owner has the turn at a time. Among the region's members that are up, the member with
+    the lowest id grants it.
     """
 
     giver: NodeId
