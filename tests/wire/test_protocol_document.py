@@ -131,7 +131,7 @@ def test_each_bound_is_that_of_the_code(what, bound):
 
 
 def test_the_examples_are_right():
-    assert f"# The wire protocol, version {codec.PROTOCOL_VERSION}\n" in DOCUMENT
+    assert f"# The client protocol, version {codec.PROTOCOL_VERSION}\n" in DOCUMENT
     assert f"`foo` is {position_of(b'foo')}" in " ".join(DOCUMENT.split())
     assert f"`{encode_context(NOTHING_SEEN).hex(' ')}`" in DOCUMENT
 
