@@ -15,8 +15,6 @@ MAY_NAME_RELEASES = {
     "docs/reference/formats.md",
     "docs/reference/client-protocol.md",
     "docs/reference/node-protocol.md",
-    # Generated from the docstrings, and that of `Bucket.expire` names the release that it needs.
-    "docs/reference/python-api.md",
 }
 PAGE_PATTERNS = ("*.md", "docs/**/*.md", "gossip/*.md", "ring/*.md")
 
