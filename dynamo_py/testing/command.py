@@ -314,10 +314,13 @@ def _show_progress(done: int, count: int, failed: Sequence[RunResult]) -> None:
     text = f"{done} of {count}, {len(failed)} failed"
     if failed:
         seeds = [str(result.run.seed) for result in failed[:FAILED_SHOWN_MAX]]
-        text += f": seed {', '.join(seeds)}{', …' * (len(failed) > len(seeds))}"
+        text += f": seed {', '.join(seeds)}"
+        if len(failed) > FAILED_SHOWN_MAX:
+            text += ", …"
+    completes_a_tenth = done * 10 // count > (done - 1) * 10 // count
     if sys.stderr.isatty():
         click.echo(f"\r{text}", err=True, nl=done == count)
-    elif done * 10 // count > (done - 1) * 10 // count:
+    elif completes_a_tenth:
         click.echo(text, err=True)
 
 

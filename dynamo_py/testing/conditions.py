@@ -89,11 +89,14 @@ def draw_conditions(
     scenario = generator.choice(scenarios) if scenarios else None
     nodes, duration_s = run.nodes, run.duration_s
     if scenario is not None:
-        nodes = generator.choice(scenario.nodes or (nodes,))
+        possible_sizes = scenario.nodes or (nodes,)
+        nodes = generator.choice(possible_sizes)
         duration_s = max(duration_s - scenario.cost_s, duration_s * RANDOM_SHARE_MIN)
 
     def is_in_force(name: str, share: float) -> bool:
-        return name in names and (not is_mix or generator.random() < share)
+        if name not in names:
+            return False
+        return generator.random() < share if is_mix else True
 
     far_share = FAR_SHARE_IF_NEEDED if scenario and scenario.needs_distance else FAR_SHARE
     distance = _draw_distance(generator, nodes) if is_in_force(FAR, far_share) else None
@@ -101,7 +104,8 @@ def draw_conditions(
     is_large = nodes > SMALL_NODES_MAX and run.topology != "regions"
     may_drill = not is_mix or (is_large and run.duration_s >= DRILLED_S_MIN)
     drills = tuple(name for name in DRILLS if name in names and may_drill)
-    zones = THREE_ZONES if drills else zones
+    if drills:
+        zones = THREE_ZONES
     return Conditions(nodes, duration_s, scenario, distance, zones, drills)
 
 

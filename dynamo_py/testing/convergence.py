@@ -17,23 +17,36 @@ def have_settled(hosts: Sequence[Host]) -> bool:
     """Return whether the running nodes agree, and have finished all changes that they can."""
     running = [host for host in hosts if host.is_running]
     nodes = [host.node for host in running if host.node is not None]
-    if not all(host.node is not None or _waits_for_region(host, nodes) for host in running):
+    starting = [host for host in running if host.node is None]
+    if not all(_waits_for_region(host, nodes) for host in starting):
         return False
-    if any(host.rows.outdated or host.rows.zeroed or host.rows.misplaced for host in running):
+    if any(map(_has_damaged_pages, running)):
         return False
     up = frozenset(node.view.me for node in nodes)
     return (
         len({node.membership.state.digest()[:2] for node in nodes}) == 1
         and all(node.view.up == up for node in nodes)
         and all(map(_is_settled, nodes))
-        and all(n.replica.gate.is_active or not needs_neighbourhoods(n.view) for n in nodes)
+        and not any(map(_lacks_neighbourhoods, nodes))
         and all(node.membership.is_converged for node in nodes)
         and _have_switched(nodes)
     )
 
 
+def _has_damaged_pages(host: Host) -> bool:
+    return bool(host.rows.outdated or host.rows.zeroed or host.rows.misplaced)
+
+
+def _lacks_neighbourhoods(node: Node) -> bool:
+    """Return whether the cluster needs neighbourhoods, but the node does not use them yet."""
+    return not node.replica.gate.is_active and needs_neighbourhoods(node.view)
+
+
 def _have_switched(nodes: Sequence[Node]) -> bool:
-    """Return False while a crash would block all purging, and waiting would prevent that."""
+    """Return False while the switch to neighbourhoods is under way and all members are up.
+
+    The switch is worth waiting for, because a crash in its middle would block all purging.
+    """
     if not all(node.replica.gate.is_active and _are_all_up(node.view) for node in nodes):
         return True
     is_spread = len({node.view.roster.digest for node in nodes}) == 1
@@ -64,11 +77,12 @@ def _is_settled(node: Node) -> bool:
     While a member is down, a change may be unable to finish, so pending changes are ignored.
     """
     view = node.view
-    member, region = view.members.get(view.me), view.regions[view.region]
+    member = view.members.get(view.me)
+    region = view.regions[view.region]
     if member is not None and member.state == JOINING:
         return True
     if _are_all_up(view) and view.regions.deciding != view.regions.next_home:
-        return False
+        return False  # The home is still moving.
     is_placed = node.background.sender.is_settled and not is_changing(region)
     is_held_up = len(view.local_up) < len(view.local_nodes)
     return node.is_ready and (is_placed or is_held_up) and not is_switch_due(view)
@@ -82,7 +96,7 @@ def have_settled_rosters(nodes: Collection[Node]) -> bool:
     """Return whether all nodes have one roster, in which each lists exactly its neighbourhoods."""
     if not any(node.replica.gate.is_active or needs_neighbourhoods(node.view) for node in nodes):
         return True
-    parts = (node.background.neighbourhoods for node in nodes)
-    return len({node.view.roster.digest for node in nodes}) == 1 and all(
-        each.stored.listed == each.stored.gate.admitted == each.near() for each in parts
-    )
+    if len({node.view.roster.digest for node in nodes}) != 1:
+        return False
+    services = (node.background.neighbourhoods for node in nodes)
+    return all(each.stored.listed == each.stored.gate.admitted == each.near() for each in services)

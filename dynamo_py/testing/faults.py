@@ -123,10 +123,11 @@ class FaultInjector:
     def has_reported(self, host: Host) -> bool:
         """Return whether the host has been able to report its store's progress to other nodes for
         at least `outdated_s_min`, and a node of its region is running to remember that."""
+        if not self.outdated_s_min:
+            return True
         unheard_s = self.unheard_until_s.get(host.machine, -math.inf)
         has_peer = any(each is not host and each.region == host.region for each in self.members)
-        is_heard = has_peer and unheard_s <= self.sim.now - self.outdated_s_min
-        return not self.outdated_s_min or is_heard
+        return has_peer and unheard_s <= self.sim.now - self.outdated_s_min
 
     @property
     def hosts(self) -> list[Host]:
@@ -136,7 +137,8 @@ class FaultInjector:
     @property
     def targets(self) -> list[Host]:
         """The hosts among which a fault of a single node chooses."""
-        return (self.aim() if self.aim else []) or self.hosts
+        aimed_at = self.aim() if self.aim else []
+        return aimed_at or self.hosts
 
     @property
     def staying(self) -> list[Host]:
@@ -174,17 +176,17 @@ class FaultInjector:
         # A peer address may be known only from a handshake, and is then dropped with the link. The
         # client address always comes from gossip, so it shows whether the move has spread.
         clients = {host.name: host.config.listen for host in self.victims}
-        moved = {
-            seen.name
-            for host in self.hosts
-            if host.is_member and host.node is not None
-            for seen in host.node.view.nodes.values()
-            if seen.name != host.name
-            and (
-                seen.peer_address not in ("", peers.get(seen.name))
-                or seen.client_address not in ("", clients.get(seen.name))
-            )
-        }
+        moved = set()
+        for host in self.hosts:
+            if not host.is_member or host.node is None:
+                continue
+            for other in host.node.view.nodes.values():
+                if other.name == host.name:
+                    continue
+                has_old_peer_address = other.peer_address not in ("", peers.get(other.name))
+                has_old_client_address = other.client_address not in ("", clients.get(other.name))
+                if has_old_peer_address or has_old_client_address:
+                    moved.add(other.name)
         return [host for host in self.victims if host.name not in moved]
 
     def running(self, hosts: Iterable[Host] | None = None) -> Host:
@@ -314,8 +316,9 @@ def split(injector: FaultInjector) -> Course:
     heal = injector.sim.network.block(
         (one, two) for one, two in injector.pairs if (one in left) != (two in left)
     )
-    sides = [[name for name in nodes if (name in left) is is_left] for is_left in (True, False)]
-    yield f"split: {' '.join(sides[0])} | {' '.join(sides[1])}"
+    left_nodes = [name for name in nodes if name in left]
+    right_nodes = [name for name in nodes if name not in left]
+    yield f"split: {' '.join(left_nodes)} | {' '.join(right_nodes)}"
     heal()
 
 
@@ -600,7 +603,9 @@ def _page_of(injector: FaultInjector, host: Host) -> list[Address]:
     if not addresses:
         return []
     first = injector.random.randrange(len(addresses))
-    return [each for each in addresses[first:][:PAGE_ROWS] if each[0] is addresses[first][0]]
+    adjacent = addresses[first : first + PAGE_ROWS]
+    first_space, _, _ = adjacent[0]
+    return [(space, partition, key) for space, partition, key in adjacent if space is first_space]
 
 
 def _paged_victim(injector: FaultInjector) -> Host:
@@ -614,7 +619,9 @@ def lost_page_write(injector: FaultInjector) -> Course:
     """Restart one node with a page that has lost its latest writes."""
     host = _paged_victim(injector)
     text = injector.crash(host)
-    host.disk.damaged(host.database, "lose writes").lose_writes(page := _page_of(injector, host))
+    rows = host.disk.damaged(host.database, "lose writes")
+    page = _page_of(injector, host)
+    rows.lose_writes(page)
     yield f"lost page write: {text}, from {page[:1]}"
     host.start()
 
@@ -635,11 +642,14 @@ def zeroed_block(injector: FaultInjector) -> Course:
 def damaged_key(injector: FaultInjector) -> Course:
     """Damage the key of one row of a running node."""
     host = _paged_victim(injector)
-    for address in _page_of(injector, host)[:1]:
-        host.disk.corrupt_row(host.database, address)
-        host.rows.misplaced |= {address}
-        yield f"damaged key: {host.name}, {address}"
-        _request_scrub(host)
+    page = _page_of(injector, host)
+    if not page:
+        return
+    address = page[0]
+    host.disk.corrupt_row(host.database, address)
+    host.rows.misplaced |= {address}
+    yield f"damaged key: {host.name}, {address}"
+    _request_scrub(host)
 
 
 def _request_scrub(host: Host) -> None:
@@ -660,7 +670,8 @@ def clock_jump(injector: FaultInjector) -> Course:
         return  # If two jumps cancelled each other out, ending one would make the clock wrong.
     local = [each for each in injector.hosts if each.region == host.region]
     wrong = [each for each in local if each is host or each.clock.is_far_off]
-    if 2 * len(wrong) >= len(local) > 1:
+    are_most_correct = 2 * len(wrong) < len(local)
+    if len(local) > 1 and not are_most_correct:
         return
     host.clock.jump(seconds)
     yield f"clock jump: {host.name} by {seconds:+g} s"
@@ -711,8 +722,8 @@ def join(injector: FaultInjector) -> Course:
 @fault("leave", ended="")
 def leave(injector: FaultInjector) -> Course:
     """Make a node leave the cluster. It hands over all its data, and then exits."""
-    among = [host for host in injector.staying if host not in injector.victims]
-    among = [host for host in injector.targets if host in among and injector.can_spare(host)]
+    intact = [host for host in injector.staying if host not in injector.victims]
+    among = [host for host in injector.targets if host in intact and injector.can_spare(host)]
     if len(among) < 2:
         return
     host = injector.random.choice(among)

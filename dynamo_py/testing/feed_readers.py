@@ -16,10 +16,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 
-from dynamo_py.causality import EMPTY, decode_record
+from dynamo_py.causality import EMPTY, Record, decode_record
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
@@ -56,6 +57,13 @@ STALL_SHARE, STALL_S = 0.3, 0.4
 """The probability that a companion pauses after a page, and the maximum length of that pause."""
 
 
+class _Register(NamedTuple):
+    """A key of a register workload."""
+
+    workload: HistoryWorkload
+    key: str
+
+
 class CheckedReader:
     """A consumer that keeps its cursor, and resumes with a new `FeedReader` at each visit."""
 
@@ -76,11 +84,11 @@ class CheckedReader:
         """The region whose feed is read. A cursor is valid only there."""
         self._random = sim.streams.named(name)
         self._registers = {
-            routing_key(each.name, key): (each, key)
-            for each in workloads
-            if isinstance(each, HistoryWorkload)
-            for key in each.keys
-            if routing_key(each.name, key).startswith(prefix)
+            routing_key(workload.name, key): _Register(workload, key)
+            for workload in workloads
+            if isinstance(workload, HistoryWorkload)
+            for key in workload.keys
+            if routing_key(workload.name, key).startswith(prefix)
         }
         running = sum(sim.host(k).region == self.region for k in sim.nodes)
         self._logs_min = min(running, sim.hosts[0].config.replicas)
@@ -90,7 +98,8 @@ class CheckedReader:
         self._placements: dict[Host, Placement] = {}
         sim.on_disk_change.append(self._observe_replicas)
         self._older_boots = {host: host.older_boots for host in sim.hosts}
-        self._cursors = CursorCodec(next(iter(sim.nodes.values())).view.cluster_id.hex(), prefix)
+        any_node = next(iter(sim.nodes.values()))
+        self._cursors = CursorCodec(any_node.view.cluster_id.hex(), prefix)
         self._cursor: str | None = None
         self._view = FeedView(prefix)
         self.violations: list[str] = []
@@ -98,14 +107,16 @@ class CheckedReader:
 
     def add_companions(self) -> None:
         """Add two readers of all keys, one of a register's bucket, and one of that register."""
-        if self._registers:
-            key = self._random.choice(sorted(self._registers))
-            workloads = list({each.name: each for each, _ in self._registers.values()}.values())
-            bucket = key[: key.index(SEPARATOR) + 1]
-            self.companions = [
-                CheckedReader(self._sim, f"companion {number}", workloads, self.region, prefix)
-                for number, prefix in enumerate((b"", b"", bucket, key), 1)
-            ]
+        if not self._registers:
+            return
+        key = self._random.choice(sorted(self._registers))
+        bucket = key[: key.index(SEPARATOR) + 1]
+        by_name = {workload.name: workload for workload, _ in self._registers.values()}
+        workloads = list(by_name.values())
+        self.companions = [
+            CheckedReader(self._sim, f"companion {number}", workloads, self.region, prefix)
+            for number, prefix in enumerate((b"", b"", bucket, key), 1)
+        ]
 
     async def start_now(self, store: Store) -> None:
         """Take a cursor of a healthy cluster that has no keys yet."""
@@ -135,7 +146,8 @@ class CheckedReader:
             self._start_again(error)
         except DynamoError as error:
             has_older = any(host.older_boots for host in self._sim.hosts)
-            if not (error.retryable or (has_older and isinstance(error, WrongState))):
+            is_unsupported = has_older and isinstance(error, WrongState)
+            if not error.retryable and not is_unsupported:
                 self._report(f"the feed failed: {error.message}")
 
     async def finish(self, store: Store) -> None:
@@ -149,13 +161,16 @@ class CheckedReader:
         except DynamoError as error:
             self._report(f"no feed in the end: {error.message}")
             return
-        final = {
-            key: decode_record(record)
-            for replicas in replicas_of(self._sim)
-            for key, record in next(iter(replicas.held.values())).items()
-        }
+        self._compare_with_nodes()
+
+    def _compare_with_nodes(self) -> None:
+        final: dict[bytes, Record] = {}
+        for replicas in replicas_of(self._sim):
+            first_replica = next(iter(replicas.held.values()))
+            final |= {key: decode_record(record) for key, record in first_replica.items()}
         node = next(iter(self._sim.nodes.values()))
-        now_ms, properties_of = node.clock.wall_ms(), node.view.buckets.properties_of_key
+        now_ms = node.clock.wall_ms()
+        properties_of = node.view.buckets.properties_of_key
         hidden = {
             key
             for key, record in final.items()
@@ -178,14 +193,16 @@ class CheckedReader:
         self._cursor = reader.cursor
 
     async def _visit(self, store: Store, *, stays: bool) -> None:
+        """Read pages with a new reader. Unless it ``stays``, it usually ends once it is idle."""
         reader = self._open(store, ReaderLimits(self._random.choice(PAGE_KEYS)), follow=True)
         began_s = self._sim.now
         while True:
             if reader.is_caught_up:
                 began_s = self._sim.now  # Even a shared sweep starts after its request.
             await reader.fill(WAIT_S)
-            change = None
+            is_page_empty = True
             for change in iter(reader.take, None):
+                is_page_empty = False
                 self._receive(change)
                 if self._random.random() < INTERRUPT_SHARE:
                     return
@@ -197,7 +214,9 @@ class CheckedReader:
             if stays:
                 if self._random.random() < STALL_SHARE:
                     await trio.sleep(self._random.uniform(0, STALL_S))
-            elif (reader.is_caught_up or change is None) and self._random.random() > FOLLOW_SHARE:
+                continue
+            is_idle = reader.is_caught_up or is_page_empty
+            if is_idle and self._random.random() > FOLLOW_SHARE:
                 return
 
     def _check_cursor(self) -> None:
@@ -206,10 +225,13 @@ class CheckedReader:
                 Sweep(self._cursors.decode(self._cursor))._check()
 
     def _receive(self, change: ChangedRecord) -> None:
-        key, record = change.key, EMPTY if change.record is None else decode_record(change.record)
+        key = change.key
+        record = EMPTY if change.record is None else decode_record(change.record)
         self._cursor = change.cursor
         self._report(*self._view.apply(key, record))
-        if key in self._registers and self._registers[key][0].is_strong and values_at(record, 0):
+        is_strong = key in self._registers and self._registers[key].workload.is_strong
+        if is_strong and values_at(record, 0):
+            # The feed may lag, so the key can have had this value at any earlier time.
             self._record_read(key, began_s=0.0)
 
     def _record_view(self, began_s: float) -> None:
@@ -220,7 +242,8 @@ class CheckedReader:
 
     def _record_read(self, routed: bytes, began_s: float) -> None:
         workload, key = self._registers[routed]
-        found = frozenset(map(write_of, values_at(self._view.records.get(routed, EMPTY), 0)))
+        record = self._view.records.get(routed, EMPTY)
+        found = frozenset(map(write_of, values_at(record, 0)))
         workload.history.reads.append(
             RecordedRead(
                 key,
@@ -228,7 +251,7 @@ class CheckedReader:
                 found,
                 began_s,
                 self._sim.now,
-                False,
+                degraded=False,
                 is_listed=True,
                 region=self.region,
             )
@@ -238,7 +261,8 @@ class CheckedReader:
         if host.node is not None and host.region == self.region:
             view = host.node.view
             self._logs_min = min(self._logs_min, view.ring.replicas)
-            before, self._placements[host] = self._placements.get(host), view.placement
+            before = self._placements.get(host)
+            self._placements[host] = view.placement
             if before is not None and before is not view.placement:
                 self._displaced = max(self._displaced, _displaced(before, view))
 
@@ -249,7 +273,9 @@ class CheckedReader:
             for host in self._sim.hosts
             if host.region == self.region
         )
-        return self._logs_min - lost - (self._displaced if lost else 0)
+        if not lost:
+            return self._logs_min
+        return self._logs_min - lost - self._displaced
 
     def _has_skipped_a_node(self) -> bool:
         if self._cursor is None or self._cursor == NOW:
@@ -262,10 +288,13 @@ class CheckedReader:
 
     def _start_again(self, error: CursorExpired) -> None:
         logs = self._complete_logs_min()
+        is_last_of_several = logs == 1 and self._logs_min > 1
         # The last surviving log is no witness if the reader has advanced without it.
-        if logs > 0 and not (logs == 1 < self._logs_min and self._has_skipped_a_node()):
+        is_justified = logs <= 0 or (is_last_of_several and self._has_skipped_a_node())
+        if not is_justified:
             self._report(f"no fault justifies this error: {error.message}")
-        self._cursor, self._view = None, FeedView(self._prefix)
+        self._cursor = None
+        self._view = FeedView(self._prefix)
 
     def _report(self, *problems: str) -> None:
         self.violations += [f"{self._name}: at {self._sim.now:.3f} s {each}" for each in problems]

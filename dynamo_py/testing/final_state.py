@@ -72,18 +72,18 @@ def replicas_of(sim: Simulation) -> list[Replicas]:
     """Return the records on the running primaries of each partition, in all regions."""
     nodes = {node.view.me: node for node in sim.nodes.values()}
     view = next(iter(nodes.values())).view
-    return [
-        Replicas(
-            partition,
-            {
-                nodes[primary].config.name: records_of(nodes[primary], partition)
-                for placement in (view.placement, *view.remote.values())
-                for primary in placement.preference_list(partition).primaries
-                if primary in nodes
-            },
-        )
-        for partition in range(view.ring.partitions)
-    ]
+    placements = (view.placement, *view.remote.values())
+    replicas = []
+    for partition in range(view.ring.partitions):
+        primaries = [
+            nodes[primary]
+            for placement in placements
+            for primary in placement.preference_list(partition).primaries
+            if primary in nodes
+        ]
+        held = {node.config.name: records_of(node, partition) for node in primaries}
+        replicas.append(Replicas(partition, held))
+    return replicas
 
 
 def zones_of(sim: Simulation, region: str | None = None) -> dict[int, list[str]]:

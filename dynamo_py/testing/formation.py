@@ -51,13 +51,14 @@ def finish_gossip(nodes: Collection[Node]) -> None:
         node.background.rollback_detection.report()
     records = [node.membership._agent.me for node in nodes]
     for node in nodes:
-        swim, now_s = node.membership._agent._swim, node.environment.clock.monotonic()
+        swim = node.membership._agent._swim
+        now_s = node.environment.clock.monotonic()
         table, queue = swim._membership.table, swim._membership.queue
         known = len(table)
         for record in records:
             if table.get(record.node) is not record:
                 table.put(record, now=now_s)
-        queue.take(bytes_max=0, sends_max=0, bytes_of=lambda _: 0)
+        queue.take(bytes_max=0, sends_max=0, bytes_of=lambda _: 0)  # This empties the queue.
         if len(table) > known:
             swim._unreached = None
             node.membership._rebuild()
@@ -131,7 +132,10 @@ class Formation:
     def listings(self) -> dict[bytes, RosterListing]:
         """The roster, in which each node lists exactly its neighbourhoods."""
         near = {each.node: self.placement.partitions_near(each.node) for each in self._members}
-        return {n: RosterListing(n, 1, encode_mask(mask_of(near[n])), 0) for n in near}
+        return {
+            node: RosterListing(node, 1, encode_mask(mask_of(partitions)), 0)
+            for node, partitions in near.items()
+        }
 
 
 class FormedNode(Node):
@@ -165,12 +169,16 @@ class FormedNode(Node):
 
     async def _assemble(self, state: ClusterState) -> None:
         await super()._assemble(state)
+        # Skip rollback detection, and let the replicas count as in sync immediately.
         commits = Commits()
         self.progress.confirm(0, commits.add())
         await commits.wait()
         self.in_sync_replicas.resume()
-        sharing, digests = self.background.neighbourhoods._sharing, (self.view.roster.digest,)
+        # Treat the final roster as already shared with all nodes.
+        sharing = self.background.neighbourhoods._sharing
+        digests = (self.view.roster.digest,)
         sharing._shared = dict.fromkeys(self.view.nodes, digests)
+        # The background work starts when `_stagger` confirms the store.
         detection = self.background.rollback_detection
         vars(detection)["run"] = partial(self._stagger, detection.run)
         # Otherwise, each node would announce later that it has no hints, and change every view.

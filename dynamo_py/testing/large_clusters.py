@@ -64,14 +64,22 @@ class Aim:
 
     def hosts(self) -> list[Host]:
         """Return the primaries and the first fallbacks of the current key, if there is one."""
-        views = (host.node.view for host in self._sim.hosts if host.is_member and host.node)
-        if self._keys and self._sim.now >= self._until_s and (view := next(views, None)):
-            partition = view.partition_of(self._random.choice(self._keys))
-            fallbacks = islice(view.placement.fallbacks(partition), AIMED_FALLBACKS)
-            names = {*map(view.name_of, (*view.preference_list(partition).primaries, *fallbacks))}
-            self._hosts = [host for host in self._sim.hosts if host.name in names]
-            self._until_s = self._sim.now + AIM_S
+        if self._keys and self._sim.now >= self._until_s:
+            self._choose_next_key()
         return [host for host in self._hosts if not host.is_retired]
+
+    def _choose_next_key(self) -> None:
+        """Aim at the hosts of a random key, unless no member is running to locate the key."""
+        views = (host.node.view for host in self._sim.hosts if host.is_member and host.node)
+        view = next(views, None)
+        if view is None:
+            return
+        partition = view.partition_of(self._random.choice(self._keys))
+        primaries = view.preference_list(partition).primaries
+        fallbacks = islice(view.placement.fallbacks(partition), AIMED_FALLBACKS)
+        names = {view.name_of(node) for node in (*primaries, *fallbacks)}
+        self._hosts = [host for host in self._sim.hosts if host.name in names]
+        self._until_s = self._sim.now + AIM_S
 
 
 class PurgeCounter:

@@ -16,12 +16,12 @@ import tempfile
 import traceback
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import IO, NoReturn
+from typing import IO, Literal, NoReturn
 
 import msgspec
 
 from dynamo_py.runtime.loop.real_clock import RealClock
-from dynamo_py.testing.report import RunResult, StandardRun
+from dynamo_py.testing.report import Report, RunResult, StandardRun
 from dynamo_py.testing.standard import run_standard
 
 OUTPUT_CHARACTERS_MAX = 4096
@@ -36,7 +36,8 @@ def carry_out(run: StandardRun) -> RunResult:
 
     Any exception other than `KeyboardInterrupt` is reported in the result instead of being raised.
     """
-    wall_s, cpu_s = RealClock.monotonic(), _cpu_s()
+    began_s = RealClock.monotonic()
+    began_cpu_s = _cpu_s()
     report, error = None, None
     try:
         report = run_standard(run)
@@ -45,9 +46,15 @@ def carry_out(run: StandardRun) -> RunResult:
         if group.subgroup(KeyboardInterrupt) is not None:
             raise KeyboardInterrupt from None
         error = "".join(traceback.format_exception(bug))
-    verdict = "raised" if report is None else "violated" if report.violations else "passed"
-    spent = RealClock.monotonic() - wall_s, _cpu_s() - cpu_s
-    return RunResult(run, verdict, report, error, *spent)  # type: ignore[arg-type]
+    wall_s = RealClock.monotonic() - began_s
+    cpu_s = _cpu_s() - began_cpu_s
+    return RunResult(run, _verdict_of(report), report, error, wall_s, cpu_s)
+
+
+def _verdict_of(report: Report | None) -> Literal["raised", "violated", "passed"]:
+    if report is None:
+        return "raised"
+    return "violated" if report.violations else "passed"
 
 
 def carry_out_each(
@@ -71,7 +78,8 @@ def carry_out_each(
             if not children:
                 return
             child, status = os.wait()
-            yield _result_of(*children.pop(child), os.waitstatus_to_exitcode(status))
+            finished, printed = children.pop(child)
+            yield _result_of(finished, printed, os.waitstatus_to_exitcode(status))
     finally:
         for child in children:
             os.kill(child, signal.SIGKILL)

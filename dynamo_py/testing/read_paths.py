@@ -42,13 +42,7 @@ class ReadPaths:
         self._random = generator
         self._wall_ms = next(iter(sim.nodes.values())).environment.clock.wall_ms
         self._began_ms = self._wall_ms()
-        self._records: defaultdict[str, dict[Key, Record]] = defaultdict(dict)
-        """The merge of all replicas of each key, by bucket."""
-        rows = (held.items() for each in replicas_of(sim) for held in each.held.values())
-        for routed, encoded in dict.fromkeys(row for items in rows for row in items):
-            name, key = _name_and_key(routed)
-            merged = self._records[name].get(key, EMPTY)
-            self._records[name][key] = merged.merge(decode_record(encoded))
+        self._records = _merged_records(sim)
         self._violations: list[str] = []
 
     async def violations(self) -> list[str]:
@@ -125,7 +119,8 @@ class ReadPaths:
 
     async def _backed_up(self) -> defaultdict[str, list[Key]]:
         """Return the keys in the pages that a full backup reads, by bucket."""
-        requests, saved = self._store.low_level.requests, defaultdict[str, list[Key]](list)
+        requests = self._store.low_level.requests
+        saved = defaultdict[str, list[Key]](list)
         pages = RecordPages(requests, wait_s=TIMEOUT_S, is_background=False)
 
         async def read(part: WalkedRange, start: bytes) -> Advance:
@@ -154,6 +149,20 @@ class ReadPaths:
     def _index_of(self, name: str) -> str:
         """Return the first indexed field of a bucket, or "" if it has no index."""
         return self._store.low_level.requests.properties_of(name).indexed.partition(",")[0]
+
+
+def _merged_records(sim: Simulation) -> defaultdict[str, dict[Key, Record]]:
+    """Return the merge of all replicas of each key, by bucket."""
+    distinct_rows: dict[tuple[bytes, bytes], None] = {}
+    for replicas in replicas_of(sim):
+        for rows in replicas.held.values():
+            distinct_rows |= dict.fromkeys(rows.items())
+    records: defaultdict[str, dict[Key, Record]] = defaultdict(dict)
+    for routed, encoded in distinct_rows:
+        name, key = _name_and_key(routed)
+        merged = records[name].get(key, EMPTY)
+        records[name][key] = merged.merge(decode_record(encoded))
+    return records
 
 
 def _name_and_key(routed: bytes) -> tuple[str, Key]:

@@ -63,7 +63,8 @@ class RegionLoss:
         """Make the client take one step, unless the loss could undo that step."""
         region = self._loss.region
         may_be_home = region not in self._injector.lost_regions
-        if client.region != region and not (workload.is_strong and may_be_home):
+        is_at_risk = client.region == region or (workload.is_strong and may_be_home)
+        if not is_at_risk:
             await workload.step(client)
         elif not self._has_started:
             self._steps_at_risk += 1
@@ -127,21 +128,22 @@ class RegionLoss:
             return False
         if any(node.stats().hints or node.proposals.undecided() for node in nodes):
             return False
-        return all(
-            self._survives(partition, key, record)
-            for partition in range(hosts[0].config.partitions)
-            for key, record in {
-                row for node in nodes for row in records_of(node, partition).items()
-            }
-        )
+        for partition in range(hosts[0].config.partitions):
+            rows = {row for node in nodes for row in records_of(node, partition).items()}
+            if not all(self._survives(partition, key, record) for key, record in rows):
+                return False
+        return True
 
     def _survives(self, partition: int, key: bytes, record: bytes) -> bool:
         """Return whether a majority of the surviving region has synced a record or a successor."""
-        holders, required = 0, 1
+        holders = 0
+        required = 1
         for host in self._hosts_in(self._loss.survivor):
             if host.node is not None and host.node.in_sync_replicas.is_voting(partition):
                 required = max(required, majority(host.node.view.ring.replicas_in_force))
-                holders += _includes(host.rows.synced.get((Space.RECORDS, partition, key)), record)
+                stored = host.rows.synced.get((Space.RECORDS, partition, key))
+                if _includes(stored, record):
+                    holders += 1
         return holders >= required
 
 

@@ -190,7 +190,7 @@ class Simulation:
         Clients still reach their own region. The cut also applies to nodes that you add later.
         Raises `ValueError` if there is no such region.
         """
-        self.numbers_in(region)
+        self.numbers_in(region)  # This raises for an unknown region.
         self.geography.cut(region)
 
     def numbers_in(self, region: str) -> list[int]:
@@ -307,7 +307,8 @@ class Simulation:
             return False
         member, address = copy.node.view.me, copy.config.peer_listen
         others = [node.view for node in self.nodes.values() if node.view.me != member]
-        return 2 * sum(view.address_of(member) == address for view in others) > len(others)
+        switched = [view for view in others if view.address_of(member) == address]
+        return 2 * len(switched) > len(others)
 
     def host(self, k: int) -> Host:
         """Return the simulated host of node ``k``. Raise `ValueError` if there is no such node."""
@@ -345,7 +346,7 @@ class Simulation:
         defaults to the first region. Raises `ValueError` if there is no such region, or if a client
         in another region has used this name, and `InvalidRequest` if it is not a valid host name.
         """
-        split_address(f"{name}:{CLIENT_PORT}")
+        split_address(f"{name}:{CLIENT_PORT}")  # This raises for an invalid host name.
         region = region or self.hosts[0].region
         numbers = self.numbers_in(region)
         self.geography.place(name, region)
@@ -359,7 +360,8 @@ class Simulation:
             process_name=lambda: name,
         )
         if self._seeds_max:
-            numbers = sorted(numbers, key=lambda k: not self.host(k).is_member)[: self._seeds_max]
+            members_first = sorted(numbers, key=lambda k: not self.host(k).is_member)
+            numbers = members_first[: self._seeds_max]
         addresses = tuple(self.host(k).config.listen or "" for k in numbers)
         try:
             async with connect_in(environment, addresses, access=self.access) as store:
@@ -377,15 +379,19 @@ class Simulation:
 
         Raises `trio.TooSlowError` after ``timeout_s`` virtual seconds.
         """
-        settled_s = math.inf
+        settled_since_s = math.inf
         # A write that was made at this very moment has no lag yet.
         margin_s = POLL_S / 2 if len({host.region for host in self.hosts}) > 1 else 0.0
         with trio.fail_after(timeout_s):
             # The condition spans all nodes, so no single event marks it.
             while True:
-                settled_s = min(settled_s, self.now) if have_settled(self.hosts) else math.inf
+                if have_settled(self.hosts):
+                    settled_since_s = min(settled_since_s, self.now)
+                else:
+                    settled_since_s = math.inf
                 # Later writes do not count, because the lag is never 0 under a steady load.
-                if region_lag_s(self.nodes.values()) + margin_s <= self.now - settled_s:
+                settled_for_s = self.now - settled_since_s
+                if region_lag_s(self.nodes.values()) + margin_s <= settled_for_s:
                     return
                 await trio.sleep(POLL_S)
 
@@ -398,24 +404,7 @@ class Simulation:
     async def _simulate(
         self, scheduler: Scheduler, main: Callable[[Simulation], Awaitable[T]]
     ) -> T:
-        self.streams = Streams(self.seed)
-        self.trace = TraceHash(trio.current_time)
-        trace = self.trace if self.access is OPEN else WithoutContents(self.trace)
-        self.network = Network(self.streams.named("network"), trace)
-        self.network.addresses_of = self._addresses_of
-        self.geography = Geography(self.network, self._far_s)
-        self.network.distance_s = self.geography.distance_s
-        self.network.on_loop_error = self._raise_from_run
-        self._has_loop_failed = False
-        self._world = World(
-            scheduler,
-            self.streams,
-            self.trace,
-            self.network,
-            on_disk_change=self._report_disk_change,
-        )
-        self.hosts = [Host(config, self._world) for config in self._configs]
-        self.copies = []
+        self._build_world(scheduler)
         async with background() as self._nursery:
             for host in self.hosts:
                 self.geography.place(host.machine, host.region)
@@ -434,6 +423,27 @@ class Simulation:
                     host.config = msgspec.structs.replace(host.config, seeds=self.seeds_of(host))
             async with self.client(USER) as self.store:
                 return await main(self)
+
+    def _build_world(self, scheduler: Scheduler) -> None:
+        """Create the trace, the network and the hosts of a new run."""
+        self.streams = Streams(self.seed)
+        self.trace = TraceHash(trio.current_time)
+        trace = self.trace if self.access is OPEN else WithoutContents(self.trace)
+        self.network = Network(self.streams.named("network"), trace)
+        self.network.addresses_of = self._addresses_of
+        self.geography = Geography(self.network, self._far_s)
+        self.network.distance_s = self.geography.distance_s
+        self.network.on_loop_error = self._raise_from_run
+        self._has_loop_failed = False
+        self._world = World(
+            scheduler,
+            self.streams,
+            self.trace,
+            self.network,
+            on_disk_change=self._report_disk_change,
+        )
+        self.hosts = [Host(config, self._world) for config in self._configs]
+        self.copies = []
 
     async def _add_regions(self) -> None:
         """Add all regions but the first, as an operator would."""
@@ -472,9 +482,12 @@ class Simulation:
 
     def _next_config(self, earlier: Sequence[NodeConfig], region: str) -> NodeConfig:
         """Return the configuration of the node after ``earlier``. Node 1 founds the cluster."""
-        name, settings = f"n{len(earlier) + 1}", {**self._settings, "region": region}
+        name = f"n{len(earlier) + 1}"
+        settings = {**self._settings, "region": region}
         local = [e for e in earlier if (e.region or DEFAULT_NAME) == (region or DEFAULT_NAME)]
         machine, process = divmod(len(local), self._processes)
+        # A machine is named after its first node, whose own setting stays empty.
+        machine_name = local[-process].name if process else ""
         if self._zones:
             settings["zone"] = self._zones[machine % len(self._zones)]
         return NodeConfig(
@@ -483,7 +496,7 @@ class Simulation:
             listen=f"{name}:{CLIENT_PORT}",
             peer_listen=f"{name}:{PEER_PORT}",
             seeds=(f"n1:{PEER_PORT}",) if earlier else (),
-            machine=local[-process].name if process else "",
+            machine=machine_name,
             **settings,
         ).checked()
 

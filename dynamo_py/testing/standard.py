@@ -155,25 +155,20 @@ def run_standard(run: StandardRun) -> Report:
     exception is raised here.
     """
     kinds = kinds_in(run.faults)
-    # Once a CRDT value exists, the cluster rejects nodes of release 0.1.
-    has_data_types = OLDER not in kinds or Streams(run.seed).named("data types").random() < HALF
-    has_data_types |= run.workloads == "transactions"  # Earlier releases reject all commits.
     is_mix = run.faults in (BOUNDED, UNBOUNDED)
-    has_data_types |= is_mix and run.nodes > SMALL_NODES_MAX  # Few such runs must check everything.
-    uses_strong = run.workloads == "strong" or (run.workloads == "standard" and has_data_types)
-    may_play = run.faults == BOUNDED and run.topology in (MIXED, FIXED)
-    conditions = draw_conditions(
-        run,
-        kinds,
-        is_mix=is_mix,
-        allows_scenario=uses_strong and may_play and REPLICAS <= run.nodes <= SMALL_NODES_MAX,
-    )
+    has_data_types = _draw_data_types(run, kinds, is_mix=is_mix)
+    allows_scenario = _allows_scenario(run, has_data_types=has_data_types)
+    conditions = draw_conditions(run, kinds, is_mix=is_mix, allows_scenario=allows_scenario)
     topology = _topology(run, kinds, conditions, is_mix=is_mix)
-    has_data_types |= topology.is_changing  # Earlier releases know neither regions nor a new N.
+    if topology.is_changing:
+        has_data_types = True  # Earlier releases know neither regions nor a new N.
     if topology.regions:
-        conditions = replace(conditions, nodes=next(iter(topology.regions.values())), distance=None)
-        cuts = round(CUTS_SHARE * len(KINDS.keys() - {READS, *PAGE_FAULTS}) * is_mix)
-        kinds = [*kinds, *[CUT] * cuts]
+        first_region_nodes = next(iter(topology.regions.values()))
+        conditions = replace(conditions, nodes=first_region_nodes, distance=None)
+        if is_mix:
+            # The schedule chooses uniformly from the list, so repeating a kind gives it weight.
+            cuts = round(CUTS_SHARE * len(KINDS.keys() - {READS, *PAGE_FAULTS}))
+            kinds = [*kinds, *[CUT] * cuts]
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
     sim = _simulation(run.seed, kinds, conditions, topology)
@@ -185,13 +180,39 @@ def run_standard(run: StandardRun) -> Report:
         return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions, topology).run_all())
 
 
+def _draw_data_types(run: StandardRun, kinds: Sequence[str], *, is_mix: bool) -> bool:
+    """Return whether the run uses data types and strong buckets rather than older releases.
+
+    A run cannot use both, because the cluster rejects release 0.1 once a CRDT value exists.
+    """
+    if OLDER not in kinds:
+        return True
+    if run.workloads == "transactions":
+        return True  # Earlier releases reject all commits.
+    if is_mix and run.nodes > SMALL_NODES_MAX:
+        return True  # There are few large runs, so each must check everything.
+    return Streams(run.seed).named("data types").random() < HALF
+
+
+def _allows_scenario(run: StandardRun, *, has_data_types: bool) -> bool:
+    """Return whether a preset may add a scenario to the run."""
+    uses_strong = run.workloads == "strong" or (run.workloads == "standard" and has_data_types)
+    return (
+        uses_strong
+        and run.faults == BOUNDED
+        and run.topology in (MIXED, FIXED)
+        and REPLICAS <= run.nodes <= SMALL_NODES_MAX
+    )
+
+
 def _workloads(run: StandardRun, *, has_data_types: bool, is_mix: bool) -> list[Weighted]:
     if run.workloads in MIXES:
         return MIXES[run.workloads]()
     # A short or narrowed run looks for particular bugs, and transactions would dilute its load.
     is_broad = is_mix and run.duration_s >= MIXED_S_MIN and run.topology != FIXED
     added = transactions_mix() if has_data_types and is_broad else []
-    added += purging_mix() if run.nodes > SMALL_NODES_MAX else []
+    if run.nodes > SMALL_NODES_MAX:
+        added += purging_mix()
     return [*standard_mix(data_types=has_data_types), *added]
 
 
@@ -219,7 +240,8 @@ def _simulation(
     is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < share)
     partitions = REGION_PARTITIONS if topology.regions else PARTITIONS
     if conditions.is_large:
-        partitions, is_elected = partitions_for(conditions.nodes), list(kinds) == [FOUNDING]
+        partitions = partitions_for(conditions.nodes)
+        is_elected = list(kinds) == [FOUNDING]
     sim = Simulation(
         seed=seed,
         nodes=conditions.nodes,
@@ -295,15 +317,8 @@ class _Execution:
         return self.topology.loss.survivor if self.topology.loss else None
 
     async def run_all(self) -> Report:
-        if self.sim.hosts[0].config.expect:
-            crashes = sum(host.boots - 1 for host in self.sim.hosts)
-            self._record_event(f"founding: started by one same line, with {crashes} crashes")
-        if self.conditions.distance is not None:
-            self._record_event(str(self.conditions.distance))
-        if self.conditions.zones:
-            self._record_event(f"zones: {' '.join(self.conditions.zones)}")
-        if self.topology.regions:
-            self._record_event(str(self.topology))
+        """Carry out the steps in the module's docstring, and return the report."""
+        self._record_conditions()
         absent = await self._absent_reader()
         if not await self._play_scenario():
             return self._report()
@@ -313,38 +328,55 @@ class _Execution:
         regions = list(self.topology.regions) or [self.sim.hosts[0].region]
         placed = {f"c{k}": regions[k % len(regions)] for k in range(1, self.run.clients + 1)}
         checked = self.workloads if self.is_bounded else ()
-        follower = CheckedReader(
-            self.sim, "feed reader", checked, self._survivor or placed.get("c1")
-        )
+        follower_region = self._survivor or placed.get("c1")
+        follower = CheckedReader(self.sim, "feed reader", checked, follower_region)
         follower.add_companions()
-        duration_s = self.conditions.duration_s
         async with AsyncExitStack() as stack:
             clients = [await self._client(name, region, stack) for name, region in placed.items()]
-            end_s = self.sim.now + duration_s
-            tasks = [partial(self._run_client, client, end_s) for client in clients]
-            store = next((c.store for c in clients if c.region == follower.region), self.sim.store)
-            tasks.append(partial(follower.follow, store, duration_s))
-            injector = self._injector(clients)
-            tasks += [partial(each.run, duration_s) for each in self._disturbances(injector)]
-            if loss := self.topology.loss:
-                self.loss = RegionLoss(
-                    loss, injector, self._record_event, is_bounded=self.is_bounded
-                )
-                tasks.append(partial(self._lose_region, self.loss))
-            if self.topology.adds_third and clients:
-                tasks.append(partial(self._run_late_client, end_s))
-            left = iter(tasks)
-            await in_parallel(lambda: next(left)(), len(tasks))
+            began_s = self.sim.now
+            await self._run_under_faults(clients, follower)
             await self._run_after_loss(clients)
             await self._run_drills(clients)
             await self._heal()
-            self._check_purges(self.sim.now - (end_s - duration_s))
+            self._check_purges(self.sim.now - began_s)
             await self._check_workloads()
             await self._check_feeds(follower, absent, *follower.companions)
             await self._check_read_paths()
         return self._report()
 
+    def _record_conditions(self) -> None:
+        if self.sim.hosts[0].config.expect:
+            crashes = sum(host.boots - 1 for host in self.sim.hosts)
+            self._record_event(f"founding: started by one same line, with {crashes} crashes")
+        if self.conditions.distance is not None:
+            self._record_event(str(self.conditions.distance))
+        if self.conditions.zones:
+            self._record_event(f"zones: {' '.join(self.conditions.zones)}")
+        if self.topology.regions:
+            self._record_event(str(self.topology))
+
+    async def _run_under_faults(self, clients: Sequence[Client], follower: CheckedReader) -> None:
+        """Run the clients, the feed reader, the faults and the operator concurrently."""
+        duration_s = self.conditions.duration_s
+        end_s = self.sim.now + duration_s
+        tasks = [partial(self._run_client, client, end_s) for client in clients]
+
+        local_stores = (client.store for client in clients if client.region == follower.region)
+        tasks.append(partial(follower.follow, next(local_stores, self.sim.store), duration_s))
+
+        injector = self._injector(clients)
+        tasks += [partial(each.run, duration_s) for each in self._disturbances(injector)]
+        if plan := self.topology.loss:
+            self.loss = RegionLoss(plan, injector, self._record_event, is_bounded=self.is_bounded)
+            tasks.append(partial(self._lose_region, self.loss))
+        if self.topology.adds_third and clients:
+            tasks.append(partial(self._run_late_client, end_s))
+
+        not_started = iter(tasks)
+        await in_parallel(lambda: next(not_started)(), len(tasks))
+
     async def _absent_reader(self) -> CheckedReader:
+        """Return a feed reader that takes its cursor now, and reads only at the end of the run."""
         reader = CheckedReader(self.sim, "absent feed reader", (), self._survivor)
         if self._survivor is None:
             await reader.start_now(self.sim.store)
@@ -420,13 +452,20 @@ class _Execution:
                 return
             await trio.sleep_until(next_s)
             workload = choose_workload(self.mix, client.random)
-            await (self.loss.step(workload, client) if self.loss else workload.step(client))
+            if self.loss:
+                await self.loss.step(workload, client)
+            else:
+                await workload.step(client)
 
     async def _run_after_loss(self, clients: Sequence[Client]) -> None:
         """Run the clients after a forced removal, and again when a new home grants locks."""
         if self.loss is None:
             return
-        for pause_s in (0.0, TTL_S_MIN * (1 + DRIFT)) if self.loss.was_home else (0.0,):
+        pauses_s = [0.0]
+        if self.loss.was_home:
+            lock_embargo_s = TTL_S_MIN * (1 + DRIFT)
+            pauses_s.append(lock_embargo_s)
+        for pause_s in pauses_s:
             await trio.sleep(pause_s)
             run = partial(self._run_client, end_s=self.sim.now + AFTER_LOSS_S)
             await for_each(clients, run, at_once=len(clients))
@@ -437,12 +476,14 @@ class _Execution:
         """Run the drills, if there are any, while the clients keep working."""
         if not self.conditions.drills:
             return
-        generator, ended = self.sim.streams.named("drills"), trio.Event()
+        generator = self.sim.streams.named("drills")
+        ended = trio.Event()
         testbed = Testbed(self.sim, generator, self._record_event, self.workloads, self.violations)
 
         async def work(client: Client) -> None:
             while not ended.is_set():
-                await self._run_client(client, end_s := self.sim.now + POLL_S)
+                end_s = self.sim.now + POLL_S
+                await self._run_client(client, end_s)
                 await trio.sleep_until(end_s)
 
         async def drill() -> None:
@@ -485,7 +526,8 @@ class _Execution:
     def _injector(self, clients: Sequence[Client]) -> FaultInjector:
         generator = self.sim.streams.named("faults")
         hosts = [host for host in self.sim.hosts if not host.is_retired]
-        aim, outdated_s_min = None, OUTDATED_S_MIN
+        aim = None
+        outdated_s_min = OUTDATED_S_MIN
         if self.conditions.is_large:
             aim = Aim(self.sim, self.mix, generator).hosts
             hosts = aim() or hosts
@@ -531,10 +573,12 @@ class _Execution:
         end_s = trio.current_time() + HEALED_S
         await trio.sleep(SETTLE_S)
         # The condition spans all nodes, so no single event marks it.
-        while (missing := self._recovery_problems()) and trio.current_time() < end_s:  # noqa: ASYNC110
+        problems = self._recovery_problems()
+        while problems and trio.current_time() < end_s:
             await trio.sleep(POLL_S)
+            problems = self._recovery_problems()
         late = f"{HEALED_S:g} s after the end of all faults"
-        self.violations += [f"{late}: {what}" for what in missing[:SHOWN_MAX]]
+        self.violations += [f"{late}: {problem}" for problem in problems[:SHOWN_MAX]]
         self._check_nodes()
 
     def _check_purges(self, worked_s: float) -> None:

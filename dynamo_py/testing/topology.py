@@ -75,11 +75,19 @@ def draw_topology(seed: int, name: str) -> Topology:
     (third,) = generator.choices(("absent", "stays", "added", "removed"), (7, 1, 1, 1))
     if third in ("stays", "removed"):
         regions[THIRD] = THIRD_NODES
-    far_s, loss = generator.choice(FAR_S), None
+    far_s = generator.choice(FAR_S)
+    loss = None
     if generator.random() < LOSS_SHARE:
         lost, survivor = generator.sample(("eu", "us"), 2)
         loss = LossPlan(lost, survivor, is_destroyed=generator.choice((False, True)))
-    return Topology(True, regions, far_s, third == "added", third == "removed", loss)
+    return Topology(
+        is_changing=True,
+        regions=regions,
+        far_s=far_s,
+        adds_third=third == "added",
+        removes_third=third == "removed",
+        loss=loss,
+    )
 
 
 class TopologyOperator:
@@ -116,11 +124,7 @@ class TopologyOperator:
         await trio.sleep(self._random.uniform(0, PAUSE_S_MAX / 2))
         while True:
             region = self._random.choice(self._regions)
-            hosts = [host for host in self._injector.staying if host.region == region]
-            # A single replica would not survive the loss of a disk.
-            least = 2 if any(host.region == region for host in self._injector.victims) else 1
-            before = targets.get(region, min(len(hosts), self._sim.hosts[0].config.replicas))
-            counts = [n for n in range(least, min(len(hosts), REPLICAS_MAX) + 1) if n != before]
+            counts = self._other_replica_counts(region, targets)
             if counts:
                 count = self._random.choice(counts)
                 call = partial(Admin.set_replicas, replicas=count, region=region, force=count == 1)
@@ -128,6 +132,17 @@ class TopologyOperator:
                     targets[region] = count
                     await trio.sleep(self._random.uniform(0, PAUSE_S_MAX - COMMAND_RETRY_S))
             await trio.sleep(COMMAND_RETRY_S)
+
+    def _other_replica_counts(self, region: str, targets: Mapping[str, int]) -> list[int]:
+        """Return the values to which a region's N may change. ``targets`` are the latest values."""
+        nodes = sum(host.region == region for host in self._injector.staying)
+        # A single replica would not survive the loss of a disk.
+        may_lose_disk = any(host.region == region for host in self._injector.victims)
+        least = 2 if may_lose_disk else 1
+        most = min(nodes, REPLICAS_MAX)
+        initial = min(nodes, self._sim.hosts[0].config.replicas)
+        current = targets.get(region, initial)
+        return [count for count in range(least, most + 1) if count != current]
 
     async def _move_home(self) -> None:
         home = self._regions[0]

@@ -74,11 +74,11 @@ def check_zones(zones: Mapping[int, Sequence[str]]) -> list[str]:
 
     ``zones`` maps each partition to the zones of its primaries.
     """
-    count = len({zone for each in zones.values() for zone in each})
+    zones_count = len({zone for used in zones.values() for zone in used})
     return [
-        f"partition {partition} has its replicas in {' '.join(each)}, of {count} zones"
-        for partition, each in zones.items()
-        if len(set(each)) < min(count, len(each))
+        f"partition {partition} has its replicas in {' '.join(used)}, of {zones_count} zones"
+        for partition, used in zones.items()
+        if len(set(used)) < min(zones_count, len(used))
     ]
 
 

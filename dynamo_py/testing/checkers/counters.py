@@ -28,14 +28,16 @@ def check_counters(
     ``acknowledged`` holds the minimum value of each counter, and ``attempted`` the maximum. A
     missing counter counts as 0.
     """
-    found = []
+    violations = []
     for name in sorted({*final, *attempted}):
-        value, least = final.get(name, 0), acknowledged.get(name, 0)
+        value = final.get(name, 0)
+        least = acknowledged.get(name, 0)
+        most = attempted.get(name, 0)
         if value < least:
-            found.append(f"{name} has {value} in the end, and {least} were acknowledged")
-        if value > (most := attempted.get(name, 0)):
-            found.append(f"{name} has {value} in the end, and only {most} were attempted")
-    return found
+            violations.append(f"{name} has {value} in the end, and {least} were acknowledged")
+        if value > most:
+            violations.append(f"{name} has {value} in the end, and only {most} were attempted")
+    return violations
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,22 +67,30 @@ def check_numbers(counter: str, operations: Iterable[Counted]) -> list[str]:
     ``operations`` must not include additions that are known not to have been applied.
     """
     operations = sorted(operations, key=lambda each: each.ended_s)
-    began_s = sorted(each.began_s for each in operations if not each.is_read)
+    addition_starts_s = sorted(each.began_s for each in operations if not each.is_read)
     answered = [(each.number, each) for each in operations if each.number is not None]
-    found = []
+    # The addition that produced a number precedes the reads that returned it.
+    answered.sort(key=lambda pair: (pair[0], pair[1].is_read))
+
+    violations = []
     latest: Counted | None = None
     """The operation that started last, among those with smaller numbers."""
-    taken: dict[int, Counted] = {}
-    for number, each in sorted(answered, key=lambda pair: (pair[0], pair[1].is_read)):
-        if not each.is_read and taken.setdefault(number, each) is not each:
-            found.append(f"{counter}: {taken[number]}, and so did {each}")
-        if latest is not None and latest.began_s >= each.ended_s:
-            found.append(f"{counter}: {each}, and later {latest}")
-        if (most := bisect_left(began_s, each.ended_s)) < number:
-            found.append(f"{counter}: {each}, and only {most} additions had begun")
-        if latest is None or each.began_s > latest.began_s:
-            latest = each
-    return found or [f"{counter}: {line}" for line in _unexplained_numbers(operations)]
+    additions: dict[int, Counted] = {}
+    for number, operation in answered:
+        if not operation.is_read:
+            first = additions.setdefault(number, operation)
+            if first is not operation:
+                violations.append(f"{counter}: {first}, and so did {operation}")
+        if latest is not None and latest.began_s >= operation.ended_s:
+            violations.append(f"{counter}: {operation}, and later {latest}")
+        begun = bisect_left(addition_starts_s, operation.ended_s)
+        if begun < number:
+            violations.append(f"{counter}: {operation}, and only {begun} additions had begun")
+        if latest is None or operation.began_s > latest.began_s:
+            latest = operation
+    if violations:
+        return violations
+    return [f"{counter}: {line}" for line in _unexplained_numbers(operations)]
 
 
 def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
@@ -95,34 +105,37 @@ def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
         ((each.number, each) for each in operations if each.number is not None),
         key=lambda pair: pair[0],
     )
-    taken = {number for number, each in answered if not each.is_read}
-    reads = defaultdict[str, list[Counted]](list)
-    for _, each in answered:
-        if each.is_read:
-            reads[each.client].append(each)
+    returned = {number for number, each in answered if not each.is_read}
+    reads_by_client = defaultdict[str, list[Counted]](list)
+    for _, operation in answered:
+        if operation.is_read:
+            reads_by_client[operation.client].append(operation)
     unknown = (each for each in operations if each.number is None)
-    waiting = deque(sorted(unknown, key=lambda each: each.began_s))
+    not_started = deque(sorted(unknown, key=lambda each: each.began_s))
     # For each operation that got a reply: the earliest end time of that operation and of all
     # operations with higher numbers.
-    seen_by_s = list(accumulate((each.ended_s for _, each in reversed(answered)), min))[::-1]
-    limits: list[float] = []
+    ends_backwards_s = (each.ended_s for _, each in reversed(answered))
+    seen_by_s = list(accumulate(ends_backwards_s, min))[::-1]
+
+    candidates: list[float] = []
+    """A heap with the `_highest_number` of each addition that has started and is still unused."""
     explained = 0
-    for (number, each), by_s in zip(answered, seen_by_s, strict=True):
-        while waiting and waiting[0].began_s < by_s:
-            addition = waiting.popleft()
-            heappush(limits, _highest_number(addition, reads[addition.client]))
-        for missing in range(explained + 1, number + 1):
-            if missing in taken:
+    for (number, operation), by_s in zip(answered, seen_by_s, strict=True):
+        while not_started and not_started[0].began_s < by_s:
+            addition = not_started.popleft()
+            heappush(candidates, _highest_number(addition, reads_by_client[addition.client]))
+        for skipped in range(explained + 1, number + 1):
+            if skipped in returned:
                 continue
-            while limits and limits[0] < missing:
-                heappop(limits)
-            if not limits:
+            while candidates and candidates[0] < skipped:
+                heappop(candidates)  # This addition cannot have produced such a high number.
+            if not candidates:
                 yield (
-                    f"{each}, but no addition can have made {missing}: one counted twice, or"
+                    f"{operation}, but no addition can have made {skipped}: one counted twice, or"
                     " although it was not applied, or after its client's next read"
                 )
                 return
-            heappop(limits)
+            heappop(candidates)  # This addition explains the number.
         explained = number
 
 

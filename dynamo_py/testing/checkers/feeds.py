@@ -25,15 +25,23 @@ class FeedView:
         """Store the key's next state. Return a violation if it is older than an earlier state."""
         if not key.startswith(self._prefix):
             return [f"{key!r} was shown to a reader of {self._prefix!r}"]
-        before, self.records[key] = self.records.get(key, EMPTY), record
-        had, has = _writes(before), _writes(record)
-        self._replaced |= {(key, *write) for write in had.keys() - has.keys()}
-        return [
-            f"{key!r} had an older state after a newer one: {value!r:.40} was gone and is back"
-            for (dot, write_id), value in has.items()
-            if (dot, write_id) not in had
-            and (before.vector.covers(dot) or (key, dot, write_id) in self._replaced)
-        ]
+        before = self.records.get(key, EMPTY)
+        self.records[key] = record
+        old_writes, new_writes = _writes(before), _writes(record)
+        for dot, write_id in old_writes.keys() - new_writes.keys():
+            self._replaced.add((key, dot, write_id))
+
+        violations = []
+        for (dot, write_id), value in new_writes.items():
+            if (dot, write_id) in old_writes:
+                continue
+            was_gone = before.vector.covers(dot) or (key, dot, write_id) in self._replaced
+            if was_gone:
+                violations.append(
+                    f"{key!r} had an older state after a newer one: {value!r:.40} was gone and"
+                    " is back"
+                )
+        return violations
 
     def differences(
         self, final: Mapping[bytes, Record], now_ms: int, hidden: Collection[bytes] = ()
@@ -42,14 +50,17 @@ class FeedView:
 
         Last-write-wins hides the values of the keys in ``hidden``, so the feed may omit these keys.
         """
-        found = []
-        for key in sorted(
-            self.records.keys() | {at for at in final if at.startswith(self._prefix)}
-        ):
-            shown, stored = (values_at(at.get(key, EMPTY), now_ms) for at in (self.records, final))
-            if shown != stored and (shown or key not in hidden):
-                found.append(f"{key!r} ends as {stored!r:.60}, but was last shown as {shown!r:.60}")
-        return found
+        final_keys = {key for key in final if key.startswith(self._prefix)}
+        violations = []
+        for key in sorted(self.records.keys() | final_keys):
+            shown = values_at(self.records.get(key, EMPTY), now_ms)
+            stored = values_at(final.get(key, EMPTY), now_ms)
+            is_rightly_omitted = not shown and key in hidden
+            if shown != stored and not is_rightly_omitted:
+                violations.append(
+                    f"{key!r} ends as {stored!r:.60}, but was last shown as {shown!r:.60}"
+                )
+        return violations
 
 
 def values_at(record: Record, now_ms: int) -> list[bytes]:

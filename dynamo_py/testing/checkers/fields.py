@@ -30,9 +30,12 @@ def check_fields(
     for name in sorted({*final, *(each.name for each in edits)}):
         applied = [e for e in edits if e.name == name and e.outcome is not Outcome.NOT_APPLIED]
         acknowledged = [e for e in applied if e.outcome is Outcome.ACKNOWLEDGED and is_lossless]
-        parents, content = {each.written: each.replaced for each in applied}, final.get(name)
+        # Maps the content that each edit wrote to the content that it replaced.
+        parents = {each.written: each.replaced for each in applied}
+        content = final.get(name)
         if content is None:
-            if acknowledged and None not in parents:
+            may_be_removed = None in parents
+            if acknowledged and not may_be_removed:
                 yield f"the field {name} is lost, although no edit has removed it"
         elif content not in parents:
             yield f"the field {name} is {content}, which no applied edit has written"
@@ -41,8 +44,10 @@ def check_fields(
 
 
 def _ancestors(edit: FieldEdit, parents: Mapping[int | None, int | None]) -> set[int]:
-    found, content = set(), edit.replaced
-    while content is not None and content not in found:
-        found.add(content)
+    """Return the contents that ``edit`` has replaced, directly or indirectly."""
+    ancestors = set()
+    content = edit.replaced
+    while content is not None and content not in ancestors:
+        ancestors.add(content)
         content = parents.get(content)
-    return found
+    return ancestors

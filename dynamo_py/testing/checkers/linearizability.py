@@ -91,7 +91,8 @@ class _Walk:
     open: dict[_Operation, None] = field(default_factory=dict)
 
     def begin(self, operation: _Operation) -> None:
-        if operation.result is None and not operation.is_listed:
+        settles_writes = operation.result is None and not operation.is_listed
+        if settles_writes:
             given_up = (each for each in self.open if each.ended_s <= operation.began_s)
             operation.settles = frozenset(given_up)
         self.open[operation] = None
@@ -138,7 +139,9 @@ class _Walk:
 def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
     for write in history.writes.values():
         # This includes a context that saw no value, which matches whenever there is no value.
-        if write.found == _replaced(history, write) and (write.found or not write.is_delete):
+        found_expected_value = write.found == _replaced(history, write)
+        had_nothing_to_delete = write.is_delete and not write.found
+        if found_expected_value and not had_nothing_to_delete:
             yield f"{history.key}: {_described(write)} was refused, and what it asked for was there"
     operations = [*_operations(history)]
     if is_ended:
@@ -154,29 +157,37 @@ def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
                 return
 
 
+class _Running(NamedTuple):
+    """An entry in a heap of operations that is ordered by their end, and then by their start."""
+
+    ended_s: float
+    number: int
+    operation: _Operation
+
+
 def _events_in_time_order(operations: Iterable[_Operation]) -> Iterator[tuple[_Operation, bool]]:
     """Yield the start and the end of each operation in time order, as (operation, has_ended).
 
     If an end and a start have the same time, the end comes first.
     """
-    running: list[tuple[float, int, _Operation]] = []
+    running: list[_Running] = []
     for number, operation in enumerate(sorted(operations, key=lambda each: each.began_s)):
-        while running and running[0][0] <= operation.began_s:
-            yield heappop(running)[2], True
+        while running and running[0].ended_s <= operation.began_s:
+            yield heappop(running).operation, True
         yield operation, False
-        heappush(running, (operation.ended_s, number, operation))
+        heappush(running, _Running(operation.ended_s, number, operation))
     while running:
-        yield heappop(running)[2], True
+        yield heappop(running).operation, True
 
 
 def _operations(history: KeyHistory) -> Iterator[_Operation]:
-    shown = {name for read in history.reads for name in read.found} | history.final
+    """Yield the key's reads, the values that rejected writes found, and the writes that matter."""
     for read in history.reads:
         text = f"{described(read)} found"
         observed = _observation(text, read.found, read.began_s, read.ended_s)
         yield replace(observed, is_listed=read.is_listed)
-    for write in history.writes.values():
-        shown |= write.saw | (write.found or NOTHING)
+
+    shown = _shown_values(history)
     for write in history.writes.values():
         if write.found is not None:
             text = f"{_described(write)}, was refused for"
@@ -184,17 +195,25 @@ def _operations(history: KeyHistory) -> Iterator[_Operation]:
         # Even if a write was rejected, an earlier attempt may have taken effect and then been
         # overwritten. A put with an unknown outcome whose value no client saw can be treated as
         # never applied.
-        if write.outcome is Outcome.ACKNOWLEDGED or (
-            write.outcome is Outcome.UNKNOWN and (write.is_delete or write.write in shown)
-        ):
+        is_certain = write.outcome is Outcome.ACKNOWLEDGED
+        is_observable = write.is_delete or write.write in shown
+        if is_certain or (write.outcome is Outcome.UNKNOWN and is_observable):
             yield _Operation(
                 _described(write),
                 expects=None if write.is_forced else _replaced(history, write),
                 result=NOTHING if write.is_delete else frozenset({write.write}),
                 began_s=write.began_s,
                 ended_s=write.ended_s,
-                is_certain=write.outcome is Outcome.ACKNOWLEDGED,
+                is_certain=is_certain,
             )
+
+
+def _shown_values(history: KeyHistory) -> set[str]:
+    """Return the values that any client has seen, and the key's final values."""
+    shown = {name for read in history.reads for name in read.found} | history.final
+    for write in history.writes.values():
+        shown |= write.saw | (write.found or NOTHING)
+    return shown
 
 
 def _observation(text: str, found: Names, began_s: float, ended_s: float) -> _Operation:
@@ -206,8 +225,9 @@ def _replaced(history: KeyHistory, write: RecordedWrite) -> Names:
 
     A context that came from a delete expects no value.
     """
-    deletes = (name for name in write.saw if name in history.writes)
-    return write.saw - {name for name in deletes if history.writes[name].is_delete}
+    known = (name for name in write.saw if name in history.writes)
+    deletes = {name for name in known if history.writes[name].is_delete}
+    return write.saw - deletes
 
 
 def _described(write: RecordedWrite) -> str:

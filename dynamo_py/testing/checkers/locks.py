@@ -44,13 +44,16 @@ def check_locks(lock: str, leases: Iterable[Held]) -> list[str]:
     last: Held | None = None
     """The lease that ended last, among those that started earlier."""
     highest: Held | None = None
-    for each in sorted(leases, key=lambda each: (each.since_s, each.token)):
-        if last is not None and each.since_s < last.until_s:
-            found.append(f"{lock}: two held it: {last}, {each}")
-        if highest is not None and each.token <= highest.token:
-            found.append(f"{lock}: the token did not rise: {highest}, then {each}")
-        last = max(last or each, each, key=lambda lease: lease.until_s)
-        highest = max(highest or each, each, key=lambda lease: lease.token)
+    """The lease with the highest token, among those that started earlier."""
+    for lease in sorted(leases, key=lambda each: (each.since_s, each.token)):
+        if last is not None and lease.since_s < last.until_s:
+            found.append(f"{lock}: two held it: {last}, {lease}")
+        if highest is not None and lease.token <= highest.token:
+            found.append(f"{lock}: the token did not rise: {highest}, then {lease}")
+        if last is None or lease.until_s > last.until_s:
+            last = lease
+        if highest is None or lease.token > highest.token:
+            highest = lease
     return found
 
 

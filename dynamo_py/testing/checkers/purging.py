@@ -22,16 +22,25 @@ def check_purging(node: Node) -> list[str]:
         return [f"{name} has not purged all keys that are due: {collector.blocked()}"]
     violations = []
     for partition in range(node.view.ring.partitions):
-        queues = due.queues.get(partition)
-        stored = {entry for entry, _ in _rows(node, Space.META, FIRST_PARTITION - partition)}
         violations += [
             f"{name} would never collect {key!r}, for lack of the entry {entry!r}"
-            for key, record in _rows(node, Space.RECORDS, partition)
-            if record is not None
-            for entry in entries_of(key, decode_outline(record))
-            if entry not in stored or queues is None or entry < queues[entry[0]].first
+            for key, entry in _unreachable_entries(node, partition)
         ]
     return violations
+
+
+def _unreachable_entries(node: Node, partition: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield (key, entry) for each entry of the due index that a record needs, but that is not
+    stored or lies before the start of its queue."""
+    queues = node.copies.due.queues.get(partition)
+    stored = {entry for entry, _ in _rows(node, Space.META, FIRST_PARTITION - partition)}
+    for key, record in _rows(node, Space.RECORDS, partition):
+        if record is None:
+            continue
+        for entry in entries_of(key, decode_outline(record)):
+            kind = entry[0]
+            if entry not in stored or queues is None or entry < queues[kind].first:
+                yield key, entry
 
 
 def _rows(node: Node, space: Space, partition: int) -> Iterator[tuple[bytes, bytes | None]]:

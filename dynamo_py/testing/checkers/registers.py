@@ -168,13 +168,16 @@ def check_reads_see_acknowledged_writes(history: KeyHistory) -> Iterator[str]:
     puts = history.acknowledged(are_deletes=False)
     deleted_s = _possibly_deleted_s(history)
     for read in history.reads:
-        if not read.degraded:
-            seen = read.found | history.superseded_by(read.found).keys()
-            for put in puts:
-                is_missed = put.ended_s <= read.began_s and put.write not in seen
-                is_missed = is_missed and put.is_promised_in(read.region)
-                if is_missed and deleted_s.get(put.write, math.inf) > read.ended_s:
-                    yield f"{history.key}: {described(read)} misses {_described_put(put, read)}"
+        if read.degraded:
+            continue
+        seen = read.found | history.superseded_by(read.found).keys()
+        for put in puts:
+            if put.write in seen:
+                continue
+            is_promised = put.ended_s <= read.began_s and put.is_promised_in(read.region)
+            may_be_deleted = deleted_s.get(put.write, math.inf) <= read.ended_s
+            if is_promised and not may_be_deleted:
+                yield f"{history.key}: {described(read)} misses {_described_put(put, read)}"
 
 
 def _possibly_deleted_s(history: KeyHistory) -> dict[str, float]:

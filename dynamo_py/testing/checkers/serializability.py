@@ -84,7 +84,9 @@ def _wrong_reads(calls: Sequence[ListCall], final: FinalLists) -> Iterator[str]:
 
 
 def _cycle(calls: Sequence[ListCall], final: FinalLists) -> list[str]:
-    graph, reasons = TopologicalSorter[int](), {}
+    """Return a line that describes one cycle of dependencies, or no line if there is no cycle."""
+    graph = TopologicalSorter[int]()
+    reasons = {}
     for first, second, reason in (*_data_dependencies(calls, final), *_time_dependencies(calls)):
         if first != second:
             graph.add(second, first)
@@ -92,8 +94,13 @@ def _cycle(calls: Sequence[ListCall], final: FinalLists) -> list[str]:
     try:
         graph.prepare()
     except CycleError as error:
-        edges = [edge for edge in pairwise(error.args[1]) if edge[0] < len(calls)]
-        return ["cycle: " + " ".join(f"{calls[edge[0]]} -{reasons[edge]}->" for edge in edges)]
+        _, vertices = error.args
+        steps = [
+            f"{calls[first]} -{reasons[first, second]}->"
+            for first, second in pairwise(vertices)
+            if first < len(calls)  # The other vertices stand for start times.
+        ]
+        return ["cycle: " + " ".join(steps)]
     return []
 
 
@@ -107,7 +114,8 @@ def _data_dependencies(calls: Sequence[ListCall], final: FinalLists) -> Iterator
             if seen:
                 yield writer[key, seen[-1]], number, "write-read"
             if len(seen) < len(final.get(key, ())):
-                yield number, writer[key, final[key][len(seen)]], "read-write"
+                next_element = final[key][len(seen)]
+                yield number, writer[key, next_element], "read-write"
 
 
 def _time_dependencies(calls: Sequence[ListCall]) -> Iterator[_Dependency]:

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 import trio
@@ -78,6 +78,13 @@ class DiskCopy:
     """The time of the disk's first change after the snapshot."""
 
 
+class _DiskProgress(NamedTuple):
+    """The number of batches that a disk had synced at the virtual time ``at_s``."""
+
+    at_s: float
+    sequence: int
+
+
 class Host:
     """The simulated machine of one node, with its disk, clocks and CPU.
 
@@ -113,8 +120,8 @@ class Host:
         """
         self.copies: deque[DiskCopy] = deque(maxlen=COPIES_MAX)
         """Snapshots of the disk, oldest first."""
-        self.progress: deque[tuple[float, int]] = deque(maxlen=PROGRESS_MAX)
-        """The disk's recent history, as (time, number of batches synced by then)."""
+        self.progress: deque[_DiskProgress] = deque(maxlen=PROGRESS_MAX)
+        """The disk's recent history, oldest first."""
         self.level = LEVEL
         """The protocol level of the release to run. A change takes effect at the next start."""
         self.first_node: Callable[[NodeConfig, Environment, NodeStorage], Node] = Node
@@ -274,10 +281,10 @@ class Host:
 
     def _on_disk_change(self) -> None:
         sequence = self.rows.synced_sequence
-        while self.progress and self.progress[-1][1] > sequence:
+        while self.progress and self.progress[-1].sequence > sequence:
             self.progress.pop()  # The store was wiped or rolled back, and continues from here.
-        if not self.progress or self.progress[-1][1] != sequence:
-            self.progress.append((trio.current_time(), sequence))
+        if not self.progress or self.progress[-1].sequence != sequence:
+            self.progress.append(_DiskProgress(trio.current_time(), sequence))
         for copy in self.copies:
             copy.outdated_s = min(copy.outdated_s, trio.current_time())
         self._world.on_disk_change(self)
@@ -338,23 +345,11 @@ class Host:
         if self._process.cancel_called:
             return  # The process crashed before its first step.
         self.boots += 1
-        self.older_boots += self.level < LEVEL_WITH_FORMER_LOGS
+        if self.level < LEVEL_WITH_FORMER_LOGS:
+            self.older_boots += 1
         self.booted_s = trio.current_time()
-        generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
-        transport = self._world.network.transport(self.machine, self.processor)
-        latest = self.first_node if self.boots == 1 else Node
-        node_type = latest if self.level == LEVEL else partial(OlderNode, level=self.level)
-        reads = self._world.streams.named(f"reads {self.name}, boot {self.boots}")
-        environment = Environment(
-            self.clock,
-            generator,
-            transport,
-            self._offload,
-            phases=transport.phases,
-            look_up=self._world.network.look_up,
-            disk_reads=partial(SimulatedReads, self.read_delays_s, reads, nursery),
-            file_usage=lambda: (0, 0),
-        )
+        environment = self._new_environment(nursery)
+        node_type = self._node_type()
         files = self.disk.boot()
         self._world.on_disk_change(self)
         try:
@@ -376,7 +371,8 @@ class Host:
                         self.booted_s = trio.current_time()
                     with trio.CancelScope() as self._serving:
                         await node.wait_finished()
-            if not (self._serving.cancelled_caught or self._process.cancel_called):
+            was_stopped = self._serving.cancelled_caught or self._process.cancel_called
+            if not was_stopped:  # The node has left the cluster.
                 self._retire()
         except NodeRemoved as error:
             if not self._process.cancel_called:
@@ -388,6 +384,28 @@ class Host:
                 self._record_exit(error)
         finally:
             files.close()
+
+    def _new_environment(self, nursery: trio.Nursery) -> Environment:
+        """Boot the machine in the network, and return the environment of its new process."""
+        generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
+        transport = self._world.network.transport(self.machine, self.processor)
+        reads = self._world.streams.named(f"reads {self.name}, boot {self.boots}")
+        return Environment(
+            self.clock,
+            generator,
+            transport,
+            self._offload,
+            phases=transport.phases,
+            look_up=self._world.network.look_up,
+            disk_reads=partial(SimulatedReads, self.read_delays_s, reads, nursery),
+            file_usage=lambda: (0, 0),
+        )
+
+    def _node_type(self) -> Callable[[NodeConfig, Environment, NodeStorage], Node]:
+        """Return the constructor of the current process's node."""
+        if self.level != LEVEL:
+            return partial(OlderNode, level=self.level)
+        return self.first_node if self.boots == 1 else Node
 
     @property
     def is_paged(self) -> bool:
@@ -410,7 +428,9 @@ class Host:
         self._world.network.cut_off(self.machine, silently=False)
 
     def _retire(self) -> None:
-        self.is_retired, self._is_wanted, self.node = True, False, None
+        self.is_retired = True
+        self._is_wanted = False
+        self.node = None
         self._world.trace.note("retired", self.name)
         self._world.network.cut_off(self.machine, silently=False)
 

@@ -259,7 +259,8 @@ class Network:
         instead, and does not respond at all until it boots again.
         """
         machine = self.machine(host)
-        boot, connections = machine.boot, []
+        boot = machine.boot
+        connections = []
         if boot is not None and boot.is_alive:
             self.trace.note("cut off", host, int(silently))
             boot.is_alive = False
@@ -408,6 +409,7 @@ class NetworkPath:
         while self.lost_share and losses < LOSSES_MAX and draw.random() < self.lost_share:
             losses += 1
         self.losses = losses
+        # The delay doubles with each retransmission, so the delays add up to 1 + 2 + 4 + ...
         due += RETRANSMISSION_FIRST_S * float(2**losses - 1)
         return ceil(due * GRID_PER_S) / GRID_PER_S
 
@@ -512,7 +514,7 @@ class Pipe:
 
     def _retransmit(self, stop: int) -> None:
         if not self.is_stopped or stop != self._stops:
-            return
+            return  # The stop for which this call was scheduled has ended.
         if trio.current_time() >= self._stopped_s + UNACKED_S:
             self.truncate(0)
             self._give_up()
@@ -627,6 +629,7 @@ class SimulatedConnection:
         """Make the read phase pass incoming bytes to ``take``, until the stream ends."""
 
         def read() -> bool:
+            """Pass on the input, if there is any. Return False at the end of the stream."""
             if not self._boot.is_alive or not self._is_readable:
                 return True
             data = self._receive(max_bytes)
@@ -776,7 +779,12 @@ class SimulatedConnection:
         elif what is Control.END:
             self._has_ended = True
             self._report_input()
-        elif not self._boot.is_alive:
+        else:
+            self._handle_established()
+
+    def _handle_established(self) -> None:
+        """Add this server end to its listener's backlog, or reset the connection."""
+        if not self._boot.is_alive:
             self._is_open = False
             self._send_reset()
         elif self._listening is not None and self._listening.take(self):

@@ -45,9 +45,13 @@ class PagedEngine(SimulatedEngine):
         page = super().scan(space, partition, start, limit, within)
         if any((space, partition, key) in self._file.zeroed for key in page.damaged_keys):
             raise self._malformed()
-        seen = within.after(start).until(page.next_start)
-        keys = (key + b"?" for *part, key in self._file.misplaced if part == [space, partition])
-        misplaced = sorted(key for key in keys if key in seen)
+        scanned = within.after(start).until(page.next_start)
+        damaged_keys = (
+            key + b"?"  # The damage has changed the key.
+            for row_space, row_partition, key in self._file.misplaced
+            if row_space == space and row_partition == partition
+        )
+        misplaced = sorted(key for key in damaged_keys if key in scanned)
         return RowPage(page.rows, (*page.damaged_keys, *misplaced), page.next_start)
 
     def occupied(self, space: Space) -> set[int]:
@@ -70,13 +74,16 @@ class SimulatedScrub:
         self._file, self._files = file, files
 
     def _verdicts(self) -> dict[tuple[int, int], Integrity]:
-        file = self._file
-        return {
-            **{address[:2]: Integrity.BAD_ROWS for address in file.misplaced},
-            **dict.fromkeys(file.outdated, Integrity.DIFFERS),
-            **{address[:2]: Integrity.MALFORMED for address in file.zeroed},
-            **({WHOLE: Integrity.MALFORMED} if file.zeroed else {}),
-        }
+        """Return the verdict on each damaged part. Later kinds of damage override earlier ones."""
+        verdicts: dict[tuple[int, int], Integrity] = {}
+        for space, partition, _ in self._file.misplaced:
+            verdicts[space, partition] = Integrity.BAD_ROWS
+        for part in self._file.outdated:
+            verdicts[part] = Integrity.DIFFERS
+        for space, partition, _ in self._file.zeroed:
+            verdicts[space, partition] = Integrity.MALFORMED
+            verdicts[WHOLE] = Integrity.MALFORMED
+        return verdicts
 
     def states(self) -> dict[StorePart, PartState]:
         rows = Counter[tuple[int, int]](address[:2] for address in self._file.synced)

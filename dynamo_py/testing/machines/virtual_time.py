@@ -304,7 +304,9 @@ class _SeldomPolled:
         if _run.GLOBAL_RUN_CONTEXT.runner.entry_queue.queue:
             return self._manager.get_events(0)
         self._turns += 1
-        if self._prepare() and self._turns % TURNS_PER_POLL:
+        can_continue = self._prepare()
+        is_poll_due = self._turns % TURNS_PER_POLL == 0
+        if can_continue and not is_poll_due:
             return []
         return self._manager.get_events(timeout)
 

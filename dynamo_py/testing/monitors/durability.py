@@ -142,10 +142,13 @@ class DurabilityMonitor:
 
     def _on_disk_change(self, host: Host) -> None:
         self._read_disk(host)
-        is_small = len(self._sim.hosts) <= SMALL_NODES_MAX
-        numbers = [n for n in range(len(self._keys)) if is_small or self._concerns(host, n)]
-        if is_small or numbers:
+        numbers = range(len(self._keys))
+        if len(self._sim.hosts) <= SMALL_NODES_MAX:
             self._check_keys(numbers, host.region)
+            return
+        concerned = [number for number in numbers if self._concerns(host, number)]
+        if concerned:
+            self._check_keys(concerned, host.region)
 
     def _concerns(self, host: Host, number: int) -> bool:
         """Return whether a host has ever stored a key, or has a replica of its partition."""
@@ -159,11 +162,13 @@ class DurabilityMonitor:
         for number, key in enumerate(self._keys):
             host_and_key = host.name, number
             record, hint = rows.get(key.record), rows.get(key.hint)
-            before = self._rows.get(host_and_key, (None, None))
-            if record is not before[0] or hint is not before[1]:
-                self._rows[host_and_key] = record, hint
-                self._held[host_and_key] = held = _decoded(record, hint)
-                self._had[host_and_key] = self._had.get(host_and_key, NOTHING) | (held or NOTHING)
+            old_record, old_hint = self._rows.get(host_and_key, (None, None))
+            if record is old_record and hint is old_hint:
+                continue
+            held = _decoded(record, hint)
+            self._rows[host_and_key] = record, hint
+            self._held[host_and_key] = held
+            self._had[host_and_key] = self._had.get(host_and_key, NOTHING) | (held or NOTHING)
 
     def _check_keys(self, numbers: Sequence[int], changed: str | None = None) -> None:
         """Check keys in the region whose disk has ``changed``, or in all regions."""

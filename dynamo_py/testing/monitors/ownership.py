@@ -45,14 +45,17 @@ class OwnershipMonitor:
         """Return the violations found since the last call, including entries that a node knows
         although no disk has ever stored them."""
         found, self._found = self._found, []
-        return found + [
-            f"{node.config.name} knows that {node.view.name_of(entry.owner)} owns token"
-            f" {entry.token} by version {entry.version}, which no disk has had"
-            for node in self._sim.nodes.values()
-            for placement in (node.view.placement, *node.view.remote.values())
-            for entry in placement.table.entries
-            if entry not in self._stored and (entry.term or entry.version)
-        ]
+        for node in self._sim.nodes.values():
+            for placement in (node.view.placement, *node.view.remote.values()):
+                for entry in placement.table.entries:
+                    is_initial = not entry.term and not entry.version
+                    if entry not in self._stored and not is_initial:
+                        found.append(
+                            f"{node.config.name} knows that {node.view.name_of(entry.owner)} owns"
+                            f" token {entry.token} by version {entry.version}, which no disk has"
+                            " had"
+                        )
+        return found
 
     def _read_disk(self, host: Host) -> None:
         row = host.rows.synced.get(_ROW)
@@ -65,11 +68,13 @@ class OwnershipMonitor:
     def _add(self, host: str, table: Table) -> None:
         names = {member.node: member.name for member in table.members}
         rings = {FIRST: table.entries, **table.rings}
-        for region, entry in ((at, each) for at, ring in rings.items() for each in ring):
+        entries = [(region, entry) for region, ring in rings.items() for entry in ring]
+        for region, entry in entries:
             if entry in self._stored:
                 continue
-            before = self._owners.get((region, entry.token, entry.term, entry.version - 1), set())
-            authors = [names.get(owner, "") for owner in sorted(before)]
+            previous_version = (region, entry.token, entry.term, entry.version - 1)
+            previous_owners = self._owners.get(previous_version, set())
+            authors = [names.get(owner, "") for owner in sorted(previous_owners)]
             if authors and host not in authors:
                 self._found.append(
                     f"{host} has stored that {names.get(entry.owner)} owns token {entry.token}"

@@ -54,6 +54,7 @@ class ReplyMonitor:
             sender = connection.pipe.route.target.name
             if connection.awaits_read_phase and sender in node_machines:
                 reads, batches = self._overtaken.get(connection, (0, 0))
-                batches = batches + 1 if reads == connection.reads else 1
+                is_same_input = reads == connection.reads
+                batches = batches + 1 if is_same_input else 1
                 self._overtaken[connection] = connection.reads, batches
                 self._worst = max(self._worst, (batches, host.name, sender))

@@ -51,12 +51,7 @@ async def grow(testbed: Testbed) -> None:
 
     async with testbed.clients(2) as clients, trio.open_nursery() as nursery:
         if is_split:
-            names = [f"n{k}" for k in range(1, GROWN + 1)]
-            left, right = [clients[0].name, *names[::2]], [clients[1].name, *names[1::2]]
-            testbed.note(f"split: {' '.join(left)} | {' '.join(right)}")
-            testbed.sim.network.block(
-                pair for one in left for two in right for pair in ((one, two), (two, one))
-            )
+            _split_in_two(testbed, clients)
         nursery.start_soon(concurrently, clients, use)
         await trio.sleep(DETECTION_S if is_split else testbed.random.uniform(0, 1))
         while len(testbed.hosts) < GROWN:
@@ -66,6 +61,17 @@ async def grow(testbed: Testbed) -> None:
     founder.config = msgspec.structs.replace(founder.config, seeds=testbed.sim.seeds_of(founder))
     testbed.sim.heal()
     await testbed.converge()
+
+
+def _split_in_two(testbed: Testbed, clients: Sequence[Client]) -> None:
+    """Separate the odd from the even nodes, including future nodes, with a client on each side."""
+    names = [f"n{k}" for k in range(1, GROWN + 1)]
+    left = [clients[0].name, *names[::2]]
+    right = [clients[1].name, *names[1::2]]
+    testbed.note(f"split: {' '.join(left)} | {' '.join(right)}")
+    testbed.sim.network.block(
+        pair for one in left for two in right for pair in ((one, two), (two, one))
+    )
 
 
 async def move(testbed: Testbed) -> None:

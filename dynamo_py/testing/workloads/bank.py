@@ -53,11 +53,12 @@ class BankTransfers(Workload):
     async def _transfer(self, client: Client) -> None:
         bucket = client.store.bucket(self.name, codec="json")
         source, target = client.random.sample(ACCOUNTS, 2)
-        empties, drawn = client.random.random() < EMPTIED_SHARE, client.random.randint(1, 99)
+        empties_source = client.random.random() < EMPTIED_SHARE
+        random_amount = client.random.randint(1, 99)
 
         async def transfer(transaction: Transaction) -> None:
             balances = await transaction.read_many(bucket, (source, target), default=0)
-            amount = balances[source] if empties else drawn
+            amount = balances[source] if empties_source else random_amount
             for key, change in ((source, -amount), (target, amount)):
                 if balance := balances[key] + change:
                     transaction.write(bucket, key, balance)
@@ -82,7 +83,9 @@ class BankTransfers(Workload):
         self._check_total(f"a transaction of {client.name} at {client.now():.3f} s", balances)
 
     async def _audit_cut(self, client: Client) -> None:
-        requests, prefixes = client.store.low_level.requests, [self.name.encode() + SEPARATOR]
+        """Read all accounts from a consistent cut, as a backup does, and check their total."""
+        requests = client.store.low_level.requests
+        prefixes = [self.name.encode() + SEPARATOR]
         balances: list[int] = []
         async with held_cut(requests, prefixes, wait_s=0) as cut:
             if cut.is_outside_home:  # Other regions receive the keys of a transaction separately.

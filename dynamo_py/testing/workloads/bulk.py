@@ -49,7 +49,8 @@ class BackedUp(Listed):
             return
         requests = client.store.low_level.requests
         partitions = {k: requests.partition_of(routing_key(self.name, k)) for k in self.keys}
-        pages, began_s = RecordPages(requests, wait_s=TIMEOUT_S), client.now()
+        pages = RecordPages(requests, wait_s=TIMEOUT_S)
+        began_s = client.now()
         found: dict[str, Fetched] = {}
         start: bytes | None = b""
         try:
@@ -102,7 +103,10 @@ class NewKeys(Workload):
             new[key] = _NewKey([f"{key}/{number}".encode() for number in siblings])
         self._keys |= new
         with suppress(DynamoError):
-            await (self._restore if is_restored else self._overwrite)(client, new)
+            if is_restored:
+                await self._restore(client, new)
+            else:
+                await self._overwrite(client, new)
         for each in new.values():
             self.statistics.count(each.outcome)
 
@@ -132,9 +136,11 @@ class NewKeys(Workload):
         """Return violations for values that were lost, duplicated, or stored although rejected."""
         found = []
         for key, each in self._keys.items():
-            may_be_there = each.outcome is not Outcome.NOT_APPLIED
-            may_be_absent = each.outcome is not Outcome.ACKNOWLEDGED or not is_lossless
-            if not (may_be_there and each.final == each.values if each.final else may_be_absent):
+            if each.final:
+                is_right = each.outcome is not Outcome.NOT_APPLIED and each.final == each.values
+            else:
+                is_right = each.outcome is not Outcome.ACKNOWLEDGED or not is_lossless
+            if not is_right:
                 found.append(
                     f"{self.name}: {key} was given {each.values} ({each.outcome.value}), and has"
                     f" {each.final}"
@@ -171,8 +177,8 @@ class ReplacedKeys(Workload):
     async def step(self, client: Client) -> None:
         """Overwrite, restore or drop one group of the client's keys."""
         prefix = f"{client.name}-{client.random.randrange(GROUPS)}/"
-        keys = {f"{prefix}{number}": _Replaced() for number in range(KEYS_MAX)}
-        keys = {key: self._keys.setdefault(key, new) for key, new in keys.items()}
+        names = [f"{prefix}{number}" for number in range(KEYS_MAX)]
+        keys = {name: self._keys.setdefault(name, _Replaced()) for name in names}
         for each in keys.values():
             each.wanted = []
         call = client.random.choice((self._overwrite, self._overwrite, self._restore, self._drop))

@@ -52,16 +52,17 @@ class BlindConflicts(Workload):
                 self._resolver = resolver
 
     def _write(self, client: Client) -> Awaitable[object]:
-        bucket, chance = client.store.bucket(self.name, codec="raw"), client.random
-        kind, ttl_s = chance.choice(("value", "counter", "set")), chance.choice(TTLS_S)
+        bucket = client.store.bucket(self.name, codec="raw")
+        kind = client.random.choice(("value", "counter", "set"))
+        ttl_s = client.random.choice(TTLS_S)
         key = f"{kind}-{self._steps // STEPS_PER_KEY}"
-        if chance.random() < DELETES_SHARE:
+        if client.random.random() < DELETES_SHARE:
             return bucket.delete(key, context=b"", timeout=TIMEOUT_S)
         if kind == "counter":
             return bucket.counter(key).add(1, ttl=ttl_s, timeout=TIMEOUT_S)
         if kind == "set":
             return bucket.set_of(key).add(self._steps, ttl=ttl_s, timeout=TIMEOUT_S)
-        value = json.dumps({"kind": chance.randrange(KINDS)}).encode()
+        value = json.dumps({"kind": client.random.randrange(KINDS)}).encode()
         return bucket.put(key, value, ttl=ttl_s, timeout=TIMEOUT_S)
 
     async def read_final(self, read: FinalReader) -> None:

@@ -89,8 +89,8 @@ class DataTypes(Workload):
         await self.settle(change(), on_outcome)
 
     def _record_amount(self, key: str, amount: int, outcome: Outcome) -> None:
-        self._attempted[key] += amount * (outcome is not Outcome.NOT_APPLIED)
-        self._acknowledged[key] += amount * (outcome is Outcome.ACKNOWLEDGED)
+        self._attempted[key] += 0 if outcome is Outcome.NOT_APPLIED else amount
+        self._acknowledged[key] += amount if outcome is Outcome.ACKNOWLEDGED else 0
 
     def _record_removed(self, key: str, member: str, outcome: Outcome) -> None:
         """Record the removal of a set member, treating an acknowledged outcome as unknown.

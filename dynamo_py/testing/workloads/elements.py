@@ -73,18 +73,19 @@ class Elements:
             f"{key}: {element} is there in the end, and nobody added it"
             for key, element in present - self._added.keys()
         ]
-        for entry, added in self._added.items():
-            removed = self._removed.get(entry, Outcome.NOT_APPLIED)
+        for (key, element), added in self._added.items():
+            removed = self._removed.get((key, element), Outcome.NOT_APPLIED)
             reason = ""
-            if entry not in present:
-                if is_lossless and (added, removed) == (Outcome.ACKNOWLEDGED, Outcome.NOT_APPLIED):
+            if (key, element) not in present:
+                must_be_present = added is Outcome.ACKNOWLEDGED and removed is Outcome.NOT_APPLIED
+                if must_be_present and is_lossless:
                     reason = "was added, acknowledged so, and is lost"
             elif added is Outcome.NOT_APPLIED:
                 reason = "is there in the end, and adding it was not applied"
             elif removed is Outcome.ACKNOWLEDGED and is_lossless:
                 reason = "was removed, acknowledged so, and is back"
             if reason:
-                found.append(f"{entry[0]}: {entry[1]} {reason}")
+                found.append(f"{key}: {element} {reason}")
         return sorted(found)
 
 

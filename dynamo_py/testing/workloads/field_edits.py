@@ -47,15 +47,21 @@ class FieldEdits(Workload):
 
     async def _write(self, client: Client, key: str, edit: FieldEdit) -> Stored:
         bucket = client.store.bucket(self.name, codec="json", resolver=BY_FIELD)
-        number, removes = edit.written, client.random.random() < REMOVALS_SHARE
+        number = edit.written
+        removes = client.random.random() < REMOVALS_SHARE
 
         def change(old: Fields | None) -> Fields:
+            """Return the edited object, and record in ``edit`` what this attempt changes."""
             new = dict(old or {})
             edit.replaced = new.pop(edit.name, None)
-            edit.written = None if removes and edit.replaced is not None else number
-            return new if edit.written is None else new | {edit.name: edit.written}
+            is_removal = removes and edit.replaced is not None
+            edit.written = None if is_removal else number
+            if edit.written is not None:
+                new[edit.name] = edit.written
+            return new
 
-        forms, way = self._forms[key], client.random.choice(("update", "new form", "any form"))
+        forms = self._forms[key]
+        way = client.random.choice(("update", "new form", "any form"))
         if way == "update":
             updated = await bucket.update(key, change, timeout=TIMEOUT_S)
             forms.append((updated.value, updated.context))

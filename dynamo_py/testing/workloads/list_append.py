@@ -53,11 +53,14 @@ class ListAppends(Workload):
         await in_parallel(partial(self._call, client), client.random.randint(1, CALLS_MAX))
 
     async def _call(self, client: Client) -> None:
-        random, first = client.random, self._steps // STEPS_PER_KEY
+        random = client.random
+        first = self._steps // STEPS_PER_KEY
         keys = [f"list-{first + random.randrange(ACTIVE_KEYS)}" for _ in range(ACTIVE_KEYS)]
         keys = keys[: random.randint(2, ACTIVE_KEYS)]
         await trio.sleep(random.uniform(0, CALL_S))
-        match random.choices(("transaction", "read-only", "get", "put"), (5, 2, 2, 1))[0]:
+        weights = {"transaction": 5, "read-only": 2, "get": 2, "put": 1}
+        (action,) = random.choices(list(weights), list(weights.values()))
+        match action:
             case "transaction":
                 await self._transact(client, [(key, random.random() < 2 / 3) for key in keys])
             case "read-only":
@@ -70,10 +73,13 @@ class ListAppends(Workload):
 
     async def _transact(self, client: Client, plan: list[tuple[str, bool]]) -> None:
         """Read each key of ``plan``, and append to the keys that are paired with True."""
-        bucket, random, attempts = self._bucket(client), client.random, list[ListCall]()
+        bucket = self._bucket(client)
+        random = client.random
+        attempts: list[ListCall] = []
 
         async def attempt(transaction: Transaction) -> None:
-            attempts.append(call := self._begin(client))
+            call = self._begin(client)
+            attempts.append(call)
             for key, appends in plan:
                 seen = await transaction.read(bucket, key, default=list[int]())
                 call.reads.append((key, seen))
@@ -84,26 +90,38 @@ class ListAppends(Workload):
         with trio.move_on_after(random.uniform(0, CALL_S) if is_cancelled else math.inf):
             running = client.store.transaction(attempt, timeout=client.timeout_s)
             await self.settle(running, partial(_end, client, attempts))
-        for call in attempts[-1:]:
-            if call.outcome is Outcome.UNKNOWN and call.appends and random.random() < SETTLED_SHARE:
-                key, element = random.choice(call.appends)
-                if (found := await self._get(client, key)) is not None:
-                    seen = found.one() or []
-                    outcome = Outcome.ACKNOWLEDGED if element in seen else Outcome.NOT_APPLIED
-                    _end(client, attempts, outcome)
+        if not attempts:
+            return
+        last = attempts[-1]
+        is_in_doubt = last.outcome is Outcome.UNKNOWN and bool(last.appends)
+        if is_in_doubt and random.random() < SETTLED_SHARE:
+            await self._learn_outcome(client, last)
+
+    async def _learn_outcome(self, client: Client, call: ListCall) -> None:
+        """Read one of the lists to which a call has appended, and record whether it committed."""
+        key, element = client.random.choice(call.appends)
+        found = await self._get(client, key)
+        if found is not None:
+            elements = found.one() or []
+            outcome = Outcome.ACKNOWLEDGED if element in elements else Outcome.NOT_APPLIED
+            _end(client, [call], outcome)
 
     async def _put(self, client: Client, key: str) -> None:
         # Not `update`, which shows a function the unsent results of the same store's other updates.
-        if (found := await self._get(client, key)) is not None:
-            call, seen = self._begin(client), found.one() or []
-            call.reads.append((key, seen))
-            value = self._appended(call, key, seen)
-            put = self._bucket(client).put(key, value, context=found, timeout=client.timeout_s)
-            await self.settle(put, partial(_end, client, [call]))
+        found = await self._get(client, key)
+        if found is None:
+            return
+        call = self._begin(client)
+        seen = found.one() or []
+        call.reads.append((key, seen))
+        value = self._appended(call, key, seen)
+        put = self._bucket(client).put(key, value, context=found, timeout=client.timeout_s)
+        await self.settle(put, partial(_end, client, [call]))
 
     async def _get(self, client: Client, key: str) -> Fetched[list[int]] | None:
         """Return the result of a recorded get, or None if it fails."""
-        call, found = self._begin(client), None
+        call = self._begin(client)
+        found = None
         with suppress(DynamoError):
             found = await self._bucket(client).get(key, timeout=client.timeout_s)
             call.reads.append((key, found.one() or []))

@@ -93,7 +93,8 @@ class SortedRegisters(Listed):
         if client.random.random() > PAGES_SHARE:
             await super()._read(client, key)
             return
-        reverse, limit = client.random.random() < 0.5, client.random.randint(1, LIMIT_MAX)
+        reverse = client.random.random() < 0.5
+        limit = client.random.randint(1, LIMIT_MAX)
         page = client.store.bucket(self.name).scan(
             "group/", reverse=reverse, limit=limit, values=True, timeout=TIMEOUT_S
         )
@@ -107,12 +108,14 @@ class SortedRegisters(Listed):
         is_short = len(keys) < limit and page.cursor is not None
         if is_short or keys != sorted(set(keys), reverse=reverse):
             self._wrong.append(f"{client.name} got {keys} of {limit} at {client.now():.3f} s")
-        passed = self.keys
-        if keys and page.cursor is not None:
-            last = keys[-1]
-            passed = tuple(k for k in self.keys if (k >= last if reverse else k <= last))
+        covered = set(self.keys)
+        if keys and page.cursor is not None:  # The page covers only the keys up to its last key.
+            if reverse:
+                covered = {each for each in covered if each >= keys[-1]}
+            else:
+                covered = {each for each in covered if each <= keys[-1]}
         found = dict(zip(keys, shown, strict=True))
-        absent = set(passed) - found.keys()
+        absent = covered - found.keys()
         self._record_page(client, found, absent, began_s, degraded=page.degraded)
 
 
@@ -163,8 +166,9 @@ class IndexedRegisters(Listed):
             await super()._read(client, key)
             return
         kind = client.random.choice([None, *range(KINDS)])
-        asked = () if kind is None else (kind,)
-        bucket, reverse = client.store.bucket(self.name, codec="raw"), client.random.random() < 0.5
+        asked = () if kind is None else (kind,)  # Without a term, the query lists the whole index.
+        bucket = client.store.bucket(self.name, codec="raw")
+        reverse = client.random.random() < 0.5
         began_s = client.now()
         is_compound = self._has_compound and client.random.random() < 0.5
         field = COMPOUND if is_compound else "kind"
@@ -184,13 +188,15 @@ class IndexedRegisters(Listed):
                 self._wrong.append(f"{client.name} found {name} by {kind}, which it does not have")
         # A put between two pages may move its key past the cursor, so a key counts as absent only
         # if no put overlapped with the query.
-        at_rest = {
-            each
-            for each in self.keys
-            if not self._putting[each] and self._put_until_s.get(each, began_s) <= began_s
-        }
-        absent = () if asked else at_rest - found.keys()
+        absent = () if asked else self._keys_without_puts_since(began_s) - found.keys()
         self._record_page(client, found, absent, began_s, degraded=page.degraded)
+
+    def _keys_without_puts_since(self, since_s: float) -> set[str]:
+        return {
+            key
+            for key in self.keys
+            if not self._putting[key] and self._put_until_s.get(key, since_s) <= since_s
+        }
 
 
 def _rank(value: bytes) -> tuple[int, datetime]:

@@ -68,7 +68,7 @@ class Locks(Workload):
                 return
             self.statistics.count(Outcome.ACKNOWLEDGED)
             held = await self._hold(client, lease)
-            release = stack.pop_all()
+            release = stack.pop_all()  # Leaving the block must not release an abandoned lease.
         if client.random.random() >= self._habits.abandoned_share:
             async with trio.open_nursery() as nursery:
                 if client.random.random() < self._habits.raced_share:
@@ -79,7 +79,9 @@ class Locks(Workload):
         self.leases.append(held)
 
     async def _hold(self, client: Client, lease: Lease) -> Held:
-        since_s, renewed_s = client.now(), None
+        """Hold the lease for a while, perhaps renew it, and return the period of its validity."""
+        since_s = client.now()
+        renewed_s = None
         until_s = since_s + lease.left
         await trio.sleep(client.random.uniform(0, self._habits.held_s_max))
         if lease.left and client.random.random() < self._habits.renewals_share:

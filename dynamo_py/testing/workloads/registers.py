@@ -42,8 +42,8 @@ class Registers(HistoryWorkload):
     async def step(self, client: Client) -> None:
         """Perform one random action on one random key."""
         key = self._choose(client.random)
-        actions, weights = list(self._actions), list(self._actions.values())
-        await client.random.choices(actions, weights)[0](client, key)
+        (action,) = client.random.choices(list(self._actions), list(self._actions.values()))
+        await action(client, key)
 
     async def _read(self, client: Client, key: str) -> None:
         self._remember(client, key, await self.get(client, key))

@@ -57,8 +57,9 @@ class StrongRegisters(Registers):
 
         def change(value: bytes | None) -> bytes:
             made_from = frozenset() if value is None else frozenset({write_of(value)})
-            attempts.append((self._new_id(client), made_from))
-            return attempts[-1][0].encode()
+            name = self._new_id(client)
+            attempts.append((name, made_from))
+            return name.encode()
 
         began_s, outcome = client.now(), Outcome.UNKNOWN
         try:
@@ -69,11 +70,19 @@ class StrongRegisters(Registers):
         finally:
             self.statistics.count(outcome)
             for number, (name, saw) in enumerate(attempts, 1):
-                how = outcome if number == len(attempts) else Outcome.NOT_APPLIED
-                times = began_s, client.now()
-                self.history.writes.append(
-                    RecordedWrite(key, name, False, saw, client.name, *times, how, degraded=False)
+                is_last = number == len(attempts)
+                write = RecordedWrite(
+                    key=key,
+                    write=name,
+                    is_delete=False,
+                    saw=saw,
+                    client=client.name,
+                    began_s=began_s,
+                    ended_s=client.now(),
+                    outcome=outcome if is_last else Outcome.NOT_APPLIED,
+                    degraded=False,
                 )
+                self.history.writes.append(write)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
         """Return the linearizability violations.
@@ -124,8 +133,8 @@ class StrongCounters(Workload):
         finally:
             self.statistics.count(outcome)
             if outcome is not Outcome.NOT_APPLIED:
-                times = began_s, client.now()
-                self._history[key].append(Counted(client.name, *times, number, is_read))
+                operation = Counted(client.name, began_s, client.now(), number, is_read)
+                self._history[key].append(operation)
 
     async def read_final(self, read: FinalReader) -> None:
         """Read the final value of each counter."""
@@ -136,20 +145,20 @@ class StrongCounters(Workload):
         """Return violations for counters that are not linearizable, and for lost additions."""
         if not is_lossless:
             return []
-        additions = {
-            key: [each for each in history if not each.is_read]
-            for key, history in self._history.items()
-        }
-        wrong = check_counters(
-            self._final,
-            acknowledged={
-                key: sum(each.number is not None for each in each_key)
-                for key, each_key in additions.items()
-            },
-            attempted={key: len(each_key) for key, each_key in additions.items()},
-        )
+        acknowledged = {}
+        attempted = {}
+        for key, history in self._history.items():
+            additions = [each for each in history if not each.is_read]
+            acknowledged[key] = sum(each.number is not None for each in additions)
+            attempted[key] = len(additions)
+        wrong = check_counters(self._final, acknowledged=acknowledged, attempted=attempted)
+
         for key, history in sorted(self._history.items()):
-            final = [self._final[key]] if key in self._final else []
-            last = [Counted("the final read", math.inf, math.inf, each, True) for each in final]
-            wrong += check_numbers(key, [*history, *last])
+            operations = list(history)
+            if key in self._final:
+                final = self._final[key]
+                operations.append(
+                    Counted("the final read", math.inf, math.inf, final, is_read=True)
+                )
+            wrong += check_numbers(key, operations)
         return [f"{self.name}: {line}" for line in wrong]
