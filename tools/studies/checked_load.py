@@ -127,7 +127,8 @@ class CheckedLoad(HistoryWorkload):
 
     def _on_failure(self, operation: str, key: str, began_s: float, error: DynamoError) -> None:
         took_s = trio.current_time() - began_s
-        since_s, phase = next(each for each in reversed(self._phases) if each[0] <= began_s)
+        earlier_phases = [(at_s, name) for at_s, name in self._phases if at_s <= began_s]
+        since_s, phase = earlier_phases[-1]
         began = datetime.now(UTC) - timedelta(seconds=took_s)
         text = f"{type(error).__name__} ({error.outcome}): {error.message}"
         failure = FailedRequest(operation, key, text, began, took_s, phase, began_s - since_s)

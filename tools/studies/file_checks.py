@@ -10,7 +10,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -55,8 +55,10 @@ class FileTally:
         try:
             check()
         except Exception as error:  # Count a crash as a finding, and continue.
-            self._unaccounted += isinstance(error, Violation)
-            self._crashes += not isinstance(error, Violation)
+            if isinstance(error, Violation):
+                self._unaccounted += 1
+            else:
+                self._crashes += 1
             if self._unaccounted + self._crashes <= SAVED_MAX:
                 self._folder.mkdir(parents=True, exist_ok=True)
                 path = self._folder / f"{name}-{self._inputs}"
@@ -69,7 +71,8 @@ class FileTally:
     def report(self) -> int:
         """Print the totals so far, and return the exit status."""
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        peak_mb = peak * (1 if sys.platform == "darwin" else 1024) // 10**6
+        unit_bytes = 1 if sys.platform == "darwin" else 1024
+        peak_mb = peak * unit_bytes // 10**6
         click.echo(
             f"{self._inputs} inputs: {self._unaccounted} with unaccounted rows,"
             f" {self._crashes} crashes, peak memory {peak_mb} MB"
@@ -94,14 +97,8 @@ def _fuzz_with_coverage(
     corpus.mkdir()
     for number in range(CORPUS_FILES):
         (corpus / str(number)).write_bytes(checks.fuzz_input(random))
-    for name, module in list(sys.modules.items()):
-        if name.startswith("dyn_cli.files."):
-            members = [each for each in vars(module).values() if callable(each)]
-            own = [each for each in members if getattr(each, "__module__", "") == name]
-            methods = [m for each in own if isinstance(each, type) for m in vars(each).values()]
-            for function in (*own, *methods):
-                if hasattr(function, "__code__"):
-                    atheris.instrument_func(function)
+    for function in _reader_functions():
+        atheris.instrument_func(function)
 
     def test_one(data: bytes) -> None:
         tally.run("fuzz", partial(bytes, data), partial(checks.check_input, path, data))
@@ -117,6 +114,18 @@ def _fuzz_with_coverage(
     ]
     atheris.Setup([sys.argv[0], str(corpus), *flags], test_one)
     atheris.Fuzz()
+
+
+def _reader_functions() -> Iterator[object]:
+    """Yield the functions and methods that the loaded modules of the file readers define."""
+    for name, module in list(sys.modules.items()):
+        if not name.startswith("dyn_cli.files."):
+            continue
+        members = [each for each in vars(module).values() if callable(each)]
+        own = [each for each in members if getattr(each, "__module__", "") == name]
+        classes = [each for each in own if isinstance(each, type)]
+        methods = [method for each in classes for method in vars(each).values()]
+        yield from (each for each in (*own, *methods) if hasattr(each, "__code__"))
 
 
 def command_for(checks: Checks) -> click.Command:

@@ -74,21 +74,25 @@ async def _start(scene: Scene, nodes: range) -> None:
 def _sockets(server: Server) -> int:
     """Return the number of TCP connections in a node's namespace."""
     lines = Path(f"/proc/{server.pid}/net/tcp").read_text().splitlines()
-    return sum(line.split()[3] == ESTABLISHED for line in lines)
+    states = [line.split()[3] for line in lines]
+    return states.count(ESTABLISHED)
 
 
 def _sent_bytes(server: Server) -> int:
     """Return the bytes that a node has sent, including all headers."""
-    return int(Path(f"/proc/{server.pid}/net/dev").read_text().partition("eth0:")[2].split()[8])
+    devices = Path(f"/proc/{server.pid}/net/dev").read_text()
+    counters = devices.partition("eth0:")[2].split()
+    return int(counters[8])  # The first eight counters are about received packets.
 
 
 async def _print_rest(servers: Sequence[Server]) -> None:
-    before = [(cpu_s(server.pid), _sent_bytes(server)) for server in servers]
+    before = [(server, cpu_s(server.pid), _sent_bytes(server)) for server in servers]
     await trio.sleep(REST_S)
-    pairs = list(zip(servers, before, strict=True))
+    used_cpu_s = [cpu_s(server.pid) - old_cpu_s for server, old_cpu_s, _ in before]
+    sent_bytes = [_sent_bytes(server) - old_bytes for server, _, old_bytes in before]
     figures: dict[str, Sequence[float]] = {
-        "CPU ms per second": [(cpu_s(s.pid) - at[0]) * 1000 / REST_S for s, at in pairs],
-        "bytes sent per second": [(_sent_bytes(s) - at[1]) / REST_S for s, at in pairs],
+        "CPU ms per second": [each * 1000 / REST_S for each in used_cpu_s],
+        "bytes sent per second": [each / REST_S for each in sent_bytes],
         "sockets": list(map(_sockets, servers)),
         "memory in MB": [each.rss_bytes / 1e6 for s in servers if (each := used(s.pid))],
     }
@@ -98,14 +102,16 @@ async def _print_rest(servers: Sequence[Server]) -> None:
 
 async def _unpurged(servers: Sequence[Server]) -> float:
     """Wait until purging has finished or stalled, and return the number of keys that are left."""
-    left, purged_s = float(DELETES), trio.current_time()
-    while left > 0 and trio.current_time() < purged_s + STALLED_S:
+    remaining = float(DELETES)
+    last_purge_s = trio.current_time()
+    while remaining > 0 and trio.current_time() < last_purge_s + STALLED_S:
         await trio.sleep(POLL_S)
         pages = [await metrics_page(server) for server in servers]
         purged = sum(metric(page, "dynamo_tombstones_collected_total") or 0 for page in pages)
-        if DELETES - purged < left:
-            left, purged_s = DELETES - purged, trio.current_time()
-    return max(0, left)
+        if DELETES - purged < remaining:
+            remaining = DELETES - purged
+            last_purge_s = trio.current_time()
+    return max(0, remaining)
 
 
 async def study(count: int, calm_s: float) -> list[Objective]:

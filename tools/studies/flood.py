@@ -51,11 +51,13 @@ class _Connection:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket.sendall(hello_frame(hello_from_client(None, "flood"), now_s()))
         first = FirstMessage(address, now_s)
-        while (answer := first.feed(self.socket.recv(READ_BYTES))) is None:
-            pass
-        if isinstance(answer[1], Failure):
-            raise Failed(answer[1].message)
-        self._decoder: FrameDecoder = answer[0].decoder
+        answer = None
+        while answer is None:
+            answer = first.feed(self.socket.recv(READ_BYTES))
+        received, message = answer
+        if isinstance(message, Failure):
+            raise Failed(message.message)
+        self._decoder: FrameDecoder = received.decoder
         self.socket.setblocking(False)
         self.unsent = bytearray()
 

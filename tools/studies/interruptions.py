@@ -110,17 +110,21 @@ class Study:
 
 def run_rounds(addresses: Sequence[str], keys: int, kills: int, seed: int) -> bool:
     """Kill a restore and an import ``kills`` times each; return whether no round was wrong."""
-    chance, verdicts = random.Random(seed), Counter[str]()
+    chance = random.Random(seed)
+    verdicts = Counter[str]()
     with TemporaryDirectory(prefix="interruptions-") as folder, connect(*addresses) as store:
         study = Study(store, addresses, Path(folder), keys)
         for name in ("restore", "import"):
-            commands, left = [each for each in COMMANDS if each[0] == name], kills
+            commands = [each for each in COMMANDS if each[0] == name]
+            remaining_kills = kills
             whole_s = study.duration_s(commands[0])
-            while left:
-                command, event = chance.choice(commands), chance.choice(EVENTS)
+            while remaining_kills:
+                command = chance.choice(commands)
+                event = chance.choice(EVENTS)
                 kill_s = chance.uniform(0.1, 1.0) * whole_s
                 verdict = study.round(command, kill_s, event, chance)
-                left -= verdict != "ended before the kill"
+                if verdict != "ended before the kill":
+                    remaining_kills -= 1
                 verdicts[f"{name}: {verdict}"] += 1
                 click.echo(f"{' '.join(command)}, killed at {kill_s:.1f} s, {event}: {verdict}")
     click.echo(json.dumps(verdicts, sort_keys=True))

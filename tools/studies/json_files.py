@@ -96,18 +96,20 @@ def _annotated(value: Any, unwrap: str) -> Any:
         return inner
     if value is None:
         return {"NULL": True}
-    return {{dict: "M", list: "L", str: "S", bool: "BOOL"}[type(value)]: inner}
+    type_name = {dict: "M", list: "L", str: "S", bool: "BOOL"}[type(value)]
+    return {type_name: inner}
 
 
 def _damaged(text: str, random: Random) -> tuple[str, bool]:
     """Return a damaged row, and whether its quotes and brackets still match."""
     tokens = list(_TOKEN.finditer(text))
-    if random.random() < 0.4:
+    if random.random() < 0.4:  # Insert an invalid value.
         at = random.choice([each for each in tokens if each[0] == ":"]).end()
         return f'{text[:at]}{random.choice(_BAD_VALUES)},"moved":{text[at:]}', True
     token = random.choice(tokens)
-    if random.random() < 0.25:
+    if random.random() < 0.25:  # Truncate the row.
         return text[: max(token.start(), 1)], False
+    # Remove a quote, a bracket or a separator.
     at = random.choice((token.start(), token.end() - 1))
     return text[:at] + text[at + 1 :], False
 
@@ -119,6 +121,40 @@ def generate(seed: int) -> Generated:
     unwrap = random.choice(("none", "none", "mongodb", "dynamodb"))
     is_page = unwrap == "dynamodb" and "array" in shape
     has_item = unwrap == "dynamodb" and not is_page and random.random() < 0.5
+    rows, texts = _rows_and_texts(random, shape, unwrap, has_item=has_item)
+    damaged, is_exact = _damage_some(random, texts, shape)
+
+    between = {"consecutive": "", "compact array": ","}.get(shape, "\n")
+    head = ""
+    tail = random.choice(("", "\n"))
+    is_incomplete = is_page and random.random() < 0.2
+    if "array" in shape:
+        margin = "" if shape == "compact array" else random.choice(("\n", "\n  "))
+        texts = {key: text.replace("\n", margin) for key, text in texts.items()}
+        between = f",{margin}"
+        head = f"[{margin}"
+        tail = f"{margin[:1]}]{tail}"
+    if is_page:
+        more = ',"LastEvaluatedKey":{"_id":{"S":"k0"}}' if is_incomplete else ""
+        head = f'{{"Items":{head}'
+        tail = f'{tail},"Count":{len(rows)}{more}}}'
+    text = head + between.join(texts.values()) + tail
+
+    if not damaged and random.random() < 0.15:  # Cut off the tail, and part of the last row.
+        last = list(rows)[-1]
+        cut = random.randrange(0 if head else 1, len(texts[last]))
+        text = text[: len(text) - len(tail) - cut]
+        damaged = {last} if cut else set()
+        is_incomplete = True
+    if random.random() < 0.2:
+        text = text.replace("\n", "\r\n")
+    return Generated(text, rows, damaged, is_incomplete, is_exact, unwrap)
+
+
+def _rows_and_texts(
+    random: Random, shape: str, unwrap: str, *, has_item: bool
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return random rows and their JSON texts, both by key."""
     indent = random.choice((1, 4, "\t")) if "pretty" in shape else None
     separators = random.choice(((",", ":"), (", ", ": ")))
     is_ascii = random.random() < 0.5
@@ -130,31 +166,21 @@ def generate(seed: int) -> Generated:
             written = {"Item": written["M"]} if has_item else written["M"]
         text = json.dumps(written, indent=indent, separators=separators, ensure_ascii=is_ascii)
         texts[key] = _NUMBER_MARK.sub(r"\1", text)
+    return rows, texts
+
+
+def _damage_some(random: Random, texts: dict[str, str], shape: str) -> tuple[set[str], bool]:
+    """Damage some of ``texts`` in place. Return their keys, and `Generated.is_exact`."""
     # Never damage adjacent rows, because two consecutive faults can cancel each other out.
-    damaged = {key for key in list(rows)[random.randrange(4) :: 4] if random.random() < 0.3}
+    every_fourth = list(texts)[random.randrange(4) :: 4]
+    damaged = {key for key in every_fourth if random.random() < 0.3}
+    has_evident_lines = shape == "lines" and len(texts) > 2
     is_exact = True
     for key in sorted(damaged):
         texts[key], is_balanced = _damaged(texts[key], random)
-        is_exact &= is_balanced or (shape == "lines" and len(rows) > 2)
-    between = {"consecutive": "", "compact array": ","}.get(shape, "\n")
-    head, tail = "", random.choice(("", "\n"))
-    is_incomplete = is_page and random.random() < 0.2
-    if "array" in shape:
-        margin = "" if shape == "compact array" else random.choice(("\n", "\n  "))
-        texts = {key: text.replace("\n", margin) for key, text in texts.items()}
-        between, head, tail = f",{margin}", f"[{margin}", f"{margin[:1]}]{tail}"
-    if is_page:
-        more = ',"LastEvaluatedKey":{"_id":{"S":"k0"}}' if is_incomplete else ""
-        head, tail = f'{{"Items":{head}', f'{tail},"Count":{len(rows)}{more}}}'
-    text = head + between.join(texts.values()) + tail
-    if not damaged and random.random() < 0.15:
-        last = list(rows)[-1]
-        cut = random.randrange(0 if head else 1, len(texts[last]))
-        text = text[: len(text) - len(tail) - cut]
-        damaged, is_incomplete = {last} if cut else set(), True
-    if random.random() < 0.2:
-        text = text.replace("\n", "\r\n")
-    return Generated(text, rows, damaged, is_incomplete, is_exact, unwrap)
+        if not is_balanced and not has_evident_lines:
+            is_exact = False
+    return damaged, is_exact
 
 
 def _exactly(document: bytes) -> Any:
@@ -177,8 +203,10 @@ def _require(condition: object, fault: str) -> None:
 def check_generated(path: Path, seed: int) -> None:
     """Import the file for a seed. Raises `Violation` if the result differs from the generated
     rows."""
-    made, random = generate(seed), Random(-seed)
-    data = made.text.encode(encoding := random.choice(ENCODINGS))
+    made = generate(seed)
+    random = Random(-seed)
+    encoding = random.choice(ENCODINGS)
+    data = made.text.encode(encoding)
     path.write_bytes(gzip.compress(data, 1) if random.random() < 0.2 else data)
     is_intact = not (made.damaged or made.is_incomplete)
     wishes = ImportOptions(key="_id", value=".", unwrap=None if is_intact else made.unwrap)
@@ -191,8 +219,24 @@ def check_generated(path: Path, seed: int) -> None:
         may_be_refused = made.damaged == made.rows.keys() or not made.is_exact
         _require(may_be_refused or (made.damaged and len(made.rows) < 3), f"refused: {error}")
         return
-    stored, rejected, is_rest_rejected = {}, 0, False
-    for row in _checked_rows(path, plan, random):
+    _compare(made, _import_rows(_checked_rows(path, plan, random), columns))
+
+
+class _Imported(NamedTuple):
+    """The result of an import."""
+
+    stored: dict[str, Any]
+    rejected: int
+    is_rest_rejected: bool
+    """Whether a rejection says that it covers the rest of the file."""
+
+
+def _import_rows(rows: list[SourceRow], columns: Columns) -> _Imported:
+    """Convert the rows as an import does, and check that JSON and CBOR give the same values."""
+    stored = {}
+    rejected = 0
+    is_rest_rejected = False
+    for row in rows:
         if not isinstance(row.content, Fields):
             rejected += 1
             is_rest_rejected |= "the rest of the file" in str(row.content)
@@ -205,7 +249,14 @@ def check_generated(path: Path, seed: int) -> None:
         stored[key.decode()] = _exactly(value)
         as_cbor = cbor2.loads(key_and_value(row.content, columns, "cbor")[1])
         _require(_with_decimals(as_cbor) == _exactly(value), f"{key!r} changes in CBOR")
-    _require(bool(rejected) != is_intact, f"{rejected} rows are rejected")
+    return _Imported(stored, rejected, is_rest_rejected)
+
+
+def _compare(made: Generated, imported: _Imported) -> None:
+    """Check that an import has stored the intact rows unchanged, and has rejected the others."""
+    stored, rejected, is_rest_rejected = imported
+    has_damage = bool(made.damaged or made.is_incomplete)
+    _require(bool(rejected) == has_damage, f"{rejected} rows are rejected")
     if made.is_exact:
         _require(stored.keys() == made.rows.keys() - made.damaged, f"stored: {sorted(stored)}")
         _require(made.is_incomplete or rejected == len(made.damaged), f"{rejected} are rejected")
@@ -230,7 +281,8 @@ def _checked_rows(path: Path, plan: ReadingPlan, random: Random) -> list[SourceR
         if not isinstance(row.end, int):
             _require(row is rows[-1] and isinstance(row.content, str), "a row has no end")
             continue
-        _require(row.end >= start + bool(row.text), f"line {row.line} overlaps the row before it")
+        end_min = start + 1 if row.text else start
+        _require(row.end >= end_min, f"line {row.line} overlaps the row before it")
         if not isinstance(row.content, str):
             begin = row.end - len(row.text)
             _require(

@@ -226,7 +226,7 @@ def look_for(
 
     If the mutant names a test, run only that test instead.
     """
-    nothing = MutantFinding(mutant.name, bool(mutant.change))
+    finding = MutantFinding(mutant.name, is_planted=bool(mutant.change))
     arguments = ["dynamo_py.testing", "many", "--json", *options, "--faults", mutant.faults]
     arguments += ["--workloads", mutant.workloads]
     if mutant.topology != TOPOLOGY or mutant.faults in (FAULTS, "unbounded"):
@@ -239,17 +239,17 @@ def look_for(
                 return _try_test(mutant, run_many, folder)
             result = msgspec.json.decode(run_many(arguments, folder), type=_Result)
         except (DoesNotApply, msgspec.MsgspecError) as error:
-            return replace(nothing, trouble=str(error))
-    nothing = replace(nothing, seeds=result.seeds)
+            return replace(finding, trouble=str(error))
+    finding = replace(finding, seeds=result.seeds)
     if not result.failing:
-        return nothing
+        return finding
     # A process that died without a result does not count as finding the bug.
     died = next((each for each in result.failing if each.verdict == "died"), None)
     if died is not None:
-        return replace(nothing, trouble=f"seed {died.seed}: {died.violations[0]}")
+        return replace(finding, trouble=f"seed {died.seed}: {died.violations[0]}")
     first = min(result.failing, key=lambda each: each.seed)
     return replace(
-        nothing, found=len(result.failing), seed=first.seed, violation=first.violations[0]
+        finding, found=len(result.failing), seed=first.seed, violation=first.violations[0]
     )
 
 
@@ -259,7 +259,9 @@ def _try_test(mutant: Mutant, run_many: RunMany, folder: Path) -> MutantFinding:
     printed = run_many(["pytest", *settings, str(ROOT / mutant.test)], folder).decode()
     failed = [line for line in printed.splitlines() if line.startswith("FAILED")]
     shown_by = failed[0].rpartition("::")[2] if failed else ""
-    return MutantFinding(mutant.name, bool(mutant.change), 1, len(failed), violation=shown_by)
+    return MutantFinding(
+        mutant.name, is_planted=bool(mutant.change), seeds=1, found=len(failed), violation=shown_by
+    )
 
 
 # --- the program ------------------------------------------------------------------------------
@@ -291,12 +293,12 @@ def main(
     mutants = [mutant for mutant in every if not only or mutant.name in only]
     if faults is not None:
         mutants = [replace(mutant, faults=faults) for mutant in mutants]
-    compared = dict.fromkeys(map(unchanged, mutants))
+    controls = dict.fromkeys(map(unchanged, mutants))  # Many bugs share the same control.
     options = ["--count", f"{count}", "--from", f"{first}", "--duration", f"{duration:g}"]
     options += ["--processes", f"{processes}", "--run-limit", str(RUN_WALL_S_MAX)]
     options += ["--stop-at-first"] if stop_at_first else []
     findings: list[MutantFinding] = []
-    for mutant in (*compared, *mutants):
+    for mutant in (*controls, *mutants):
         findings.append(look_for(mutant, options, run_many, root=ROOT))
         click.echo(line_of(findings[-1]))
     click.echo(verdict_of(findings))

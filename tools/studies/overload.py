@@ -148,9 +148,11 @@ class _Study:
     async def _flooded(self, workload: str, rate: float | None = None) -> Flood:
         """Flood the nodes for a warm-up and one measurement, and return the finished `Flood`."""
         clock = self._clock
-        arguments = self._addresses, workload, clock.monotonic, rate
-        flood = await trio.to_thread.run_sync(Flood, *arguments)
-        clock.flood, flood.counts_from_s = flood, clock.monotonic() + WARM_UP_S
+        flood = await trio.to_thread.run_sync(
+            Flood, self._addresses, workload, clock.monotonic, rate
+        )
+        flood.counts_from_s = clock.monotonic() + WARM_UP_S
+        clock.flood = flood
         await trio.sleep(WARM_UP_S + self._seconds)
         clock.flood = None
         flood.close()
@@ -170,11 +172,13 @@ class _Study:
             flood = await self._flooded(workload, factor * before)
         # Measure the capacity again and use the mean, because a hot or shared core varies in speed,
         # and nodes slow down as they store more data.
-        best = (before + await self._capacity(workload)) / 2
-        found = [each / self._seconds for each in (flood.in_time, flood.late, flood.refused)]
-        figures = (f"{figure:,.0f}" for figure in (best, factor * before, *found))
-        self.rows.append((f"{workload}s", *figures))
-        lost = max(0.0, 100 * (1 - found[0] / best))
+        capacity = (before + await self._capacity(workload)) / 2
+        goodput = flood.in_time / self._seconds
+        late = flood.late / self._seconds
+        refused = flood.refused / self._seconds
+        rates = (capacity, factor * before, goodput, late, refused)
+        self.rows.append((f"{workload}s", *(f"{rate:,.0f}" for rate in rates)))
+        lost = max(0.0, 100 * (1 - goodput / capacity))
         return (
             Objective(f"goodput of {workload}s lost", lost, LOST_PERCENT_MAX, "%"),
             Objective(f"slowest status beside {workload}s", operator.slowest_s, STATUS_S_MAX, "s"),

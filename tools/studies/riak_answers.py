@@ -108,12 +108,13 @@ def _damaged(random: Random, data: bytes) -> bytes:
     for _ in range(random.randint(1, 4)):
         at, other = random.randint(0, len(data)), random.randint(0, len(data))
         repeats = 3000 if random.random() < 0.02 else 1
-        inserted = random.choice(
-            (b"", random.randbytes(1), data[other : other + 40], random.choice(_DELIMITERS))
-            if random.random() < 0.5
-            else _CRUMBS
-        )
-        data = data[:at] + inserted * repeats + data[at + random.choice((0, 0, 1, 2, 30)) :]
+        if random.random() < 0.5:
+            copied = data[other : other + 40]
+            inserted = random.choice((b"", random.randbytes(1), copied, random.choice(_DELIMITERS)))
+        else:
+            inserted = random.choice(_CRUMBS)
+        removed_bytes = random.choice((0, 0, 1, 2, 30))
+        data = data[:at] + inserted * repeats + data[at + removed_bytes :]
     return data
 
 
@@ -219,7 +220,8 @@ def check(seed: int) -> None:
 @click.option("--cases", type=int, help="Stop after this number of cases.")
 def main(fuzz_minutes: float, first: int, cases: int | None) -> None:
     """Run cases until the time is up, and exit with 1 if any case failed."""
-    started_s, minutes, done, findings = time.monotonic(), 0, 0, 0
+    started_s = time.monotonic()
+    minutes = done = findings = 0
     for seed in islice(count(first), cases):
         cpu_s = time.process_time()
         try:

@@ -128,12 +128,19 @@ class Usage:
             for server in servers_of(cluster):
                 if seen := sample(server, now_s):
                     self.nodes.setdefault(server.name, []).append(seen)
-            stored = 0
-            for file in (f for n in cluster.nodes for f in cluster.directory.data_of(n).iterdir()):
-                with suppress(FileNotFoundError):  # Log segments can be deleted at any time.
-                    stored += 0 if file.name == FILLER else file.stat().st_blocks * 512
-            self.disk_factors.append((now_s, stored / (LIVE_BYTES * REPLICAS)))
+            self.disk_factors.append((now_s, _stored_bytes(cluster) / (LIVE_BYTES * REPLICAS)))
             await trio.sleep(SAMPLE_S)
+
+
+def _stored_bytes(cluster: DevCluster) -> int:
+    """Return the disk space that the files of all nodes occupy."""
+    stored_bytes = 0
+    for node in cluster.nodes:
+        for file in cluster.directory.data_of(node).iterdir():
+            if file.name != FILLER:
+                with suppress(FileNotFoundError):  # Log segments can be deleted at any time.
+                    stored_bytes += file.stat().st_blocks * 512
+    return stored_bytes
 
 
 def first_and_last(samples: Iterable[Sample], from_s: float, to_s: float) -> tuple[Sample, Sample]:
@@ -144,9 +151,12 @@ def first_and_last(samples: Iterable[Sample], from_s: float, to_s: float) -> tup
     last = [each for each in counted if each.at_s >= to_s - third_s]
     if not first or not last:
         raise Failed("a node did not run for long enough")
-    return Sample(*map(median, zip(*first, strict=True))), Sample(
-        *map(median, zip(*last, strict=True))
-    )
+    return _medians(first), _medians(last)
+
+
+def _medians(samples: Iterable[Sample]) -> Sample:
+    by_metric = zip(*samples, strict=True)
+    return Sample(*map(median, by_metric))
 
 
 def objectives(usage: Usage, *, from_s: float, to_s: float, lost: int) -> tuple[Objective, ...]:
@@ -294,13 +304,17 @@ async def _running(parent: Path | None) -> AsyncIterator[tuple[DevCluster, Path]
 
 
 async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
-    load, sets, usage, lost = MixedLoad(), Sets(keys_count=16), Usage(), list[str]()
+    load = MixedLoad()
+    sets = Sets(keys_count=16)
+    usage = Usage()
+    lost: list[str] = []
     async with _running(directory) as (cluster, data), connect(*cluster.addresses) as store:
         client = Client("mixed", store, random.Random(1), trio.current_time)
         await store.bucket(BUCKET).overwrite_many(dict.fromkeys(KEYS, bytes(KEY_BYTES)))
         await load.fill_large(client)
         print_progress("filled")
-        started_s, seconds = trio.current_time(), minutes * 60
+        started_s = trio.current_time()
+        seconds = minutes * 60
         async with background() as nursery, load.running(store):
             nursery.start_soon(usage.watch, cluster)
             nursery.start_soon(load.replace_large, client)
@@ -326,15 +340,22 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
     for violation in lost[:VIOLATIONS_SHOWN_MAX]:
         click.echo(violation)
     from_s = started_s + min(SETTLED_S, seconds / 3)
-    rows = []
-    for name, samples in sorted(usage.nodes.items()):
-        pairs = list(zip(*first_and_last(samples, from_s, ended_s), strict=True))[1:]
-        rows.append((name, *(f"{first:.0f} to {last:.0f}" for first, last in pairs)))
-    print_table(("node", "memory MiB", "file descriptors", "threads"), rows)
+    _print_growth(usage, from_s, ended_s)
     done = sum(each.statistics.operations for each in (load, sets))
     acknowledged = sum(each.statistics.acknowledged for each in (load, sets))
     click.echo(f"{done:,} operations, {done - acknowledged:,} failed")
     return objectives(usage, from_s=from_s, to_s=ended_s, lost=len(lost))
+
+
+def _print_growth(usage: Usage, from_s: float, to_s: float) -> None:
+    rows = []
+    for name, samples in sorted(usage.nodes.items()):
+        first, last = first_and_last(samples, from_s, to_s)
+        memory = f"{first.memory_mib:.0f} to {last.memory_mib:.0f}"
+        files = f"{first.files:.0f} to {last.files:.0f}"
+        threads = f"{first.threads:.0f} to {last.threads:.0f}"
+        rows.append((name, memory, files, threads))
+    print_table(("node", "memory MiB", "file descriptors", "threads"), rows)
 
 
 @click.command()

@@ -163,7 +163,8 @@ def _send_waves(
     target, its_kind = split_address(address), _kinds(authorities)[kind]
     while True:
         clients = [_Unauthenticated(its_kind, target[0]) for _ in range(count)]
-        pipe.send(None)
+        pipe.send(None)  # The wave is ready.
+        # Stay busy during the pause, so that the pause and the wave disturb the client equally.
         while is_low_priority and not pipe.poll():
             sha256(READ_BYTES * b"-")
         pipe.recv()

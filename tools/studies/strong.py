@@ -118,11 +118,11 @@ class Answers(Recorder):
 
         The result is infinite if some key never did.
         """
-        return max(
-            min((ended for started, ended in each if started >= failure.at_s), default=math.inf)
-            - failure.at_s
-            for each in self._answered.values()
-        )
+        waits_s = []
+        for requests in self._answered.values():
+            ends_s = [ended_s for started_s, ended_s in requests if started_s >= failure.at_s]
+            waits_s.append(min(ends_s, default=math.inf) - failure.at_s)
+        return max(waits_s)
 
 
 async def fail_in_turn(
@@ -209,16 +209,14 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
     return (
         Objective("answers that fit no order, and second holders", len(wrong), 0),
         Objective("calls that failed though a majority was up", answers.errors.total(), 0),
-        *(
-            Objective(
-                f"longest wait for a key's next success, a node {kind}",
-                max(answers.next_s(each) for each in failures if each.kind == kind),
-                limit,
-                "s",
-            )
-            for kind, limit in RECOVERY_S_MAX.items()
-        ),
+        *(_recovery_objective(kind, answers, failures) for kind in RECOVERY_S_MAX),
     )
+
+
+def _recovery_objective(kind: str, answers: Answers, failures: Iterable[NodeFailure]) -> Objective:
+    longest_s = max(answers.next_s(each) for each in failures if each.kind == kind)
+    name = f"longest wait for a key's next success, a node {kind}"
+    return Objective(name, longest_s, RECOVERY_S_MAX[kind], "s")
 
 
 @click.command()

@@ -124,7 +124,10 @@ def main(**options: Any) -> None:
 
     WAYS selects the methods for creating the workers. By default, all methods are tested.
     """
-    ways, additions = options["ways"], options["additions"] // 400 * 400
+    ways = options["ways"]
+    # Round down, so that the additions divide evenly among both the workers and the requests.
+    step = WORKERS * ADDS_PER_REQUEST
+    additions = options["additions"] // step * step
     raise SystemExit(run_study(partial(_study, ways, additions, options["directory"])))
 
 

@@ -21,12 +21,12 @@ from studies.file_checks import Checks, command_for
 def check_generated(path: Path, seed: int) -> None:
     """Check the file for this seed. One seed in five gives an export, and one an ordinary table."""
     random = Random(seed)
-    if seed % 5 == 1:
-        check_table(path, generate_ordinary_table(random), random)
-    elif seed % 5:
-        check_table(path, generate_table(random), random)
-    else:
+    if seed % 5 == 0:
         check_export(path, generate_keys(random), random)
+    elif seed % 5 == 1:
+        check_table(path, generate_ordinary_table(random), random)
+    else:
+        check_table(path, generate_table(random), random)
 
 
 def _fuzz_input(random: Random) -> bytes:

@@ -113,7 +113,8 @@ def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
     for at in layout.numbers:
         if at < len(cells):
             whole, mark, fraction = cells[at].partition(layout.decimal)
-            cells[at] = re.sub("[.,]", "", whole) + (mark and ".") + fraction
+            point = "." if mark else ""
+            cells[at] = re.sub("[.,]", "", whole) + point + fraction
     width = max(len(cells), len(stored))
     expected = cells + [""] * (width - len(cells))
     found = [cell or "" for cell in stored] + [""] * (width - len(stored))
@@ -140,7 +141,8 @@ def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
 
 def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -> None:
     """Check that each intact row is stored as written, rejected, or covered by a reported guess."""
-    documents, said = reading.documents, " ".join(reading.guesses)
+    documents = reading.documents
+    guesses = " ".join(reading.guesses)
     if table.is_ordinary or (is_explicit and table.damage is None):
         _require(documents == table.rows and not reading.rejected, "an intact table is changed")
         return
@@ -154,9 +156,8 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
         if key not in by_key:
             is_rejected = any(key.encode() in each.text for each in reading.rejected)
             # Two stray quotes can form a valid cell. Only automatic detection warns about this.
-            is_in_cell = any(key in str(each) for each in documents) and (
-                is_explicit or "--quoting" in said or reading.rejected
-            )
+            may_be_in_cell = is_explicit or "--quoting" in guesses or bool(reading.rejected)
+            is_in_cell = may_be_in_cell and any(key in str(each) for each in documents)
             _require(table.damage, f"row {key} of an intact table is not stored")
             _require(is_rejected or is_in_cell, f"row {key} is neither stored nor rejected")
             continue
@@ -165,7 +166,7 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
         for name, cell in row.items():
             found = by_key[key].get(name)
             is_as_written = found == str(cell).replace(".", table.style.decimal)
-            is_reported = not isinstance(cell, str) and name in said
+            is_reported = not isinstance(cell, str) and name in guesses
             _require(found == cell or is_as_written or is_reported, f"{cell!r} became {found!r}")
 
 

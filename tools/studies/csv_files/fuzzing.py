@@ -34,7 +34,8 @@ _TOKENS = (
 def seed_input(random: Random) -> bytes:
     """Return a generated table or export, with random options or with none."""
     if random.random() < 0.3:
-        return bytes([3] + [0] * (len(_OPTIONS) - 1)) + exported(generate_keys(random))
+        no_options = bytes(values.index(None) for values in _OPTIONS.values())
+        return no_options + exported(generate_keys(random))
     return random.randbytes(len(_OPTIONS)) + generate_table(random).data
 
 
@@ -43,9 +44,9 @@ def mutated(data: bytes, random: Random) -> bytes:
     for _ in range(random.choice((1, 2, 4, 12))):
         start = random.randint(0, len(data))
         stop = start + random.choice((0, 0, 1, 1, 4, 40))
-        new = random.choice(
-            (random.choice(_TOKENS),) * 3 + (b"", random.randbytes(1), data[start:stop] * 3)
-        )
+        token = random.choice(_TOKENS)
+        repeated = data[start:stop] * 3
+        new = random.choice((token, token, token, b"", random.randbytes(1), repeated))
         data = data[:start] + new + data[stop:]
     return data[:INPUT_BYTES_MAX]
 

@@ -78,30 +78,13 @@ class GeneratedTable:
 def generate_table(random: Random) -> GeneratedTable:
     """Return a random table in a random style. About half of the tables are damaged."""
     style = _style(random)
-    kinds = random.choices(("text", "text", "int", "float"), k=random.randint(1, 5))
-    names = [f"name {number}" for number in range(len(kinds))]
-    key_at = random.choice((0, 0, len(names)))
-    names.insert(key_at, "id")
-    rows = []
-    for number in range(random.choice((1, 2, 5, 12, 30))):
-        cells = [_cell(random, kind, style) for kind in kinds]
-        cells.insert(key_at, f"R{number}K")
-        rows.append(dict(zip(names, cells, strict=True)))
+    names, rows = _names_and_rows(random, style)
     damage = random.choice(_DAMAGES) if random.random() < 0.5 else None
     lines = [[_written(cell, style) for cell in row.values()] for row in rows]
     damaged = {str(rows[at]["id"]) for at in _damage(random, damage, lines, style)}
     if style.has_header:
         lines.insert(0, [_written(name, style) for name in names])
-    text = "".join(f"Report {number}{style.line_break}" for number in range(style.titles))
-    for line in lines:
-        text += style.delimiter.join(line) + style.line_break * random.choice((1,) * 9 + (2,))
-    if damage == "cut" or random.random() < 0.2:
-        text = text.rstrip(style.line_break)
-    data = text.encode(style.encoding).replace(_INVALID.encode(), b"\xff")
-    if damage == "cut gzip":
-        data = gzip.compress(data, mtime=0)[: -random.randint(1, 15)]
-    elif random.random() < 0.1:
-        data = gzip.compress(data, mtime=0)
+    data = _file_of(random, lines, style, damage)
     needed = ImportOptions(key="id", columns=None if style.has_header else tuple(names))
     explicit = needed._replace(
         encoding=style.encoding,
@@ -113,31 +96,62 @@ def generate_table(random: Random) -> GeneratedTable:
     return GeneratedTable(data, rows, damaged, damage, style, needed, explicit)
 
 
+def _names_and_rows(random: Random, style: Style) -> tuple[list[str], list[dict[str, Cell]]]:
+    """Return random column names and rows. The key is in the first or in the last column."""
+    kinds = random.choices(("text", "text", "int", "float"), k=random.randint(1, 5))
+    names = [f"name {number}" for number in range(len(kinds))]
+    key_at = random.choice((0, 0, len(names)))
+    names.insert(key_at, "id")
+    rows = []
+    for number in range(random.choice((1, 2, 5, 12, 30))):
+        cells = [_cell(random, kind, style) for kind in kinds]
+        cells.insert(key_at, f"R{number}K")
+        rows.append(dict(zip(names, cells, strict=True)))
+    return names, rows
+
+
+def _file_of(random: Random, lines: list[list[str]], style: Style, damage: str | None) -> bytes:
+    """Join and encode the written cells, with titles, some blank lines, and sometimes gzip."""
+    text = "".join(f"Report {number}{style.line_break}" for number in range(style.titles))
+    for line in lines:
+        line_breaks = random.choice((1,) * 9 + (2,))
+        text += style.delimiter.join(line) + style.line_break * line_breaks
+    if damage == "cut" or random.random() < 0.2:
+        text = text.rstrip(style.line_break)
+    data = text.encode(style.encoding).replace(_INVALID.encode(), b"\xff")
+    if damage == "cut gzip":
+        return gzip.compress(data, mtime=0)[: -random.randint(1, 15)]
+    if random.random() < 0.1:
+        return gzip.compress(data, mtime=0)
+    return data
+
+
 def generate_ordinary_table(random: Random) -> GeneratedTable:
     """Return an intact table as spreadsheets and pandas write it, with misleading content."""
-    delimiter, encoding = random.choice(",,;\t\t|"), random.choice(("utf-8", "cp1252"))
+    delimiter = random.choice(",,;\t\t|")
+    encoding = random.choice(("utf-8", "cp1252"))
     has_header = delimiter != "," or random.random() < 0.5
     style = Style(delimiter, "double", False, ".", "\n", encoding, has_header, titles=0)
     phrases = [each.format(delimiter) for each in random.sample(_PHRASES, random.randint(1, 3))]
     is_pivot = has_header and random.random() < 0.2
     names = ["column_1", "2019", "2020"] if is_pivot else ["id", "a", "b"][: random.randint(2, 3)]
-    rows: list[dict[str, Cell]] = [
-        {
-            names[0]: f"R{number}K",
-            **{name: number if is_pivot else random.choice(phrases) for name in names[1:]},
-        }
-        for number in range(random.choice((1, 2, 5)))
-    ]
-    groups, other_table = (
-        [["Person"] * len(names)],
-        [["sku", "qty"], ["A", "1"], ["B", "2"], ["C", "3"], []],
-    )
-    above: list[list[str]] = []
-    if has_header and not is_pivot:
-        above = random.choice(([], [], groups, other_table, [["Name", "Ann"], ["No", "7"], []]))
-    header = [["", *names[1:]] if is_pivot else names + [""] * random.choice((0, 0, 30))]
-    lines = [[_written(cell, style) for cell in row.values()] for row in rows]
-    text = "".join(f"{delimiter.join(line)}\n" for line in above + header * has_header + lines)
+    rows = []
+    for number in range(random.choice((1, 2, 5))):
+        row: dict[str, Cell] = {names[0]: f"R{number}K"}
+        for name in names[1:]:
+            row[name] = number if is_pivot else random.choice(phrases)
+        rows.append(row)
+
+    above = _lines_above_header(random, len(names)) if has_header and not is_pivot else []
+    if is_pivot:
+        header = ["", *names[1:]]
+    else:
+        empty_columns = random.choice((0, 0, 30))
+        header = names + [""] * empty_columns
+    lines = [*above, header] if has_header else []
+    lines += [[_written(cell, style) for cell in row.values()] for row in rows]
+    text = "".join(f"{delimiter.join(line)}\n" for line in lines)
+
     needed = ImportOptions(key=names[0], columns=None if has_header else tuple(names))
     explicit = needed._replace(
         encoding=encoding,
@@ -148,6 +162,14 @@ def generate_ordinary_table(random: Random) -> GeneratedTable:
     )
     data = text.encode(encoding)
     return GeneratedTable(data, rows, set(), None, style, needed, explicit, is_ordinary=True)
+
+
+def _lines_above_header(random: Random, columns: int) -> list[list[str]]:
+    """Return no lines, or lines that could be mistaken for the header."""
+    column_groups = [["Person"] * columns]
+    other_table = [["sku", "qty"], ["A", "1"], ["B", "2"], ["C", "3"], []]
+    form = [["Name", "Ann"], ["No", "7"], []]
+    return random.choice(([], [], column_groups, other_table, form))
 
 
 def _style(random: Random) -> Style:
@@ -198,6 +220,7 @@ def _damage(random: Random, damage: str | None, lines: list[list[str]], style: S
     """Damage the written cells of some rows, and return the indexes of those rows."""
     at = random.randrange(len(lines))
     cells = lines[at]
+    # Leave the key intact. It is the only cell that contains a K.
     column = random.choice([n for n, cell in enumerate(cells) if "K" not in cell])
     match damage:
         case "short":
@@ -213,7 +236,8 @@ def _damage(random: Random, damage: str | None, lines: list[list[str]], style: S
         case "invalid byte" if style.encoding.startswith("utf-8"):
             cells[column] = f"bad{_INVALID}"
         case "cut":
-            at, last = len(lines) - 1, style.delimiter.join(lines[-1])
+            at = len(lines) - 1
+            last = style.delimiter.join(lines[at])
             lines[at] = [last[: random.randint(1, len(last))]]
         case _:
             return set()

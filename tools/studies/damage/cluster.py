@@ -55,7 +55,10 @@ class ClusterTrials:
             await sim.wait_converged()
             for name, key, value in changes(share, random):
                 bucket = sim.store.bucket(name, codec="json")
-                await (bucket.delete(key) if value is None else bucket.overwrite(key, value))
+                if value is None:
+                    await bucket.delete(key)
+                else:
+                    await bucket.overwrite(key, value)
                 self._values[name, key] = value
             await trio.sleep(PAUSE_S)
             await _stop(*sim.hosts)
@@ -70,7 +73,8 @@ class ClusterTrials:
         return _simulation(seed, directory).run(lambda sim: self._trial(sim, directory))
 
     async def _trial(self, sim: Simulation, directory: Path) -> tuple[str, Counter[str]]:
-        random, values = Random(sim.seed), dict(self._values)
+        random = Random(sim.seed)
+        values = dict(self._values)
         host = random.choice(sim.hosts)
         host.config = replace(host.config, seeds=())
         await _write_some(sim, values, random)  # The start has emptied the commit log.
@@ -89,7 +93,7 @@ class ClusterTrials:
             await _stop(next(each for each in sim.hosts if each is not host))
             found["misread"] += await _wrong_reads(sim, values)
         found["replaced"] = int(any((directory / host.name).glob(f"{DATABASE_FILE}.damaged-*")))
-        return f"{what} of {host.name}", +found
+        return f"{what} of {host.name}", +found  # The plus drops the counts that are 0.
 
 
 def _simulation(seed: int, directory: Path) -> Simulation:
@@ -125,11 +129,14 @@ async def _wrong_reads(sim: Simulation, values: dict[tuple[str, str], object]) -
     for name in BUCKETS:
         found = await sim.store.bucket(name, codec="json").get_many(KEYS)
         for key in KEYS:
-            if isinstance(result := found[key], DynamoError):
+            result = found[key]
+            if isinstance(result, DynamoError):
                 raise result
-            wrong += result.one() != values[name, key]
+            if result.one() != values[name, key]:
+                wrong += 1
     matches = {each.key async for each in sim.store.bucket("indexed", codec="json").find("n", 1)}
-    expected = {key for key in KEYS if isinstance(v := values["indexed", key], dict) and v["n"]}
+    indexed = {key: values["indexed", key] for key in KEYS}
+    expected = {key for key, value in indexed.items() if isinstance(value, dict) and value["n"]}
     return wrong + len(matches ^ expected)
 
 

@@ -42,7 +42,8 @@ def changes(share: float, random: Random) -> Iterator[tuple[str, str, object]]:
     for name in BUCKETS:
         for key in random.sample(KEYS, int(share * len(KEYS))):
             value = {"n": random.randrange(2), "s": random.randbytes(90).hex()}
-            yield name, key, None if share < 1 and random.random() < 0.2 else value
+            is_delete = share < 1 and random.random() < 0.2
+            yield name, key, None if is_delete else value
 
 
 def checkpoint(directory: Path) -> bytes:
@@ -66,18 +67,26 @@ def damage(directory: Path, older_tables: bytes, random: Random) -> Damage:
     path = directory / DATABASE_FILE
     kind = random.choice(["flip"] * 5 + ["zeros", "zeros", OLD_PAGE, OLD_PAGE, "truncation"])
     if kind != OLD_PAGE and random.random() < LOG_SHARE:
-        path = max(segment_paths(path), key=lambda each: len(each.read_bytes().rstrip(b"\0")))
+        path = max(segment_paths(path), key=lambda each: _used_bytes(each.read_bytes()))
     content = path.read_bytes()
-    at = random.randrange(len(content.rstrip(b"\0")) or 1)
-    at -= at % {"zeros": BLOCK_BYTES, OLD_PAGE: PAGE_BYTES}.get(kind, 1)
+    at = random.randrange(_used_bytes(content) or 1)
+    alignment = {"zeros": BLOCK_BYTES, OLD_PAGE: PAGE_BYTES}.get(kind, 1)
+    at -= at % alignment
     with path.open("r+b") as file:
         if kind == "flip":
-            byte = int.from_bytes(content[at : at + 1]) ^ 1 << random.randrange(8)
+            bit = 1 << random.randrange(8)
+            byte = int.from_bytes(content[at : at + 1]) ^ bit
             os.pwrite(file.fileno(), bytes([byte]), at)
         elif kind == "zeros":
             os.pwrite(file.fileno(), bytes(BLOCK_BYTES), at)
         elif kind == OLD_PAGE:
-            os.pwrite(file.fileno(), older_tables[at:][:PAGE_BYTES].ljust(PAGE_BYTES, b"\0"), at)
+            old_page = older_tables[at : at + PAGE_BYTES].ljust(PAGE_BYTES, b"\0")
+            os.pwrite(file.fileno(), old_page, at)
         else:
             file.truncate(at)
     return Damage(kind, at, path.name)
+
+
+def _used_bytes(content: bytes) -> int:
+    """Return the size of a file's content without the zeros at its end."""
+    return len(content.rstrip(b"\0"))

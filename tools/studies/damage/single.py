@@ -61,19 +61,24 @@ class SingleTrials:
     """An intact store, of which each trial damages a copy."""
 
     def __init__(self, directory: Path) -> None:
-        self._original, random = directory / "original", Random(0)
+        self._original = directory / "original"
+        random = Random(0)
         for share in ROUNDS:
             with open_node(self._original, partitions=PARTITIONS) as node:
                 node.store.admin.set_bucket("indexed", index="n", codec="json")
                 for name, key, value in changes(share, random):
                     bucket = node.store.bucket(name, codec="json")
-                    bucket.delete(key) if value is None else bucket.overwrite(key, value)
+                    if value is None:
+                        bucket.delete(key)
+                    else:
+                        bucket.overwrite(key, value)
             if share != ROUNDS[-1]:
                 self._older_tables = checkpoint(self._original)
         healthy = Path(shutil.copytree(self._original, directory / "healthy"))
         self._records = _records_of(healthy)
         assert status_of("--data", healthy, "backup", directory / "backup") is ExitStatus.DONE
-        self._right, self._backup = reads_of(healthy).results, rows_in(directory / "backup")
+        self._right = reads_of(healthy).results
+        self._backup = rows_in(directory / "backup")
 
     def run(self, seed: int, directory: Path) -> tuple[str, Counter[str]]:
         """Run one trial in an empty directory. Return its damage and its findings."""
@@ -94,12 +99,15 @@ class SingleTrials:
             saved = status_of(
                 "--data", copy("saved"), "--timeout", BACKUP_TIMEOUT_S, "backup", backup
             )
-        salvaged, records = status_of("salvage", damaged, new), _records_of(new)
+        salvaged = status_of("salvage", damaged, new)
+        records = _records_of(new)
         is_silent = self._is_silently_wrong(reads)
+        silent_finding = "stale" if what.kind == OLD_PAGE else "unnoticed"
+        # `LIMITS` and `COUNTS` in `__main__` describe the findings.
         observed = {
             "harmful": is_harmful,
             "saved": saved is ExitStatus.DONE,
-            "stale" if what.kind == OLD_PAGE else "unnoticed": is_silent,
+            silent_finding: is_silent,
             "silent": is_silent and self._is_silently_wrong(reads_of(copy("small"))),
             "missed": scrubbed in (ExitStatus.DONE, ExitStatus.NO_QUORUM_OR_TIMED_OUT),
             "backup": saved is ExitStatus.DONE and rows_in(backup) != self._backup,
@@ -123,27 +131,38 @@ class SingleTrials:
         self, salvaged: dict[bytes, bytes], damaged: Path, what: Damage
     ) -> Iterator[str]:
         """Yield a finding for each lost record whose row, or batch in the log, is unchanged."""
-        before, after = ((each / what.file).read_bytes() for each in (self._original, damaged))
+        before = (self._original / what.file).read_bytes()
+        after = (damaged / what.file).read_bytes()
+
+        def are_unchanged(places: list[slice]) -> bool:
+            return all(before[place] == after[place] for place in places)
+
         for key, record in self._records.items() - salvaged.items():
             if what.file == DATABASE_FILE:
                 places = [found.span() for found in re.finditer(re.escape(key + record), before)]
                 rows = [slice(at - ROW_HEAD_BYTES, end + ROW_TAIL_BYTES) for at, end in places]
                 lists = [_list_of_rows(before, at - at % PAGE_BYTES) for at, _ in places]
             else:
-                rows, lists = [each for each in _batches(before) if record in before[each]], []
-            if all(before[each] == after[each] for each in rows):
-                yield "lost" if all(before[each] == after[each] for each in lists) else "unlisted"
+                rows = [batch for batch in _batches(before) if record in before[batch]]
+                lists = []
+            if are_unchanged(rows):
+                yield "lost" if are_unchanged(lists) else "unlisted"
 
 
 def _list_of_rows(tables: bytes, page_at: int) -> slice:
     """Return the place of a page's header, and of the offsets of its rows."""
-    return slice(page_at, page_at + 12 + 2 * int.from_bytes(tables[page_at + 3 : page_at + 5]))
+    # In SQLite's format, the header has at most 12 bytes, and each row's offset has two.
+    rows_count = int.from_bytes(tables[page_at + 3 : page_at + 5])
+    return slice(page_at, page_at + 12 + 2 * rows_count)
 
 
 def _batches(log: bytes) -> Iterator[slice]:
+    """Yield the place of each batch in a segment of the commit log."""
     at = 0
     while size_bytes := int.from_bytes(log[at + 8 : at + 12], "little"):
-        yield slice(at, at := at + BATCH_HEAD_BYTES + size_bytes)
+        end = at + BATCH_HEAD_BYTES + size_bytes
+        yield slice(at, end)
+        at = end
 
 
 def _records_of(directory: Path) -> dict[bytes, bytes]:

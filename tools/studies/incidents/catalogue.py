@@ -67,8 +67,13 @@ async def _has_run(load: PacedLoad, steps_min: int) -> tuple[bool, str]:
 async def _status_says(scene: Scene, *patterns: str) -> tuple[bool, str]:
     status = await scene.admin.admin.status()
     lines = [*status.warnings, *status.waiting_for]
-    found = [next((line for line in lines if re.search(each, line)), "") for each in patterns]
-    return all(found), "; ".join(found if all(found) else lines)
+    found = []
+    for pattern in patterns:
+        matching = [line for line in lines if re.search(pattern, line)]
+        if not matching:
+            return False, "; ".join(lines)
+        found.append(matching[0])
+    return True, "; ".join(found)
 
 
 # --- clients and their data -----------------------------------------------------------------------

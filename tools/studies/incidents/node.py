@@ -25,11 +25,17 @@ def _install_faults(path: Path, study: int) -> None:
         faults = mmap.mmap(file.fileno(), FAULTS.size, access=mmap.ACCESS_READ)
     true_time_ns = time.time_ns
 
+    def sync_delay_s() -> float:
+        return float(FAULTS.unpack(faults)[0])
+
+    def clock_offset_s() -> float:
+        return float(FAULTS.unpack(faults)[1])
+
     def delayed(sync: Callable[[int], None]) -> Callable[[int], None]:
         def call(file: int) -> None:
             started_s = time.monotonic()
             # The delay ends with the study, because a hung sync would keep the node from stopping.
-            while time.monotonic() - started_s < FAULTS.unpack(faults)[0] and os.getppid() == study:
+            while time.monotonic() - started_s < sync_delay_s() and os.getppid() == study:
                 time.sleep(POLL_S)
             sync(file)
 
@@ -38,7 +44,7 @@ def _install_faults(path: Path, study: int) -> None:
     sys.modules["caio"] = None  # type: ignore[assignment]  # io_uring would bypass the delay.
     for name in {"fsync", "fdatasync"} & vars(os).keys():
         setattr(os, name, delayed(getattr(os, name)))
-    time.time_ns = lambda: true_time_ns() + int(FAULTS.unpack(faults)[1] * 1e9)
+    time.time_ns = lambda: true_time_ns() + int(clock_offset_s() * 1e9)
     time.time = lambda: time.time_ns() / 1e9
 
 

@@ -81,7 +81,10 @@ class Scene:
     admin: Store
 
     def __init__(self, directory: Path, port: int, cleanup: ExitStack, tasks: trio.Nursery) -> None:
-        self._directory, self._port, self._cleanup, self._tasks = directory, port, cleanup, tasks
+        self._directory = directory
+        self._port = port
+        self._cleanup = cleanup
+        self._tasks = tasks
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._network: Bridges | None = None
         self._files = files = SecurityFiles(directory / "security")
@@ -189,18 +192,25 @@ class Scene:
         write_private(directory / "tls.crt", signed.certificate)
         return directory
 
-    def _spawn(self, node: int) -> None:
+    def _command(self, node: int) -> list[str]:
+        """Return the command line that runs a node through `studies.incidents.node`."""
         faults = self._path(node, "faults")
-        command = [
-            *(self._network.prefix(node).split() if self._network else ()),
-            *(sys.executable, "-P", "-m", "studies.incidents.node", str(os.getpid())),
-            str(faults) if faults.exists() else "",
-            *("node", "run", "--name", f"n{node}", "--data", f"{self._path(node, 'disk')}/data"),
-            *("--listen", self._address(node, CLIENT), "--peer-listen", self._address(node, PEER)),
-            *("--http", self._address(node, HTTP), "--security", str(self._certify(node))),
-            *("--partitions", str(self.partitions), *self.options[node]),
-            *(("--seed", self._address(1, PEER)) if node > 1 else ()),
-        ]
+        command = self._network.prefix(node).split() if self._network else []
+        command += [sys.executable, "-P", "-m", "studies.incidents.node", str(os.getpid())]
+        command.append(str(faults) if faults.exists() else "")
+        command += ["node", "run", "--name", f"n{node}"]
+        command += ["--data", f"{self._path(node, 'disk')}/data"]
+        command += ["--listen", self._address(node, CLIENT)]
+        command += ["--peer-listen", self._address(node, PEER)]
+        command += ["--http", self._address(node, HTTP)]
+        command += ["--security", str(self._certify(node))]
+        command += ["--partitions", str(self.partitions), *self.options[node]]
+        if node > 1:
+            command += ["--seed", self._address(1, PEER)]
+        return command
+
+    def _spawn(self, node: int) -> None:
+        command = self._command(node)
         with self._path(node, "log").open("ab") as log:
             self._processes[node] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self._environment

@@ -73,7 +73,9 @@ async def _load(
     cluster: DevCluster, store: Store, journals: Path, minutes: float, rate_per_s: float
 ) -> Objective:
     plan = TellerPlan(cluster.addresses, KEYS, 2, interval_s=TELLERS / rate_per_s)
-    totals, failures, counts = list[int](), list[NodeFailure](), Counter[str]()
+    totals: list[int] = []
+    failures: list[NodeFailure] = []
+    counts = Counter[str]()
     async with background() as nursery:
         nursery.start_soon(fail_in_turn, cluster, [each.number for each in cluster.nodes], failures)
         nursery.start_soon(_audit, store, totals)
@@ -85,7 +87,8 @@ async def _load(
     print_progress(_listed(counts + Counter(audits=len(totals))))
     if not totals:
         raise Failed("no audit has seen a transfer: lower --rate, or raise --minutes")
-    return Objective("audits with a changed total", sum(map(bool, totals)), 0)
+    changed = [total for total in totals if total != 0]
+    return Objective("audits with a changed total", len(changed), 0)
 
 
 async def _read_numbers(store: Store, name: str, keys: Iterable[str]) -> dict[str, int]:
@@ -124,8 +127,9 @@ async def _study(minutes: float, rate: float, holds: int, parent: Path | None) -
         ):
             if minutes:
                 objectives.append(await _load(cluster, store, journals, minutes, rate))
-            for kind in (KILLED, FROZEN) if holds else ():
-                objectives += await measure_holds(cluster, store, journals, kind, holds)
+            if holds:
+                for kind in (KILLED, FROZEN):
+                    objectives += await measure_holds(cluster, store, journals, kind, holds)
             return [*await _check(store, journals), *objectives]
 
 

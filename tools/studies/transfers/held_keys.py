@@ -49,7 +49,8 @@ async def measure_holds(
             f" and after {apart_s:.2f} s elsewhere"
         )
         longest_s = max(longest_s, shared_s, apart_s)
-        missing -= apart_s >= HELD_S_MIN
+        if apart_s >= HELD_S_MIN:
+            missing -= 1
         if not missing:
             break
     failure = f"client and coordinator {kind}"

@@ -34,16 +34,21 @@ def reconcile(
     transfers: Iterable[JournalEntry], receipts: Mapping[str, int], balances: Mapping[str, int]
 ) -> list[Objective]:
     """Count the transfers and balances that contradict the receipts. A missing key counts as 0."""
-    unexplained, lost, doubled, rejected = Counter(balances), 0, 0, 0
+    unexplained = Counter(balances)
+    lost = doubled = rejected = 0
     for transfer in transfers:
         times = receipts.get(transfer.receipt, 0)
-        lost += times == 0 and transfer.outcome is Outcome.ACKNOWLEDGED
-        rejected += times > 0 and transfer.outcome is Outcome.NOT_APPLIED
-        doubled += times > 1
+        if times == 0 and transfer.outcome is Outcome.ACKNOWLEDGED:
+            lost += 1
+        if times > 0 and transfer.outcome is Outcome.NOT_APPLIED:
+            rejected += 1
+        if times > 1:
+            doubled += 1
         unexplained.subtract({key: times * amount for key, amount in transfer.changes.items()})
+    wrong_accounts = [key for key, amount in unexplained.items() if amount != 0]
     return [
         Objective("lost transfers", lost, 0),
         Objective("doubled transfers", doubled, 0),
         Objective("transfers applied despite not_applied", rejected, 0),
-        Objective("wrong final balances", sum(map(bool, unexplained.values())), 0),
+        Objective("wrong final balances", len(wrong_accounts), 0),
     ]

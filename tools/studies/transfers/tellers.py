@@ -79,14 +79,17 @@ def _record(entry: JournalEntry) -> None:
 
 async def _work(name: str, plan: TellerPlan) -> None:
     """Make transfers for as long as the study's process exists."""
-    generator, numbers, parent = random.Random(name), count(), os.getppid()
+    generator = random.Random(name)
+    numbers = count()
+    parent = os.getppid()
     async with connect(*plan.addresses) as store:
         while os.getppid() == parent:
             next_s = trio.current_time() + generator.uniform(0, 2 * plan.interval_s)
             source, *targets = generator.sample(plan.accounts, plan.accounts_per_transfer)
             changes = {key: generator.randint(1, 1000) for key in targets}
             changes[source] = -sum(changes.values())
-            _record(entry := JournalEntry(f"{name}-{next(numbers)}", changes))
+            entry = JournalEntry(f"{name}-{next(numbers)}", changes)
+            _record(entry)
             try:
                 await store.transaction(partial(_transfer, store, entry))
             except DynamoError as error:
