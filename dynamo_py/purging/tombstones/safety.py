@@ -9,12 +9,13 @@ blocks the key or fails the round, and so never gets here.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Set
 
 from dynamo_py.causality import Record
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.purging.tombstones.round_runner import BatchPart
 from dynamo_py.purging.tombstones.transcript import NodeAnswers, Transcript
+from dynamo_py.replica.roster.masks import decode_mask
 from dynamo_py.replica.tombstones.collection_candidates import is_overgrown
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.strong.floor import RetryFloor
@@ -35,6 +36,7 @@ def assert_may_collect(view: ClusterView, transcript: Transcript, part: BatchPar
         found = transcript.answers_of(node, part.partition)
         assert found is not None, "P2: a participant has not answered all three rounds"
         answers[node] = found
+    assert_others_have_no_records(view, part.partition, asked=answers.keys())
     _assert_rounds_in_order(answers.values())
     for each in answers.values():
         _assert_agrees(view, part.partition, each)
@@ -45,6 +47,20 @@ def assert_may_collect(view: ClusterView, transcript: Transcript, part: BatchPar
         _assert_floor_covers(row, part.records.get(key), retry_floor)
         holders |= _holders_of_same_record(view, part.partition, row, answers)
     _assert_watermarks_sent(holders, answers)
+
+
+def assert_others_have_no_records(view: ClusterView, partition: int, *, asked: Set[bytes]) -> None:
+    """Check in the roster itself that each member that was not asked is kept from the partition."""
+    listings = view.roster.listings
+    for node in view.nodes.keys() - asked:
+        assert listings, "P2: a purge without a roster has skipped a member"
+        if node in listings:
+            is_listed = decode_mask(listings[node].partitions) & (1 << partition)
+            assert not is_listed, "N6: a purge has skipped a member that lists the partition"
+        else:
+            entry = view.members.get(node)
+            is_old = entry is not None and not entry.joined_with_roster
+            assert not is_old, "N6: a purge has skipped an old member without a listing"
 
 
 def _assert_rounds_in_order(answers: Collection[NodeAnswers]) -> None:

@@ -44,6 +44,8 @@ from dynamo_py.purging.tombstones.collector import TombstoneCollector
 from dynamo_py.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.roster.gate import PartitionGate
+from dynamo_py.replica.roster.masks import encode_mask, mask_of
+from dynamo_py.replica.roster.roster import NO_ROSTER, RosterSnapshot
 from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
 from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.replica.tombstones.inspections import Inspections
@@ -58,6 +60,7 @@ from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaAcks, ReplicaPut, ReplicaPuts
+from dynamo_py.wire.peer.roster import RosterListing
 from dynamo_py.wire.peer.tombstones import (
     AskWatermark,
     Barrier,
@@ -248,7 +251,9 @@ def view_of(
         for k in range(known)
     }
     up = frozenset(n for n, seen in nodes.items() if seen.state == UP)
-    return ClusterView(node(me), "c", b"c" * 16, placement, MemberMap(entries), nodes, up)
+    roster = wide_roster(known) if partitions == PARTITIONS else NO_ROSTER
+    members = MemberMap(entries)
+    return ClusterView(node(me), "c", b"c" * 16, placement, members, nodes, up, roster=roster)
 
 
 class Member:
@@ -896,14 +901,18 @@ OWN = range(0, PARTITIONS, MEMBERS)
 WITH_3, WITHOUT_3 = OWN[::2], OWN[1::2]
 
 
+def wide_roster(known: int) -> RosterSnapshot:
+    """Node 3 lists half of the partitions of node 0, and any further member lists none."""
+    listings = {node(k): RosterListing(node(k), 1, b"", 0) for k in range(MEMBERS, known)}
+    listings[node(3)] = RosterListing(node(3), 1, encode_mask(mask_of(WITH_3)), 0)
+    return RosterSnapshot(listings, digest=1)
+
+
 @pytest.fixture
 def wide(monkeypatch) -> Cluster:
     """A cluster with many partitions. Node 3 takes part in half of those of node 0."""
-
-    def narrowed(view: ClusterView, partition: int) -> frozenset[bytes]:
-        return frozenset(map(node, range(MEMBERS if partition in WITH_3 else 3)))
-
-    monkeypatch.setattr(ClusterView, "holders", narrowed)
+    # With so few members, node 3 would otherwise be a neighbour of every partition.
+    monkeypatch.setattr(Placement, "neighbourhood", lambda placement, partition: ())
     cluster = Cluster()
     for member in cluster.members:
         member.view = view_of(member.number, partitions=PARTITIONS)
