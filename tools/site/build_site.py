@@ -57,8 +57,8 @@ SEARCH_BOOSTS = {
     "docs/learn/glossary.md": 0.7,
     "docs/reference/command-line.md": 0.6,
     "docs/reference/performance.md": 0.6,
-    "docs/reference/": 0.6,
     "docs/reference/python-api.md": 0.5,
+    "docs/reference/": 0.6,
 }
 """Factors for the search rank of pages, by path prefix, so that guides come before reference."""
 
