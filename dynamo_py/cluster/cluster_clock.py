@@ -71,7 +71,11 @@ class _ClockRange(NamedTuple):
     """If the clock was set, its old reading also counts until this monotonic time."""
 
     def updated(self, reading_ms: float, now_s: float) -> _ClockRange:
-        """Return the range of readings after the new reading ``reading_ms`` has arrived."""
+        """Return the range of readings after the new reading ``reading_ms`` has arrived.
+
+        A reading that is far from the earlier readings means that the clock was set. The range then
+        covers both the old and the new readings for `CONFIRMED_S`.
+        """
         until_s = self.ambiguous_until_s
         if now_s >= until_s:
             expected = self.earliest_ms, self.latest_ms
@@ -144,12 +148,15 @@ class ClusterClock:
         self._report(self._own_ms - correct_ms, now_s)
 
     def _record_reading(self, node: bytes, reading_ms: float, now_s: float) -> None:
+        """Store a reading of the clock of ``node``, as an offset from the monotonic clock."""
+        # Reinserting the entry keeps the dictionary ordered from the oldest reading to the newest.
         before = self._others.pop(node, _ClockRange(reading_ms, reading_ms, now_s))
         self._others[node] = readings = before.updated(reading_ms, now_s)
+        # `ambiguous_until_s` is 0 unless the sender's clock appears to have been set.
         was_set = before.ambiguous_until_s or readings.ambiguous_until_s
         if not was_set and reading_ms - before.earliest_ms > TOLERATED_MS:
             # The sender's clock has jumped together with this node's clock. So this machine was
-            # suspended, and neither clock was set.
+            # suspended, and neither clock was set. Forget the old reading of this node's clock.
             self._own = None
 
     def _drop_old_readings(self, now_s: float) -> None:
@@ -165,7 +172,8 @@ class ClusterClock:
             return None
         self._hybrid[node] = (sent_ms, now_s)
         # Half the elapsed time is enough, because messages may be delayed.
-        return sent_ms - before_ms > passed_s * 500
+        half_of_passed_ms = passed_s * 500
+        return sent_ms - before_ms > half_of_passed_ms
 
     def _read_own(self, now_s: float) -> None:
         """Read this node's clock, and recompute the cluster time if the clock has jumped."""
@@ -180,7 +188,10 @@ class ClusterClock:
             self._find_medians(now_s)
 
     def _find_medians(self, now_s: float) -> float:
-        """Recompute the cluster time, and return the offset that this node's clock should have."""
+        """Recompute the cluster time, and return the offset that this node's clock should have.
+
+        The medians are taken over all known clocks, including this node's own.
+        """
         own = self._own or _ClockRange(self._own_ms, self._own_ms, now_s)
         self._own = own.updated(self._own_ms, now_s)
         clocks = (self._own, *self._others.values())
@@ -198,6 +209,10 @@ class ClusterClock:
         return median_ms if abs(median_ms - self._own_ms) > TOLERATED_MS else self._own_ms
 
     def _report(self, ahead_ms: float, now_s: float) -> None:
+        """Call ``on_change`` once this node's clock has been wrong for a while, or is right again.
+
+        ``ahead_ms`` is how far the clock is ahead of the cluster time.
+        """
         # A wrong clock counts as right again only within half the tolerance. Otherwise a clock near
         # the limit would be reported repeatedly.
         if abs(ahead_ms) <= TOLERATED_MS / 2:

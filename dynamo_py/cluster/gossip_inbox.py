@@ -32,6 +32,7 @@ class GossipInbox:
 
     def receive(self, payload: bytes) -> None:
         """Process a message now, unless it is large and directly follows another large message."""
+        # While `run` is pausing after one large message, further large messages have to wait.
         if len(payload) > SMALL_BYTES_MAX and self._is_running:
             if self._is_pausing:
                 self._waiting.append(payload)

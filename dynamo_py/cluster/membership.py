@@ -258,7 +258,8 @@ class Membership:
     def is_converged(self) -> bool:
         """Whether gossip shows no live member with another state. See also `agreement`."""
         mine = self._own_digest()
-        # Any other member may have sent a single probe, and none of its later digests.
+        # With direct gossip, compare only the partners. Any other member may have sent its digest
+        # once, with a single probe, and none of its later digests.
         others = self._partners() if self.is_gossip_direct else self.view.others_up
         return all(self._digest_of(n.node) == mine for n in others if self._is_heard(n.node))
 
@@ -282,6 +283,7 @@ class Membership:
         else:
             found.update((seen.node, self._digest_of(seen.node)) for seen in self.view.others_up)
         view, mine = self.view, self._own_digest()
+        # A member whose digest is unknown adds None, which differs from every digest.
         digests = {found.get(seen.node) for seen in view.others_up}
         has_majority = len(view.local_up) * 2 > len(view.local_nodes)
         is_converged = digests <= {mine}
@@ -342,15 +344,16 @@ class Membership:
         if not is_authenticated:
             table = msgspec.structs.replace(table, access=[])
         if not self.state.members.regions.merged(table.regions).present:
-            # Two sides have removed each other, and merging would stop both. Learn only the other
-            # side's members, so that `Removal` rejects them and decides which side stays.
+            # The two sides of a network split have removed each other's regions, so merging would
+            # leave no region and stop both. Learn only the other side's members, so that `Removal`
+            # rejects them and decides which side stays.
             regions = self.state.members.regions
             ours = {entry.id for entry in regions.present}
             theirs = [entry for entry in table.members if entry.region not in ours]
             return table.cluster_id == self.state.cluster_id and self.state.merge((), theirs)
         is_new = table.cluster_id == self.state.cluster_id and self.state.merge_table(table)
         if is_new and self._is_relayed(table):
-            self._on_decided(table)
+            self._on_decided(table)  # Pass the news on to this node's own partners.
         return is_new
 
     def link_lost(self, address: str, *, has_moved_there: bool = False) -> None:
@@ -418,12 +421,17 @@ class Membership:
 
     def publish_progress(self, sequence: int) -> None:
         """Publish the number of batches that this node's store has committed."""
+        # The first payload of a process goes to all members, and only later ones go directly to
+        # the partners (see `_publish`). So the first report is published twice.
         if self.is_gossip_direct and PROGRESS.number not in self._published:
-            self._publish(PROGRESS, sequence)  # Only the second payload is direct.
+            self._publish(PROGRESS, sequence)
         self._publish(PROGRESS, sequence)
 
     def send_progress_if_cut_off(self) -> bool:
-        """Send the last report to substitutes if the partners are silent. Return whether it did."""
+        """Send the last progress report to other members if the gossip partners are silent.
+
+        Return whether it was sent. `ProgressReports.substitutes` chooses the receivers.
+        """
         if substitutes := self.reports.substitutes(self.view):
             report = gossip.Payload(self._next_version(), self._published[PROGRESS.number])
             self._agent.send_direct_payload(substitutes, PROGRESS.number, report)
@@ -442,6 +450,7 @@ class Membership:
         self._publish(STATE_DIGEST, self._own_digest())
 
     def _publish(self, topic: Topic[T], payload: T) -> None:
+        """Publish a payload by gossip. A *direct* payload reaches only this node's contacts."""
         number, version, data = topic.number, self._next_version(), _encode(payload)
         # The first payload of each process goes to all members, to replace its predecessor's.
         is_direct = self.is_gossip_direct and number in LAZY_TOPICS and number in self._published
@@ -485,6 +494,7 @@ class Membership:
         await self._agent.leave()
 
     async def _synchronise(self, nursery: trio.Nursery) -> None:
+        """Keep fetching the state of partners whose digest differs, until cancelled."""
         while True:
             await trio.sleep(SETTLE_S)
             remote = self._nodes_with_other_state(is_remote=True, includes_older=True)
@@ -495,7 +505,8 @@ class Membership:
             for partner in differing:
                 await self._synchronise_if_due(partner)
             await self.purge_deleted()
-            # No event announces a new contact, or that distant members are ready for a purge.
+            # The wait needs a timeout, because no event tells this node that it has a new contact,
+            # or that the members beyond its partners are ready for a purge.
             with trio.move_on_after(self._pause_s(is_differing=bool(differing))):
                 await self._work.wait()
 
@@ -516,7 +527,9 @@ class Membership:
                 differing = self._nodes_with_other_state(is_remote=True, includes_older=True)
                 if not differing:
                     return
-                # Older nodes cannot fetch from a node that a removed region has admitted.
+                # At first, skip the nodes with an older table, because they should fetch from this
+                # node. They cannot if a removed region has admitted this node, so later attempts
+                # include them.
                 if turn < OLDER_AFTER_TURNS:
                     differing = self._nodes_with_other_state(is_remote=True)
                 if due := list(filter(self._is_due, differing)):
@@ -532,7 +545,9 @@ class Membership:
         release that cannot purge, it disables purging instead.
         """
         view = self.view
+        # A mixed cluster has a member whose release cannot purge.
         is_mixed = bool(view.members_known_to_lack(LEVEL_WITH_PURGING))
+        # `view.nodes` is sorted by id, so its first member has the lowest id.
         if not is_mixed and next(iter(view.nodes), None) != self._me:
             return  # The usual case, which needs no walk over the members.
         can_purge = (n for n in view.up if view.nodes[n].is_known_to_support(LEVEL_WITH_PURGING))
@@ -546,9 +561,12 @@ class Membership:
             log.debug("entries of what is gone are not dropped yet", reason=error.message)
 
     async def _is_ready_to_purge(self) -> bool:
+        """Return whether enough deleted entries have piled up, and all members have this state."""
         maps = (self.state.buckets, self.state.access)
-        is_likely = len(self.view.up) == len(self.view.nodes) and self.is_converged
-        if not is_likely or all(each.with_floor(is_raised=True) is each for each in maps):
+        # Check the cheap conditions first, because `agreement` may have to ask every member.
+        seems_agreed = len(self.view.up) == len(self.view.nodes) and self.is_converged
+        # `with_floor` returns the same map if it has too few deleted entries to purge.
+        if not seems_agreed or all(each.with_floor(is_raised=True) is each for each in maps):
             return False
         return (await self.agreement()).is_known_to_all
 
@@ -599,6 +617,7 @@ class Membership:
         return digest
 
     def _is_due(self, partner: gossip.Member) -> bool:
+        """Return whether the partner's digest differs, and `FetchPolicy` allows a fetch now."""
         theirs = self._digest_of(partner.node)
         is_due = self._fetches.is_due(theirs, self._monotonic(), members=len(self.view.nodes))
         return is_due and theirs not in (None, self._own_digest())
@@ -622,6 +641,7 @@ class Membership:
             return self.view.others_up
         due = {each.node for each in self._agent.partners() if self._is_due(each)}
         by_region: dict[str, list[NodeView]] = {}
+        # Prefer the partners that are neither suspect nor drained, and then those due for a fetch.
         for seen in sorted(self._partners(), key=lambda n: (n.state != UP, n.node not in due)):
             by_region.setdefault(seen.region, []).append(seen)
         return [seen for nodes in by_region.values() for seen in nodes[:SOURCES_MAX]]
@@ -640,6 +660,8 @@ class Membership:
         started = self._catch_ups
         with trio.move_on_after(max(0.0, min(wait_s, CATCH_UP_S))):
             async with self._catch_up_lock:
+                # If the count has changed, a fetch has started since this request arrived, and
+                # covers it.
                 if self._catch_ups == started:
                     self._catch_ups += 1
                     await self.fetch_state()
@@ -676,6 +698,7 @@ class Membership:
         self.is_placing = False
 
     def _set_sites(self) -> None:
+        """Tell gossip each member's region as its site, if the cluster has several regions."""
         members, region = self.state.members, self.state.region
         # A removed region counts too, because nodes that it has admitted may still send gossip.
         if any(entry.region != region for entry in members.entries):
@@ -700,8 +723,10 @@ class Membership:
             self._links.tell(seen.peer_address, news)
 
     def _on_gossip(self, event: gossip.MemberChanged | gossip.PayloadChanged) -> None:
+        """Handle a change that gossip reports. The view is rebuilt once, after all changes."""
         match event:
             case gossip.PayloadChanged(self._me):
+                # A payload of this node's own id, which another process has published.
                 self._republish(event)
             case gossip.PayloadChanged(topic=STATE_DIGEST.number):
                 # Fetch that node's state, or purge deleted entries if all members now agree.
@@ -714,6 +739,7 @@ class Membership:
                 if after is not None:
                     self._log_change(before, after)
                 elif before is not None and (address := self.view.address_of(before.node)):
+                    # Gossip has forgotten the member.
                     # The member may still return with an empty disk, and is known by its address.
                     self._remembered = {**self._remembered, before.node: address}
                 self._is_view_outdated = True
@@ -723,6 +749,7 @@ class Membership:
         if was != after.state and after.node != self._me:
             log.info("member " + _STATES[after.state], node=after.name, address=after.address)
             if after.state is gossip.State.ALIVE:
+                # The member is back, so dial it without waiting for the backoff.
                 self._links.hurry(after.address)
 
     def _own_digest(self) -> StateDigest:
@@ -765,7 +792,7 @@ class Membership:
     def _node_views(self, known: dict[bytes, gossip.Member]) -> dict[bytes, NodeView]:
         """Combine each member's entry with its gossip record, and update `_last_levels`."""
         # An address from a handshake counts until its node publishes addresses again.
-        moved = {
+        handshake_addresses = {
             node: address
             for node, (address, version) in self._handshake_addresses.items()
             if version == _address_version(known.get(node))
@@ -783,10 +810,10 @@ class Membership:
                 if addresses.level != UNKNOWN_LEVEL:
                     self._last_levels[entry.node] = addresses.level
             peer = addresses.peer or (remembered if member is None else member.address)
-            if moved and entry.node != self._me:
-                if entry.node in moved:
-                    peer = moved[entry.node]
-                elif peer in moved.values():
+            if handshake_addresses and entry.node != self._me:
+                if entry.node in handshake_addresses:
+                    peer = handshake_addresses[entry.node]
+                elif peer in handshake_addresses.values():
                     peer = ""  # Another member has moved to this address.
                 if not peer:
                     liveness = DOWN
@@ -830,6 +857,8 @@ class Membership:
             published = self._hint_targets if node == self._me else HINT_TARGETS.of(known.get(node))
             hinted.update(published.targets)
             if published.anybody:
+                # The member has too many targets to list, so any other node of its region may be
+                # one.
                 unlisted = nodes.keys() - hinted - {node}
                 hinted.update(other for other in unlisted if nodes[other].region == seen.region)
         return frozenset(hinted)

@@ -3,6 +3,9 @@
 A report normally reaches the sender's gossip partners. During a network split it reaches other
 members instead, and the partners cannot know which. But they have seen each of those members fail,
 so they can name those members when the sender next starts (docs/design/recovery.md).
+
+A node's *progress* is the number of batches that its store has committed. The *substitutes* are the
+members that get its reports while its partners are silent.
 """
 
 from __future__ import annotations
@@ -39,10 +42,12 @@ class ProgressReports:
         agent.subscribe(self._on_gossip)
 
     def _on_gossip(self, event: gossip.MemberChanged | gossip.PayloadChanged) -> None:
+        """Track when members change their state, and which of them have sent a report directly."""
         match event:
             case gossip.MemberChanged(after=gossip.Member(node=node)):
                 self._changed_at[node] = self._monotonic()
             case gossip.MemberChanged(before=gossip.Member(node=node)):
+                # Without an `after` record, gossip has forgotten the member.
                 self._changed_at.pop(node, None)
             case gossip.PayloadChanged(node, self._topic) if self._heard_at(node) > -math.inf:
                 self._senders.add(node)
@@ -80,9 +85,10 @@ class ProgressReports:
         self._reporting_since = min(self._reporting_since, now)
         since = now - self._cut_off_s
         partners = [each.node for each in self._agent.partners() if each.node in view.local_nodes]
-        heard = sum(self._agent.received_at(node, None) >= since for node in partners)
+        # The topic None stands for any message.
+        partners_heard = sum(self._agent.received_at(node, None) >= since for node in partners)
         has_just_started = since < self._reporting_since
-        if heard >= min(HEARD_MIN, len(partners)) or has_just_started:
+        if partners_heard >= min(HEARD_MIN, len(partners)) or has_just_started:
             return ()
         lists = map(view.preference_list, view.placement.partitions_of(view.me))
         primaries = {node for each in lists for node in each.primaries if node in view.up}

@@ -106,6 +106,7 @@ class Placement:
         """Return the placement for a newer table, reusing the results that have not changed."""
         later = Placement(table, placed)
         later._lists = self._lists.after(placed)
+        # An unchanged entry is the same object in both tables, so comparing identities is enough.
         is_changed = map(is_not, self.table.entries, table.entries)
         changed = list(compress(range(self.partitions), is_changed))
         later.known_digests = self.known_digests.copy()
@@ -185,7 +186,8 @@ class Placement:
 
     def bitmap(self, node: bytes) -> int:
         """Return one node's entry of `bitmaps`, or 0, without computing all preference lists."""
-        are_all_cached = "bitmaps" in vars(self)
+        are_all_cached = "bitmaps" in vars(self)  # `cached_property` stores its result there.
+        # With at most N nodes, each holds all partitions, so `bitmaps` needs only one list.
         if len(self.ring.nodes) <= self.ring.replicas or are_all_cached:
             return self.bitmaps.get(node, 0)
         if node not in self._bitmaps:
@@ -392,11 +394,13 @@ class ClusterView:
         nodes = sorted(self.nodes_in(region))
         if not nodes:
             return []
+        # Rotate the remote nodes by this node's position in its own region.
         own_rank = sum(node < self.me for node in self.local_nodes)
         first = own_rank % len(nodes)
         preferred_first = nodes[first:] + nodes[:first]
         primaries = self.placement_in(region).preference_list(partition).primaries
         gateways = [node for node in preferred_first if node in primaries and node in self.up]
+        # Try suspect and drained nodes last. The sort is stable, so it keeps the order otherwise.
         gateways.sort(key=lambda node: self.nodes[node].state != UP)
         return gateways
 
@@ -425,7 +429,9 @@ class ClusterView:
         return seen.level < level and self._last_level(seen) < level
 
     def _last_level(self, seen: NodeView) -> int:
-        # An isolated node must not trust its memory, because the others may have been downgraded.
+        """Return the member's level, or its last known level if it is down."""
+        # A node that reaches no majority of its region must not trust the remembered levels,
+        # because the other members may have been downgraded while it was cut off.
         if seen.node in self.up or 2 * len(self.local_up) <= len(self.local_nodes):
             return seen.level
         return self.last_levels.get(seen.node, seen.level)
@@ -488,10 +494,12 @@ class ClusterView:
         return self.placement.neighbourhood(partition)[self.ring.replicas_in_force :]
 
     def holders(self, partition: int) -> frozenset[bytes]:
-        """Return the members of all regions that list ``partition``, or are its neighbours.
+        """Return the members of all regions that may have records of ``partition``.
 
-        An old member without a listing counts as listed. If a removed node is still listed, that
-        node may have sponsored any member, so all count.
+        These are the partition's neighbours, and the members whose *listing* in the roster names
+        the partition. An *old* member, which joined before the cluster had a roster, counts as
+        listed until it writes a listing. If a removed node still lists the partition, it may have
+        admitted any member to it, so all members count.
         """
         if not self.roster.listings:
             return frozenset(self.nodes)
@@ -508,6 +516,8 @@ class ClusterView:
 
     def unsettled_removals(self) -> list[bytes]:
         """Return the removed nodes whose listings still have to be cleared."""
+        # A listing names the partitions whose records a node may have. It is cleared by emptying
+        # it.
         listings = self.roster.listings
         removed = (entry.node for entry in self.members.entries if entry.node not in self.nodes)
         return [node for node in removed if node not in listings or listings[node].partitions]
@@ -516,6 +526,7 @@ class ClusterView:
         primaries = self.preference_list(partition).primaries
         fallbacks_up = (node for node in self.fallbacks(partition) if node in self.up)
         drained = self.drained
+        # False sorts first: this node, then nodes that are up, and among them those not drained.
         nearest_first = sorted(
             primaries, key=lambda node: (node != self.me, node not in self.up, node in drained)
         )
@@ -586,6 +597,7 @@ class ClusterView:
             if not labels:
                 continue
             lists = {each.primaries for each in self.placement.preference_lists}
+            # For each set of primaries, the number of different machines or zones that it spans.
             domain_counts = {len(set(map(domain_of, primaries))) for primaries in lists}
             count = min(domain_counts)
             if count < replicas:

@@ -15,7 +15,11 @@ HALF_APPLIED_WARNING = (
 
 
 def may_tear_transactions(view: ClusterView, removed: Collection[bytes]) -> bool:
-    """Return whether removing these members can lose a step of a transaction."""
+    """Return whether removing these members can lose a step of a transaction.
+
+    That is possible if a partition loses a majority of its replicas in a region that may have been
+    the home of strong buckets, where transactions are decided.
+    """
     if not view.members.has_transactions:
         return False
     homes = view.regions.possible_homes
@@ -23,6 +27,7 @@ def may_tear_transactions(view: ClusterView, removed: Collection[bytes]) -> bool
     if not names:
         return False
     loss = loss_without(view, names)
+    # These count the partitions that lose all of their replicas, and those that lose a majority.
     return bool(loss.gone or loss.newest)
 
 
@@ -47,16 +52,16 @@ def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
     for placement in placements:
         lost.update(owner for owner in placement.ring.owners if members.is_removed(owner))
     # The numbers of partitions that lose all of their replicas, a majority, or fewer.
-    gone = newest = touched = 0
+    losing_all = losing_majority = losing_fewer = 0
     for partition in range(view.ring.partitions):
         by_region = (placement.preference_list(partition).primaries for placement in placements)
         shares = (len(lost.intersection(primaries)) / len(primaries) for primaries in by_region)
         lost_share = max(shares, default=0)
         if lost_share == 1:
-            gone += 1
+            losing_all += 1
         elif lost_share > 1 / 2:
-            newest += 1
+            losing_majority += 1
         elif lost_share > 0:
-            touched += 1
+            losing_fewer += 1
     lost_names = sorted(entry.name for entry in members.entries if entry.node in lost)
-    return Loss(lost_names, view.ring.partitions, gone, newest, touched)
+    return Loss(lost_names, view.ring.partitions, losing_all, losing_majority, losing_fewer)

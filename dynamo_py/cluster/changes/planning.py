@@ -45,16 +45,18 @@ def plan_of(
     ``sizes`` maps each partition whose size is known to the size of one replica in bytes.
     ``staged``, ``problem`` and ``silent`` are copied into the `Plan` unchanged.
     """
-    now, then = before.ring(), after.ring()
-    held, will_hold = _bytes_by_node(now, sizes), _bytes_by_node(then, sizes)
+    ring_before, ring_after = before.ring(), after.ring()
+    held, will_hold = _bytes_by_node(ring_before, sizes), _bytes_by_node(ring_after, sizes)
     copies = [
-        partition for change in ring.changes(now, then) for partition in _gained_replicas(change)
+        partition
+        for change in ring.changes(ring_before, ring_after)
+        for partition in _gained_replicas(change)
     ]
     moves = ring.plan(before.owners, after.owners, sizes)
     nodes = [
-        _plan_node(entry, after.members.get(entry.node), now, then, held, will_hold)
+        _plan_node(entry, after.members.get(entry.node), ring_before, ring_after, held, will_hold)
         for entry in sorted(before.members.entries, key=lambda entry: entry.name)
-        if entry.state != REMOVED or now.tokens_of(entry.node)
+        if entry.state != REMOVED or ring_before.tokens_of(entry.node)
     ]
     return Plan(
         staged=list(staged),
@@ -63,10 +65,10 @@ def plan_of(
         copies=len(copies),
         bytes=sum(sizes.get(partition, 0) for partition in copies),
         unsized=sum(partition not in sizes for partition in copies),
-        partitions=then.partitions,
-        replicas=then.replicas_in_force,
-        zones=len({then.zone_of(node) for node in then.nodes}),
-        spread=_spread_partitions(then),
+        partitions=ring_after.partitions,
+        replicas=ring_after.replicas_in_force,
+        zones=len({ring_after.zone_of(node) for node in ring_after.nodes}),
+        spread=_spread_partitions(ring_after),
         problem=problem,
         silent=list(silent),
     )
@@ -111,18 +113,23 @@ def _plan_move(move: ring.Transfer, members: MemberMap) -> PlanMove:
 
 def _plan_node(
     entry: MemberEntry,
-    then: MemberEntry | None,
+    entry_after: MemberEntry | None,
     before: ring.Ring,
     after: ring.Ring,
     held: Mapping[bytes, int],
     will_hold: Mapping[bytes, int],
 ) -> PlanNode:
+    """Return one member's row of the plan.
+
+    ``entry`` and ``entry_after`` describe the member before and after the change. ``held`` and
+    ``will_hold`` are the bytes that each node holds before and after it.
+    """
     return PlanNode(
         entry.name,
         zone_of(entry),
         entry.weight,
         entry.state,
-        REMOVED if then is None else then.state,
+        REMOVED if entry_after is None else entry_after.state,
         len(before.tokens_of(entry.node)),
         len(after.tokens_of(entry.node)),
         held.get(entry.node, 0),

@@ -104,7 +104,10 @@ def check_releases(view: ClusterView, feature: str) -> None:
 def obstacles(
     view: ClusterView, region: RegionEntry, stats: Mapping[bytes, NodeFacts | None]
 ) -> Iterator[str]:
-    """Yield each reason why the region cannot make its next transition yet."""
+    """Yield each reason why the region cannot make its next transition yet.
+
+    ``stats`` holds each member's report about itself, or None if the member did not answer.
+    """
     placement = view.placement_in(region.id)
     nodes = view.nodes_in(region.id)
     after = next_count(region.current, region.target.replicas)
@@ -127,7 +130,8 @@ def obstacles(
             yield f"{member.name} has hints to deliver"
     if not nodes.keys() >= set(placement.ring.owners):
         yield "the tokens of a removed member have not been taken over yet"
-    # The bucket may have been changed concurrently with the target.
+    # `check_target` has checked the quorums, but a bucket's quorum may have been raised on another
+    # node at the same time.
     if is_step_down and (quorums := view.buckets.quorums_above(after.replicas)):
         yield f"{quorums}, which must be lowered first"
 
@@ -139,7 +143,9 @@ def replica_count_waits(
     for region in view.regions.present:
         reports = filter(None, map(stats.get, view.nodes_in(region.id)))
         if is_changing(region) or any(found.replica_work for found in reports):
+            # The region is named only if the cluster has several.
             name = region.name if view.remote else ""
             current, target = region.current.replicas, region.target.replicas
+            # Without an obstacle, the change only waits for its next transition to be made.
             for why in list(obstacles(view, region, stats)) or ["the next step is due"]:
                 yield sentences.replicas_changing(name, current, target, why)

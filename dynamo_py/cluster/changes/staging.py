@@ -110,11 +110,12 @@ def stage(members: MemberMap, change: StateRequest) -> list[MemberEntry]:
     if entry.state == JOINING and change.state == LEAVING:
         # A node that has not joined yet has no data to hand over.
         change = change._replace(state=REMOVED)
-    successor = b""
+    successor = b""  # The id of the node that takes over the tokens, or empty for none.
     entries = []
     if change.successor:
         successor_entry = _successor(members, entry, change.successor)
         successor = successor_entry.node
+        # A successor that is still waiting to join has to join in the same commit.
         if successor_entry.state == JOINING:
             entries.append(_next_version(successor_entry, staged=MEMBER))
     _refuse_no_change(entry, change.state, successor)
@@ -167,6 +168,10 @@ def is_done(members: MemberMap, change: StateRequest, *, is_staged: bool) -> boo
 
 
 def _has_successor(entry: MemberEntry, name: str, members: MemberMap) -> bool:
+    """Return whether the successor of ``entry`` is called ``name``.
+
+    If ``entry`` has no successor, ``name`` must be empty.
+    """
     successor = members.get(entry.successor)
     if successor is None:
         return not name
@@ -201,7 +206,10 @@ def staged_waits(members: MemberMap) -> list[Reason]:
 
 
 def differences(before: MemberMap, after: MemberMap) -> list[Reason]:
-    """Return a one-line description of each change from ``before`` to ``after``, by node name."""
+    """Return a one-line description of each change from ``before`` to ``after``, by node name.
+
+    A member's change has either been committed, been staged, or been cleared from the stage.
+    """
     lines = []
     for entry in sorted(after.entries, key=lambda entry: entry.name):
         was = before.get(entry.node)
@@ -235,6 +243,7 @@ def _require_member(members: MemberMap, name: str) -> MemberEntry:
 
 
 def _successor(members: MemberMap, entry: MemberEntry, name: str) -> MemberEntry:
+    """Return the member ``name``, or raise `WrongState` if it cannot replace ``entry``."""
     successor = _require_member(members, name)
     if successor.node == entry.node:
         raise WrongState(f"{name} cannot replace itself: start a new node, of another name")
@@ -249,9 +258,11 @@ def _successor(members: MemberMap, entry: MemberEntry, name: str) -> MemberEntry
 
 
 def _refuse_no_change(entry: MemberEntry, state: str, successor: bytes) -> None:
+    """Raise `WrongState` if the member already has ``state``, or the same change is staged."""
     name = entry.name
     if entry.state == state:
         raise WrongState(f"{name} {_PRESENT_STATE[state]} already")
+    # The join of a waiting node is staged when it is admitted, so staging it again is allowed.
     if (entry.staged, entry.successor) == (state, successor) and entry.state != JOINING:
         raise WrongState(f"{name} is staged to {_STAGED_STATE[state]} already")
 
@@ -304,6 +315,8 @@ def refuse_unsafe(
     """
     removed = [e for e in before.present if e.state != JOINING and after.is_removed(e.node)]
     _refuse_too_few(before, after, max(replicas, target_replicas))
+    # By default, a write is acknowledged by a majority of its replicas. If that many members are
+    # removed, they may be the only nodes that have it.
     if len(removed) > replicas // 2:
         raise WrongState(
             f"{_names(removed)} may have the only copies of some writes, since {replicas} replicas"
@@ -334,9 +347,10 @@ def _refuse_too_few(before: MemberMap, after: MemberMap, replicas: int) -> None:
 def _refuse_leaving_while_down(
     before: MemberMap, entry: MemberEntry, status: Mapping[bytes, MemberStatus]
 ) -> None:
+    """Raise `WrongState` if ``entry`` starts the leave of a member that is down."""
     was = before.get(entry.node)
-    is_new = entry.state == LEAVING and (was is None or was.state != LEAVING)
-    if is_new and entry.node in status and not status[entry.node].is_up:
+    starts_to_leave = entry.state == LEAVING and (was is None or was.state != LEAVING)
+    if starts_to_leave and entry.node in status and not status[entry.node].is_up:
         raise WrongState(
             f"{entry.name} is down, and cannot give its data away: start it again, or remove it"
             " if its disk is lost"

@@ -62,13 +62,18 @@ class Discovery:
         return dict.fromkeys(each for each in addresses if each not in own)
 
     def on_view(self, view: ClusterView) -> None:
-        """Allow links to the members of a view, and store their addresses for the next start."""
+        """Allow links to the members of a view, and store their addresses for the next start.
+
+        `AddressBook` also stores each member's last known protocol level.
+        """
         self._keep_links(view)
         self._book.keep(view.peer_addresses)
-        # The level of a `NodeView` may only be the minimum that the cluster's features imply.
+        # Store `last_levels`, which the members have reported themselves. `NodeView.level` may only
+        # be the minimum that the cluster's features imply.
         self._book.keep_levels({n: at for n, at in view.last_levels.items() if n in view.nodes})
 
     def _keep_links(self, view: ClusterView) -> None:
+        """Allow links to the members, the seeds and the stored addresses, and close all others."""
         stored = [
             address
             for node, address in self._book.addresses.items()
@@ -76,6 +81,7 @@ class Discovery:
         ]
         kept = self._others([*view.peer_addresses.values(), *self._seeds.addresses, *stored])
         self._links.keep(kept, limits_of_node(len(view.nodes)))
+        # These two keep results by address, and can now discard those of the other addresses.
         self._handshakes.keep(kept)
         self._removal.keep(kept)
         self._links.set_far(
@@ -89,30 +95,34 @@ class Discovery:
         own host name is resolved if another node has reached it at an IP address instead, to check
         whether the name stands for several nodes.
 
-        Once links are opened on demand, gossip no longer gets the aliases of live members.
+        Once links are opened on demand, seeds at which a live member has answered are no longer
+        passed to gossip (see `_without_aliases`).
         """
         # The result of `_without_aliases` that gossip has, or None if gossip has all addresses.
-        narrowed: tuple[str, ...] | None = None
+        gossip_seeds: tuple[str, ...] | None = None
         while True:
             if name := self._ports.unverified_name:
+                # If the lookup fails, the name stays unverified and is tried again in the next
+                # round.
                 with suppress(NodeUnavailable):
                     nodes = nodes_at(await self._seeds.look_up(name))
                     self._ports.verify_name(is_shared=len(nodes) > 1)
                     membership.set_addresses(self._ports.published)
 
             is_any_down = len(membership.view.up) < len(membership.view.nodes)
-            if self._seeds.reasons or is_any_down:
+            has_unresolved_seeds = bool(self._seeds.reasons)
+            if has_unresolved_seeds or is_any_down:
                 before = self._seeds.addresses
                 await self._seeds.refresh()
                 if self._seeds.addresses != before:
                     membership.set_seeds(self.addresses)
                     self._keep_links(membership.view)
-                    narrowed = None
+                    gossip_seeds = None
 
             are_links_on_demand = limits_of_node(len(membership.view.nodes)) is not None
-            if narrowed is not None or are_links_on_demand:
+            if gossip_seeds is not None or are_links_on_demand:
                 addresses = self._without_aliases(membership.view)
-                if addresses != narrowed:
-                    narrowed = addresses
-                    membership.set_seeds(narrowed)
+                if addresses != gossip_seeds:
+                    gossip_seeds = addresses
+                    membership.set_seeds(gossip_seeds)
             await trio.sleep(LOOK_UP_S)

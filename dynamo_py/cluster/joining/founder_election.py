@@ -102,12 +102,15 @@ _decoder = msgspec.msgpack.Decoder(FounderVote)
 
 
 def vote_after(vote: FounderVote, asked: ElectFounder) -> FounderVote:
-    """Return a voter's new state, given its previous state ``vote`` and the request ``asked``."""
+    """Return a voter's new state, given its previous state ``vote`` and the request ``asked``.
+
+    This is the rule of a Paxos acceptor. A ballot is a pair (round, proposer).
+    """
     if (asked.round, asked.proposer) < (vote.promised_round, vote.promised_to):
-        return vote
+        return vote  # The voter has promised to ignore this ballot.
     vote = msgspec.structs.replace(vote, promised_round=asked.round, promised_to=asked.proposer)
     if not asked.founder:
-        return vote
+        return vote  # The request asks only for a promise.
     return msgspec.structs.replace(
         vote, accepted_round=asked.round, accepted_from=asked.proposer, founder=asked.founder
     )
@@ -177,7 +180,11 @@ class FounderElection:
         raise failure
 
     async def _ballot(self, addresses: Sequence[str]) -> bytes:
-        """Run one ballot, and return the elected founder. Raises `NodeUnavailable` if it fails."""
+        """Run one ballot, and return the elected founder. Raises `NodeUnavailable` if it fails.
+
+        A founder that was elected earlier is replaced only if it has lost its disk, and with it its
+        id. That is the case if all nodes have voted, and none of them has that id.
+        """
         me = self._voter.node
         # Phase 1: ask for promises.
         self._round += 1
@@ -186,11 +193,12 @@ class FounderElection:
         self._round = max(self._round, *(vote.promised_round for vote in votes))
         self._check_no_cluster()
         voters = {vote.voter for vote in votes}
-        elected = elected_by(votes, self._expect)
+        elected = elected_by(votes, self._expect)  # Empty if no node has been elected yet.
         have_all_voted = len(votes) == len(addresses) and self._are_all_nodes(elected, voters)
         # Accept an earlier result even if this ballot has been superseded. Otherwise a busy
         # proposer could keep the founder waiting.
-        if elected in voters or (elected and not have_all_voted):
+        elected_may_exist = elected in voters or (elected and not have_all_voted)
+        if elected_may_exist:
             return elected
         promises = [v for v in votes if (v.promised_round, v.promised_to) == ballot]
         needed = self._expect
@@ -202,7 +210,7 @@ class FounderElection:
         latest = max(promises, key=lambda vote: (vote.accepted_round, vote.accepted_from))
         founder = latest.founder or me
         if have_all_voted and founder not in voters:
-            # The chosen founder has lost its disk, and with it its id.
+            # The chosen founder has lost its disk. Replacing it takes the votes of all nodes.
             founder = me
             needed = len(votes)
         votes = await self._ask(addresses, ElectFounder(*ballot, founder))
@@ -213,9 +221,11 @@ class FounderElection:
 
     def _check_no_cluster(self) -> None:
         """Raise `NodeUnavailable` if a seed has a cluster, or may have one in another region."""
+        # A node that already has a cluster rejects a request for a vote with `WrongState`.
         for seed, error in sorted(self._failures.items()):
             if isinstance(error, WrongState):
                 raise _undecided(f"{seed} has a cluster, so this node can only join it")
+        # A seed is silent if it has not voted, or if its name could not be resolved.
         if self._region and (silent := sorted({*self._failures, *self._seeds.reasons})):
             raise _undecided(
                 "a node with --region founds a cluster only if all seeds answer, because one of"

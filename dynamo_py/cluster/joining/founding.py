@@ -83,6 +83,7 @@ async def initial_cluster_state(
             # Store the seeds first, because this node could be killed just after a seed admits it.
             await save_row(store, _SEEDS, msgspec.msgpack.encode(seeds))
             joined = await _join(config, storage, peers, random_)
+            # `joined` is None if this node was elected to found the cluster.
             table = joined or _found_cluster(config, storage, store, random_)
         elif storage.cluster_id is None:
             table = _found_cluster(config, storage, store, random_)
@@ -97,6 +98,7 @@ async def initial_cluster_state(
         await save(store, table)
     removed = removal_in(table, storage.node_id)
     if removed is not None:
+        # This node may have left, and been stopped before any other member found out.
         others = {*config.seeds, *AddressBook(store).addresses.values()}
         others.discard(peers.ports.published.peer)
         await announce_removal(peers.links, sorted(others), table)
@@ -147,6 +149,7 @@ def _found_cluster(
     """Found a cluster in which this node owns all partitions, and return its state."""
     in_sync_replicas = InSyncReplicas(store, config.partitions)
     for partition in range(config.partitions):
+        # A new cluster has no data, so each replica is in sync without any source to copy from.
         in_sync_replicas.hold(partition, ())
     table = table_of_founder(config, storage.node_id, random_)
     directory = str(Path(config.data_dir).absolute())
@@ -165,12 +168,12 @@ def table_of_founder(config: NodeConfig, node_id: bytes, random_: random.Random)
         replicas=config.replicas,
         region=config.region,
         founder=MemberEntry(
-            node_id,
-            1,
-            MEMBER,
-            config.name,
-            config.weight,
-            config.zone,
+            node=node_id,
+            version=1,
+            state=MEMBER,
+            name=config.name,
+            weight=config.weight,
+            zone=config.zone,
             machine=config.machine,
         ),
     )
@@ -195,6 +198,10 @@ async def _join(
     logged: set[tuple[str, str]] = set()
 
     def on_wait(reasons: Mapping[str, str]) -> None:
+        """Report why each seed has not admitted this node, and log each reason once.
+
+        An empty key holds a reason that concerns all seeds.
+        """
         if is_new:
             peers.accept()  # Nodes that are waiting for each other need to find that out.
         peers.on_wait("; ".join(f"{seed}: {why}" if seed else why for seed, why in reasons.items()))

@@ -126,7 +126,10 @@ class Handshakes:
 
     @property
     def _peer_level_min(self) -> int:
-        """The lowest protocol level that another node must support to be accepted."""
+        """The lowest protocol level that another node must support to be accepted.
+
+        It is the level of the newest feature that the cluster or this node's data already uses.
+        """
         level = max(
             LEVEL_WITH_TRANSACTIONS if self._has_transactions else 0,
             LEVEL_WITH_FIELDS if self._storage.has_fields else 0,
@@ -134,7 +137,8 @@ class Handshakes:
         if not self._is_member:
             return level
         view = self._membership.view
-        # An older node would reject every write that it coordinates in such a bucket.
+        # A node from before regions would reject every write that it coordinates in a bucket with
+        # w="everywhere".
         has_everywhere = any(entry.properties.w == EVERYWHERE for entry in view.buckets.entries)
         return max(
             level,
@@ -156,7 +160,11 @@ class Handshakes:
         return self._is_member and self._membership.view.members.has_neighbourhoods
 
     def hello(self, address: str) -> Hello:
-        """Return the `Hello` that this node sends when it connects to ``address``."""
+        """Return the `Hello` that this node sends when it connects to ``address``.
+
+        If a member is expected there, the `Hello` includes its name and its watermark. With them,
+        the receiver can detect that it has lost or rolled back its disk (see `SecondCluster`).
+        """
         member = self.node_at(address)
         identity, standing = self.identity(), self._removal.standing_for(address)
         if member is None:
@@ -184,6 +192,7 @@ class Handshakes:
         """Handle the `Hello` of a node or client that has connected to this node."""
         if hello.role != PEER:
             return
+        # The sender's parameters, such as its process identifier, travel in the field `proof`.
         terms = decode_terms(hello.proof)
         if terms.process == self._process:
             self._ports.reached_itself_at(terms.address)
@@ -201,14 +210,17 @@ class Handshakes:
         self._removal.on_hello(node, terms.standing)
         if node in self._membership.view.nodes:
             self._check_address(node, hello.name, terms.process, terms.peer_address)
+            # The member is evidently up, so do not wait for the backoff of the link to it.
             self._links.dial_again(self._membership.view.address_of(node))
 
     def on_welcome(self, address: str, welcome: Welcome) -> None:
         """Handle the reply of the node at ``address`` to this node's `Hello`."""
+        # A node that has yet to join must not use a seed that would ignore its machine or region.
         if self._config.machine and self._storage.cluster_id is None:
             refuse_older_seed(welcome)
         if self._config.region not in ("", DEFAULT_NAME) and self._storage.cluster_id is None:
             refuse_seed_without_regions(welcome)
+        # The sender's parameters, such as its protocol level, travel in the field `challenge`.
         terms = decode_terms(welcome.challenge)
         if terms.level < LEVEL_WITH_TRANSACTIONS and self._has_transactions:
             # Otherwise, that node would store this node's intents and answer its requests.
@@ -223,6 +235,8 @@ class Handshakes:
             view = self._membership.view
             expected = view.node_at(address)
             if expected not in (None, welcome.node) and welcome.node in view.nodes:
+                # Another member than expected has answered, so that member has moved to this
+                # address.
                 self._check_address(welcome.node, welcome.name, terms.process, address)
                 self._taken_over.add(address)
 
@@ -237,6 +251,7 @@ class Handshakes:
         if address in ("", known) or node == view.me:
             return
         links = self._links
+        # In a large cluster, the old address may lack a link only because none was needed.
         if view.is_up(node) and links.is_reachable(known) and not links.is_connected(known):
             links.open(known)
             raise WrongState(
@@ -245,6 +260,8 @@ class Handshakes:
                 " one of the two nodes"
             )
         is_running = self.answering_at(known) == node
+        # Compare the process at the old address with the new one. "" means that it sent no
+        # identifier.
         if is_running and self._processes[known][1] not in ("", its_process):
             raise WrongState(
                 f"node {name} runs already, at {known}: the data directory of the one at"

@@ -88,8 +88,12 @@ class Admissions:
                 state, view = self._membership.state, self._membership.view
                 is_new = state.members.get(join.node) is None
                 if is_new and join.region and not state.members.regions.named(join.region):
+                    # The node's region does not exist yet. List it as waiting while its link stays
+                    # open.
                     self._waiting_nodes.add(join, lambda: link.lost is None)
                 reply: Message = await admit(state, view, join, is_serving=self._is_serving())
+            # A `Table` admits the node under its own id, whereas a `Readmission` gives it its
+            # former id.
             if isinstance(reply, Table):
                 # Remember the address now, because the node could lose its disk before gossip has
                 # spread the address.
@@ -119,6 +123,7 @@ class Admissions:
         return was_waiting or (entry is not None and entry.state == FILLING)
 
     def _log_refusal(self, join: Join, error: DynamoError) -> None:
+        """Log why a node was rejected, unless its previous attempt failed for the same reason."""
         if self._refusals.pop(join.node, None) != error.message:
             log.warning("node refused", node=join.name, reason=error.message)
         if error.retryable:
@@ -186,6 +191,7 @@ async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Rea
         join = request()
         reply = await links.ask(seed, join, wait_s=ANSWER_S)
     except DynamoError as error:
+        # If the seed has rejected the handshake, that error says more than the missing link.
         refusal = links.refusal(seed)
         if refusal is not None:
             raise refusal from error
@@ -193,10 +199,11 @@ async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Rea
             raise
         raise with_cause(NodeUnavailable(error.message), *stated_cause(error)) from error
     if isinstance(reply, Table):
-        reply = Readmission(join.node, reply)
+        reply = Readmission(join.node, reply)  # This node keeps the id that it sent.
     if not isinstance(reply, Readmission):
         raise ProtocolError(f"{seed} answered a join with a {type(reply).__name__}")
-    # Ignore its users and rights, like `Membership.receive_table`.
+    # A seed without a node certificate must not supply users and rights, because it could make
+    # anyone an admin. `Membership.receive_table` has the same rule.
     if links.is_unauthenticated(seed):
         reply = replace(reply, table=replace(reply.table, access=[]))
     return reply
@@ -216,6 +223,7 @@ async def admit(
     """
     known = state.members.get(join.node)
     if known is not None:
+        # The node is already a member, for example because it has missed an earlier reply.
         if known.state == REMOVED:
             raise removed_error(state.cluster, known.name)
         _check_same_region(state, known.node, join)
@@ -241,7 +249,9 @@ async def admit(
 
 def member_entry(members: MemberMap, join: Join, region: str) -> MemberEntry:
     """Return the entry that makes a new node a member of the region with this id."""
-    entry = MemberEntry(join.node, 1, MEMBER, join.name, join.weight, join.zone)
+    entry = MemberEntry(
+        join.node, version=1, state=MEMBER, name=join.name, weight=join.weight, zone=join.zone
+    )
     return entry._replace(
         machine=join.machine, region=region, joined_with_roster=members.has_neighbourhoods
     )
@@ -308,6 +318,7 @@ def _check_is_returning_member(view: ClusterView, member: bytes, join: Join) -> 
     elif not address:
         reason = "its address is not known here"
     else:
+        # The member is down, and the node has its address.
         return
     raise NodeUnavailable(
         f"node {join.name!r} is a member already, and {reason}", outcome="not_applied"

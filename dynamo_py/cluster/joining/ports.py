@@ -82,6 +82,7 @@ class Ports:
         before = self.advertised
         # An IP address that is not advertised is kept, in case the DNS name turns out to be shared.
         if self._is_better(host):
+            # `has_host_name` expects an address, so a colon is appended to the host.
             is_replacing_ip_address = self._host and not has_host_name(f"{self._host}:")
             if is_replacing_ip_address:
                 self._ip_address = "" if self._host.startswith(_LOOPBACK) else self._host
@@ -91,6 +92,11 @@ class Ports:
         return self.advertised != before
 
     def _is_better(self, host: str) -> bool:
+        """Return whether ``host`` should replace the host that this node advertises.
+
+        Any host replaces a missing or loopback host. Otherwise, only a host that is named in this
+        node's certificate replaces one that is not.
+        """
         if not self._host or self._host.startswith(_LOOPBACK):
             return True
         if host.startswith(_LOOPBACK) or host == self._shared_name:
@@ -142,6 +148,7 @@ class Ports:
     def published(self) -> Addresses:
         """The addresses that this node publishes to the other members by gossip."""
         found = self.advertised
+        # Gossip requires a non-empty address, so a node without a peer port publishes "NAME:0".
         peer = found.get("peer") or self.addresses.get("peer", f"{self._name}:0")
         client, http = found.get("client", ""), found.get("http", "")
         return Addresses(peer, client, http, self.level, self.is_drained)

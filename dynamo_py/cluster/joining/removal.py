@@ -77,6 +77,8 @@ class Removal:
 
         If this node itself is removed, wake up `run`.
         """
+        # Once the region is removed, keep the last value, which tells whether the removal was
+        # orderly.
         if (state := view.regions[view.region].state) != REMOVED:
             self._is_region_leaving = state == LEAVING and any(map(view.is_reachable, view.remote))
         if view.members is self._members:
@@ -88,10 +90,10 @@ class Removal:
             log.warning("link of a removed node closed", node=_name_of(view.members, node))
         self.standing = standing_of(view.members, view.me)
         mine = view.members.get(view.me)
-        before = self._state
+        state_before = self._state
         self._state = "" if mine is None else mine.state
-        if self._state == REMOVED and before != REMOVED:
-            has_given_up_tokens = before == LEAVING and not view.ring.tokens_of(view.me)
+        if self._state == REMOVED and state_before != REMOVED:
+            has_given_up_tokens = state_before == LEAVING and not view.ring.tokens_of(view.me)
             self._has_left = has_given_up_tokens or self._is_region_leaving
             if not self._has_left:
                 self._error = removed_error(self._cluster, self._name)
@@ -100,6 +102,7 @@ class Removal:
     def on_refused(self, address: str, error: DynamoError) -> None:
         """Handle the rejection of this node's handshake by the node at ``address``."""
         if isinstance(error, NodeRemoved) and self._is_region_leaving:
+            # A node of a leaving region is expected to be removed, so it exits without an error.
             self.on_final_refusal()
             self._has_left = True
         if isinstance(error, NodeRemoved) and self._has_left:
@@ -110,6 +113,8 @@ class Removal:
             log.warning("turned away by a node", address=address, reason=error.message)
         if isinstance(error, NodeRemoved):
             if self._has_removed(error.standing) and error.standing < self.standing:
+                # The two nodes have removed each other, and this node ranks higher, so it keeps
+                # running.
                 self._outranked.add(address)
                 return
             self._stop_as_removed(error)
@@ -138,6 +143,8 @@ class Removal:
 
         The sender may be unknown here, if a removed region has admitted it during a split.
         """
+        # A standing ends with the tag of its sender's region and the sender's id (see
+        # `standing_of`).
         for region in self._members.regions.entries:
             if region.state == REMOVED and _region_tag(region.id) in standing:
                 return True
@@ -209,6 +216,7 @@ async def announce_removal(links: Links, addresses: Iterable[str], table: Table)
 
 
 async def _announce(links: Links, address: str, table: Table) -> bool:
+    """Send ``table`` to ``address`` once. Return whether that node now knows of the removal."""
     try:
         await links.wait_connected(address)
         await links.ask(address, table, wait_s=ANNOUNCE_S)

@@ -14,6 +14,8 @@ A founder whose directory is rolled back to before the first join acts as a seco
 because it knows no member that it could ask about a rollback. So it waits for the handshake of a
 member, which has the founder's watermark. If either side has purged tombstones that the other may
 still need, the founder stops in the same way. Otherwise, it rejoins the cluster.
+
+A *watermark* is a node's count of committed batches at its last tombstone collection.
 """
 
 from __future__ import annotations
@@ -80,6 +82,7 @@ class SecondCluster:
         """
         if hello.cluster != self._config.cluster or hello.cluster_id is None:
             return
+        # `terms.member` is the name of the member that the sender expects at this node's address.
         view, terms = self._view(), decode_terms(hello.proof)
         is_expected = terms.member == self._config.name
         if hello.cluster_id == view.cluster_id or not is_expected or self._detected.is_set():
@@ -97,11 +100,16 @@ class SecondCluster:
         self._stop(_WIPED, hello.name, terms.peer_address)
 
     def on_member_hello(self, name: str, terms: Terms) -> None:
-        """Check a `Hello` with this node's cluster id. Raises `DynamoError` to reject it."""
+        """Check a `Hello` with this node's cluster id. Raises `DynamoError` to reject it.
+
+        If this node knows no other member, the `Hello` shows that its directory was rolled back. It
+        may rejoin only if its watermark has not changed since it started, and the sender knows
+        either the same watermark for it or none (0).
+        """
         view = self._view()
         # A sender without terms, such as release 0.1, names neither its process nor a member.
-        is_addressed = terms.member == view.name_of(view.me) or not terms.process
-        if self._predates_members() and is_addressed:
+        is_meant_for_me = terms.member == view.name_of(view.me) or not terms.process
+        if self._predates_members() and is_meant_for_me:
             has_purged = self.watermark_of(view.me) != self._watermark_at_start
             is_watermark_different = terms.watermark not in (0, self._watermark_at_start)
             if self._evidence or has_purged or is_watermark_different:
@@ -126,6 +134,7 @@ class SecondCluster:
         return self._may_rejoin and self._predates_members()
 
     def _predates_members(self) -> bool:
+        """Return whether this node's state dates from before any other member joined."""
         # Only the founder can admit the second member, and it stores that before it replies.
         return len(self._view().members.entries) == 1
 

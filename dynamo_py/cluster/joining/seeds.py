@@ -71,6 +71,8 @@ class Seeds:
         return self._expect > len(self.given) or seed in self._shared
 
     async def _refresh(self, seed: str) -> None:
+        """Resolve one seed, and record its addresses or the reason for the failure."""
+        # A shared name cannot be dialled as it is, so its lookup is awaited however long it takes.
         with trio.move_on_after(math.inf if self._is_shared(seed) else WAIT_S):
             try:
                 self._found[seed] = found = nodes_at(await self.look_up(seed))

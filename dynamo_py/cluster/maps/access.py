@@ -188,7 +188,7 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
     @property
     def next_given_version(self) -> int:
         """The version to use for several new entries that are granted in one change."""
-        return self._next_version() | 1
+        return self._next_version() | 1  # An odd version means granted.
 
     def added(self, name: str) -> AccessEntry:
         """Return the entry that adds a user. Raises `InvalidRequest` or `WrongState`."""
@@ -202,7 +202,8 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
                 f"there is a user {name} already: `dyn-cli security user password` sets a new"
                 f" password, `dyn-cli security user add {name} --token` adds a token"
             )
-        return self._toggled(AccessEntry(name, 0, USER, b"", 0))
+        # Version 0 means never granted, so toggling this entry grants it.
+        return self._toggled(AccessEntry(name, user_version=0, kind=USER, scope=b"", version=0))
 
     def removed(self, name: str) -> AccessEntry:
         """Return the entry that removes a user, along with all the user's credentials and
@@ -211,7 +212,9 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
 
     def with_password(self, name: str, hashed: str) -> AccessEntry:
         """Return the entry that sets a user's password, replacing any previous password."""
-        new = self._toggled(AccessEntry(name, self._require_user(name).version, PASSWORD, b"", 0))
+        user_version = self._require_user(name).version
+        new = self._toggled(AccessEntry(name, user_version, PASSWORD, scope=b"", version=0))
+        # An odd version means granted, so replacing a password must not count as revoking it.
         return new._replace(version=new.version | 1, secret=hashed)
 
     def given_to(
@@ -231,8 +234,9 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
             self._require_user(scope.decode(errors="replace"))
             if scope == name.encode():
                 raise InvalidRequest(f"{name} cannot be the role of {name}: name another user")
-        entry = self._current_or(AccessEntry(name, user.version, kind, scope, 0))
-        return entry if entry.version % 2 else self._toggled(entry, within)
+        entry = self._current_or(AccessEntry(name, user.version, kind, scope, version=0))
+        is_granted = entry.version % 2 == 1
+        return entry if is_granted else self._toggled(entry, within)
 
     def withdrawn(self, name: str, kind: str, scope: bytes) -> AccessEntry:
         """Return the entry that revokes a user's access token, role or right.
@@ -240,19 +244,22 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         Raises `WrongState` if the user does not have it.
         """
         entry = self._current_or(
-            AccessEntry(name, self._require_user(name).version, kind, scope, 0)
+            AccessEntry(name, self._require_user(name).version, kind, scope, version=0)
         )
-        if not entry.version % 2:
+        is_granted = entry.version % 2 == 1
+        if not is_granted:
             raise WrongState(f"{name} was not given that: `dyn-cli security user list` shows what")
         return self._toggled(entry)
 
     def _current_or(self, entry: AccessEntry) -> AccessEntry:
+        """Return the stored entry with the same key as ``entry``, or else ``entry`` itself."""
         return self._by_key.get(self._key(entry), entry)
 
     def _toggled(self, entry: AccessEntry, within: Scopes = ADMIN_OF_ALL) -> AccessEntry:
         """Return the entry that grants ``entry`` if it is revoked, and otherwise revokes it."""
         known = self._current_or(entry)
         version = self._next_version()
+        # The parity says whether the entry is granted (odd) or revoked (even), so it has to flip.
         if version % 2 == known.version % 2:
             version += 1
         is_granted = version % 2 == 1
@@ -284,12 +291,16 @@ NOBODY = AccessMap()
 
 def first_admin(name: str) -> list[AccessEntry]:
     """Return the entries that create a cluster's first admin. Every node derives the same ones."""
-    return [AccessEntry(name, 0, USER, b"", 1), AccessEntry(name, 1, ADMIN, EVERYTHING, 1)]
+    return [
+        AccessEntry(name, user_version=0, kind=USER, scope=b"", version=1),
+        AccessEntry(name, user_version=1, kind=ADMIN, scope=EVERYTHING, version=1),
+    ]
 
 
 def _outermost_prefixes(scopes: Iterable[bytes]) -> tuple[bytes, ...]:
     """Return the key prefixes in ``scopes`` that no other prefix in ``scopes`` covers."""
     found: list[bytes] = []
+    # In sorted order, a prefix comes before all the longer prefixes that it covers.
     for scope in sorted(set(scopes)):
         if not scope.startswith(tuple(found)):
             found.append(scope)

@@ -139,6 +139,7 @@ class BucketMap(VersionedMap[str, BucketEntry]):
 
     def properties_of_key(self, key: bytes) -> BucketProperties:
         """Return the properties of the bucket that a routing key or key prefix belongs to."""
+        # The built-in type `NO_SIBLINGS` has properties even if the map is empty.
         if not self._by_key and key[: len(_NO_SIBLINGS)] != _NO_SIBLINGS:
             return NO_PROPERTIES  # Fast path for the usual case, because every request calls this.
         name, separator, _ = key.partition(SEPARATOR)
@@ -146,6 +147,7 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             return NO_PROPERTIES
         found = self._properties.get(name)
         if found is None:
+            # Use the properties of the bucket's type, which is its name up to the first "/".
             found = self._properties.get(name[: name.find(_TYPE_END) + 1])
         return NO_PROPERTIES if found is None else found
 
@@ -181,15 +183,16 @@ class BucketMap(VersionedMap[str, BucketEntry]):
 
         During a step down, a read and a write can use different values of N.
         """
+        # Each step is a pair of the values of N that requests may use at the same time.
         steps_up = [(count, count) for count in range(current + 1, target + 1)]
         steps_down = [(count, count - 1) for count in range(current, target, -1)]
         for replicas, other in steps_up + steps_down:
             affected = []
             for name, properties in sorted(self._properties.items()):
                 overlaps_now = _quorums_overlap(properties, current, current)
-                overlaps_then = _quorums_overlap(properties, replicas, other)
-                overlaps_then &= _quorums_overlap(properties, other, replicas)
-                if overlaps_now and not overlaps_then:
+                overlaps_in_step = _quorums_overlap(properties, replicas, other)
+                overlaps_in_step &= _quorums_overlap(properties, other, replicas)
+                if overlaps_now and not overlaps_in_step:
                     affected.append(f"bucket {name.decode()}")
             if affected:
                 names = ", ".join(affected)
@@ -218,8 +221,8 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         too many buckets have properties.
         """
         bucket_prefix(change.bucket)  # Raises if the bucket name is invalid.
-        first = INITIAL_PROPERTIES.get(change.bucket, NO_PROPERTIES)
-        current = self._by_key.get(change.bucket) or BucketEntry(change.bucket, 0, first)
+        initial = INITIAL_PROPERTIES.get(change.bucket, NO_PROPERTIES)
+        current = self._by_key.get(change.bucket) or BucketEntry(change.bucket, 0, initial)
         before = without_history(current.properties)
         history_before = history_of(current)
 
@@ -234,8 +237,10 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             return current
 
         if is_settled:
+            # All members know of the indexes that were dropped earlier, so those can be forgotten.
             history = history.settled(history_before)
-        if len(properties.http) > len(before.http):  # A merge may have exceeded the limit.
+        # Check the size only if it grows, because a merge may already have exceeded the limit.
+        if len(properties.http) > len(before.http):
             _check_property("http", properties.http, replicas)
         if set(properties.indexes) - set(before.indexes):
             history.check_size()
@@ -277,6 +282,7 @@ def _with_given(before: BucketProperties, change: SetBucket, replicas: int) -> B
         if (value := getattr(change, name)) is not None
     }
     for name, value in given.items():
+        # `http` also holds the names of the indexes, so the caller checks its final size.
         if name != "http":
             _check_property(name, value, replicas)
         if value and is_strong(change.bucket.encode()) and name in (*_QUORUMS, "resolver"):
@@ -295,20 +301,26 @@ def _with_given(before: BucketProperties, change: SetBucket, replicas: int) -> B
 def _history_after(
     history: IndexHistory, change: SetBucket, given: BucketProperties, now_ms: int
 ) -> IndexHistory:
-    """Add the events of ``change`` to a history. ``given`` is the result of `_with_given`."""
+    """Return ``history`` with the indexes that ``change`` ensures, drops or lists.
+
+    ``given`` holds the new properties, from `_with_given`. See
+    `dynamo_py.cluster.maps.index_history` for the three kinds of event.
+    """
     ensured, dropped = set[str](), set[str]()
-    if change.http is not None and not change.keeps_indexes:  # A restore, or a dropped bucket.
+    # A restore, or dropping the bucket, replaces the whole `http` property. That property then
+    # names the ensured indexes, and the ensured indexes that are missing from it are dropped.
+    if change.http is not None and not change.keeps_indexes:
         named = str(BucketProperties(http=change.http).member(ENSURED) or "").split(",")
         ensured = set(named).intersection(given.indexes)
         dropped = set(history.ensured).difference(given.indexes)
-    if single := change.index_change:
-        check_index(change.bucket, single.name)
-        if not single.name or "," in single.name:
-            raise InvalidRequest(f"index: the name of one index, not {single.name!r}")
-        if single.exists:
-            ensured.add(single.name)
-        elif single.name in (*given.indexes, *history.ensured):
-            dropped.add(single.name)
+    if index_change := change.index_change:
+        check_index(change.bucket, index_change.name)
+        if not index_change.name or "," in index_change.name:
+            raise InvalidRequest(f"index: the name of one index, not {index_change.name!r}")
+        if index_change.exists:
+            ensured.add(index_change.name)
+        elif index_change.name in (*given.indexes, *history.ensured):
+            dropped.add(index_change.name)
     listed = set(given.indexes) - dropped
     return history.after(now_ms, ensured=ensured, dropped=dropped, listed=listed)
 
@@ -330,6 +342,7 @@ def _with_codec_for(
 def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
     """Return ``put`` with the bucket's defaults for the quorums and TTL that it does not set."""
     quorum = apply_write_defaults(properties, put.quorum)
+    # A put without a value is a delete, which gets no default TTL.
     ttl_ms = put.ttl_ms if put.value is None else put.ttl_ms or properties.ttl_ms
     if quorum is put.quorum and ttl_ms == put.ttl_ms:
         return put
@@ -337,7 +350,10 @@ def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
 
 
 def apply_write_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
-    """Return a write's quorum, with the bucket's defaults for the values that are not set."""
+    """Return a write's quorum, with the bucket's defaults for the values that are not set.
+
+    A value of 0 is not set. ``answers``, ``durable`` and ``primaries`` are W, DW and PW.
+    """
     if not (properties.w or properties.dw or properties.pw):
         return asked
     return Quorum(
@@ -398,6 +414,7 @@ def _quorums_overlap(properties: BucketProperties, read_replicas: int, write_rep
     """Return whether every read quorum shares a replica with every write quorum, given their N."""
 
     def size(quorums: tuple[int, ...], replicas: int) -> int:
+        """Return the number of replicas that the strictest of ``quorums`` requires."""
         counts = {ALL: replicas, **dict.fromkeys((MAJORITY, EVERYWHERE), replicas // 2 + 1)}
         return max(counts.get(each, each) for each in quorums)
 

@@ -75,6 +75,7 @@ class IndexHistory(msgspec.Struct, frozen=True, array_like=True):
         self, now_ms: int, *, ensured: Iterable[str], dropped: Iterable[str], listed: Iterable[str]
     ) -> IndexHistory:
         """Return the history with these events, except for the events that change nothing."""
+        # The new events must be later than all earlier events, even if this node's clock is behind.
         at_ms, times = max(now_ms, self._latest_ms + 1), dict(self.times)
         for name in listed:
             if name in times and times[name].is_dropped:
@@ -95,8 +96,12 @@ class IndexHistory(msgspec.Struct, frozen=True, array_like=True):
         for one, opposite in ((self, other), (other, self)):
             for name, own in one.times.items():
                 if name in opposite.times:
+                    # Take the later time of each kind of event.
                     times[name] = IndexTimes(*map(max, own, opposite.times[name]))
-                elif max(own) > opposite.settled_ms:  # Otherwise, its drop has been forgotten.
+                # The other history lacks the index. If all its events are at or before that
+                # history's `settled_ms`, it was dropped and then forgotten there, so it is left
+                # out.
+                elif max(own) > opposite.settled_ms:
                     times[name] = own
         return self._with(times, max(self.settled_ms, other.settled_ms))
 
@@ -129,6 +134,8 @@ def history_of(entry: BucketEntry) -> IndexHistory:
     if INDEX_HISTORY in entry.properties.http:
         with suppress(msgspec.MsgspecError):  # An HTTP client of release 0.4 can store anything.
             history = msgspec.convert(entry.properties.member(INDEX_HISTORY), IndexHistory)
+            # If the versions differ, a release that knows no histories has changed the properties
+            # since. That change then counts as the latest change of an ordinary property.
             is_current = history.version == entry.version
             return history if is_current else replace(history, properties_version=entry.version)
     return IndexHistory(entry.version, entry.version)
@@ -157,7 +164,11 @@ def public_entry(entry: BucketEntry) -> BucketEntry:
 
 
 def merged_entry(lower: BucketEntry, higher: BucketEntry, *, inherits_codec: bool) -> BucketEntry:
-    """Merge two entries of a bucket. Releases before 0.5 would choose ``higher``."""
+    """Merge two entries of a bucket, in the three steps of the module docstring.
+
+    ``higher`` has the higher version, and releases before 0.5 would simply choose it.
+    ``inherits_codec`` says whether the bucket's type has a codec.
+    """
     if all(INDEX_HISTORY not in each.properties.http for each in (lower, higher)):
         return higher
     loser, winner = sorted((lower, higher), key=lambda each: history_of(each).properties_version)
@@ -167,6 +178,7 @@ def merged_entry(lower: BucketEntry, higher: BucketEntry, *, inherits_codec: boo
     if forgotten := set(history_of(winner).ensured) - history.times.keys():
         kept = (name for name in properties.indexes if name not in forgotten)
         properties = properties.with_indexed(",".join(kept))
+    # An index needs a codec. If the winner has none, it was set when the loser ensured the index.
     if history.ensured and not (properties.codec or inherits_codec):
         properties = properties._replace(codec=loser.properties.codec)
     if properties == without_history(higher.properties) and history == history_of(higher):

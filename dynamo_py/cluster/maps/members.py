@@ -83,6 +83,7 @@ class MemberMap:
         encoded = _encode(stored_entries(self.entries)) + (b"\x01" if spreads_over_zones else b"")
         if regions.entries:
             encoded += _encode(regions.entries)
+        # A flag adds a byte only if it is set, for the same reason.
         if has_transactions:
             encoded += b"\x02"
         if has_neighbourhoods:
@@ -180,6 +181,7 @@ class MemberMap:
         merged = dict(self._by_node)
         for entry in entries:
             held = merged.get(entry.node)
+            # A member that joined with a roster shows that the cluster has neighbourhoods.
             has_neighbourhoods |= entry.joined_with_roster
             if entry != held and entry.region in merged_regions:
                 merged[entry.node] = entry if held is None else _merged(held, entry)
@@ -246,7 +248,8 @@ def _without_unused_fields(entry: MemberEntry) -> tuple[object, ...]:
 
 
 def _merged(held: MemberEntry, other: MemberEntry) -> MemberEntry:
-    # A node that has missed a reply may have joined twice, once without neighbourhoods.
+    # A node that has missed a reply may have joined twice, once before the cluster had
+    # neighbourhoods. It counts as having joined with a roster only if both entries say so.
     joined_with_roster = held.joined_with_roster and other.joined_with_roster
     return max(held, other, key=_precedence)._replace(joined_with_roster=joined_with_roster)
 

@@ -68,6 +68,7 @@ class OwnershipTable:
 
     def _with(self, newer: Iterable[TableEntry]) -> OwnershipTable:
         """Return a table with these entries, without visiting the other entries one by one."""
+        # A shallow copy avoids `__init__`, which would pack and add up all entries again.
         later = copy.copy(self)
         entries, owners, packed = list(self.entries), list(self.owners), bytearray(self._packed)
         for entry in newer:
@@ -102,6 +103,7 @@ def digest_of(entries: Iterable[TableEntry], more: bytes = b"") -> int:
 
 
 def _weight(entry: TableEntry) -> int:
+    """Return the entry's share of the table's version. A new term outweighs many transfers."""
     return (entry.term << 20) + entry.version
 
 

@@ -6,6 +6,9 @@ A region can skip states. It goes back only from leaving to active, if the other
 
 Every cluster has a first region. Its entry is implicit until it is named or changed, so a cluster
 that uses neither regions nor a new N has the same state and digests as in earlier releases.
+
+The *home* is the region that decides the requests of strong buckets. A *term* is one period in
+which a region is the home (see `HomeState`).
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ class RegionMap:
         self.filled = [entry.id for entry in self.present if entry.state != FILLING]
         """The ids of the present regions that have been filled, and so can have been the home."""
         self.home_state = home = self._by_id[FIRST].home
+        # A claim is a term whose region has started to take over, but has not finished.
         is_decided = not home.claims and self.is_present(home.opened.region)
         self.deciding = home.opened.region if is_decided else None
         """The id of the region that decides strong requests, or None while the home is moving."""
@@ -76,13 +80,18 @@ class RegionMap:
 
     @property
     def home(self) -> str:
-        """The id of the region that last decided strong requests, or of its heir if it is lost."""
+        """The id of the region that last decided strong requests.
+
+        If that region was removed, it is the region that is taking over, or else the oldest region.
+        """
         terms = (self.home_state.opened, self.home_state.term)
         return next((each.region for each in terms if self.is_present(each.region)), self.oldest)
 
     @property
     def next_home(self) -> str:
         """The id of the region that will be the home once all pending moves have ended."""
+        # `wanted` is the term that an operator has asked for, and `term` is the latest to have
+        # started.
         wanted, term = self.home_state.wanted, self.home_state.term
         if wanted > term and wanted.region in self and self[wanted.region].state == ACTIVE:
             return wanted.region
@@ -104,6 +113,7 @@ class RegionMap:
     def is_open(self, region: str) -> bool:
         """Return whether the region serves clients."""
         state = self[region].state
+        # A leaving region keeps serving while it is the oldest region, or may be the home.
         return state == ACTIVE or (
             state == LEAVING and region in (self.oldest, *self.possible_homes)
         )
@@ -137,6 +147,8 @@ class RegionMap:
 
 
 def _merged(one: RegionEntry, other: RegionEntry) -> RegionEntry:
+    """Merge two entries of the same region field by field."""
+    # A removal always wins. Next comes the number of cancelled removals, then the later state.
     later = max(one, other, key=lambda e: (e.state == REMOVED, e.reopened, _STATES.index(e.state)))
     return one._replace(
         rank=max(one.rank, other.rank),

@@ -166,6 +166,7 @@ class VersionedMap(Generic[Key, E]):
             elif self._precedence(their_entry) < self._precedence(my_entry):
                 their_entry = None
         my_floor = 0 if my_entry is None else self._floor_of(my_entry)
+        # -1 is below every version, so a partial map, which has no floor, deletes no entry.
         their_floor = -1 if their_entry is None else self._floor_of(their_entry)
         return my_floor, their_floor
 
