@@ -77,11 +77,18 @@ class Admission:
         self, in_flight: int, is_running: bool, queue_wait_s: float, socket_wait_ms: int
     ) -> Cutoff | None:
         """Return which requests to reject among the bytes that were just read, or None to reject
-        none."""
+        none.
+
+        ``queue_wait_s`` is the expected wait of a new request, and ``socket_wait_ms`` is how long
+        the bytes have already waited, or 0 if that is unknown.
+        """
         if in_flight >= self.requests_max:
+            # All requests get the error that `on_arrival` gives a request of the kind "own".
             error = self.on_arrival("own", in_flight, is_running)
             return None if error is None else Cutoff(ANY_TIMEOUT_MS, error)
         if queue_wait_s > SHORT_WAIT_S or socket_wait_ms:
+            # The shortest timeout of which the queue takes at most `WAIT_SHARE`, and of which the
+            # wait on the socket has taken at most half.
             timeout_ms = max(int(queue_wait_s * 1000 / WAIT_SHARE), 2 * socket_wait_ms)
             return Cutoff(timeout_ms, MORE_THAN_SERVED)
         return None

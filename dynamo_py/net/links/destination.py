@@ -41,6 +41,7 @@ class Destination(Dialer, Generic[L]):
         """Record that ``link`` has been established."""
         self.link, self._failed_s = link, -math.inf
         self.changes += 1
+        # A different or unidentified process starts a new unbroken series of links.
         if not link.process or link.process != self._process:
             self._process, self.unbroken_since = link.process, self.changes
 
@@ -48,6 +49,7 @@ class Destination(Dialer, Generic[L]):
         """Record that the link has been lost, or that an attempt to connect has failed."""
         self.link, self._failed_s = None, self._monotonic()
         self.changes += 1
+        # The series can resume only with the next link, which will be the next change.
         self.unbroken_since = self.changes + 1
 
     @property

@@ -114,6 +114,7 @@ class Dialer:
     def found(self, endpoints: Iterable[P]) -> list[P]:
         """Record that the address resolved to ``endpoints``, and return them in dialing order."""
         self._started_s, self._is_looking_up = self._monotonic(), False
+        # False sorts first, so the endpoint that worked last time is tried first.
         return sorted(
             endpoints, key=lambda endpoint: numeric_address(endpoint) != self._last_endpoint
         )
@@ -135,6 +136,7 @@ class Dialer:
             self.is_new = False
             self._pause(self._started_s, min(self._backoff_s * 2, BACKOFF_MAX_S))
         self.reason = error.message
+        # `NodeUnavailable` means that the node is unreachable or busy. Other errors are rejections.
         self.refusal = None if isinstance(error, NodeUnavailable) else error
 
     def lost(self, reason: str) -> None:
@@ -202,6 +204,7 @@ class HappyEyeballs(Generic[T]):
             self._next_at = self._monotonic() + NEXT_ENDPOINT_S
             return self._endpoints.pop(0)
         if not self._running:
+            # A plain `NodeUnavailable` is a connection error. It sorts last, because False < True.
             raise min(self._errors, key=lambda error: type(error) is NodeUnavailable)
         return None
 

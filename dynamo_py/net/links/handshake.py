@@ -163,6 +163,7 @@ class Handshake:
             raise ProtocolError(f"{self.remote} answered the handshake with a {kind}")
         self._on_welcome(message)
         accept_welcome(message, self._hello, expected_node=self._expected_node)
+        # The node's parameters, such as its protocol level, travel in the field `challenge`.
         level, process = common_level(message.challenge), decode_terms(message.challenge).process
         return incoming._replace(level=level, node=message.node, process=process)
 
@@ -220,13 +221,14 @@ async def answer_handshake(
         if log_in is not None:
             caller = replace(caller, login=await log_in(connection, message))
     except NodeUnavailable:
-        raise
+        raise  # The connection is lost, or is to be closed without a reply.
     except DynamoError as error:
         refusal = error
     else:
         # Include a send time only if the other side sent one, because clients need not support it.
         sent_ms = moment_ms(monotonic()) if incoming.transit_delay.has_send_times else 0
         await _send(connection, welcome, flags=REPLY, sent_ms=sent_ms)
+        # The caller's parameters, such as its protocol level, travel in the field `proof`.
         level, process = common_level(message.proof), decode_terms(message.proof).process
         return caller, incoming._replace(level=level, process=process)
     await connection.send_all(encoded_refusal(refusal))
@@ -261,10 +263,12 @@ class FirstMessage:
             return None
         if len(frames) > 1 or self._decoder.pending_bytes:
             raise ProtocolError(f"{self._remote} sent more before its handshake was answered")
+        # The small limit applies only to the handshake. The link keeps using this decoder.
         self._decoder.frame_bytes_max = FRAME_BYTES_MAX
         (frame,) = frames
         transit_delay = TransitDelay()
         if frame.sent_ms:
+            # The first measurement sets the baseline for the delays of all later frames.
             transit_delay.delay_ms(frame.sent_ms, self._monotonic())
         return Incoming(self._decoder, transit_delay), decode_body(frame.number, frame.body)
 
@@ -279,6 +283,7 @@ def no_handshake(remote: str) -> NodeUnavailable:
 async def _first_message(
     connection: Connection, monotonic: Callable[[], float], arrived: bytes = b""
 ) -> tuple[Incoming, Message]:
+    """Read the first message of a connection, starting with the bytes that have ``arrived``."""
     import trio  # Imported here, because the sync and asyncio clients do not load trio.
 
     first = FirstMessage(connection.remote, monotonic)

@@ -33,10 +33,11 @@ class IncomingLinks:
             link.connection.tolerate_stalls()
 
     def set_far(self, nodes: Set[bytes]) -> None:
-        """Name the nodes in other regions, which may receive their replies very slowly.
+        """Set the nodes in other regions, whose links then tolerate long stalls.
 
-        Outgoing links keep the short timeout, because they detect outages. If one is lost with a
-        large record, the other region pulls that record, which then travels as a reply.
+        Such a node may receive its replies very slowly. Outgoing links keep the short timeout,
+        because they detect outages. If an outgoing link is lost while it sends a large record, the
+        other region requests that record, which then travels as a reply on an incoming link.
         """
         for link, node in self._nodes.items():
             if node in nodes and node not in self._far:

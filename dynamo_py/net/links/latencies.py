@@ -94,6 +94,7 @@ class _Peer:
         if age_s >= STALE_S:
             self.latency_s = own_s
         else:
+            # Move the average towards the new value. `share` is the new value's weight.
             share = age_s / SMOOTHING_S
             self.latency_s += (own_s - self.latency_s) * (share if share < SHARE_MAX else SHARE_MAX)
         self.measured_s = now

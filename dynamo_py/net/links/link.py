@@ -318,6 +318,8 @@ class LinkCore:
         except (ProtocolError, MemoryError) as error:
             on_reply(refusal_of(error))
             return
+        # If requests go one at a time, there is nothing to batch this frame with, so it is sent
+        # immediately. Any bytes that the connection does not accept are queued.
         is_alone = self._was_alone and not self._pending and not self._is_scheduled
         self._pending[request_id] = (now_s + wait_s, on_reply)
         if is_alone and isinstance(frame, bytes) and len(frame) < FLUSH_BYTES:
@@ -345,7 +347,9 @@ class LinkCore:
                     self._timestamps.now(),
                     moment_ms(now_s),
                 )
-        if not frames:  # `request` finds out which of them can be sent.
+        if not frames:
+            # Something has prevented a joint encoding. Send each message separately, so that only
+            # those that cannot be sent fail.
             for message, callback in zip(messages, callbacks, strict=True):
                 self.request(message, wait_s=wait_s, on_reply=callback)
             return
@@ -377,7 +381,7 @@ class LinkCore:
         small = []
         for request_id, message, flags in replies:
             if not request_id:
-                continue
+                continue  # The id 0 marks a one-way message, which gets no reply.
             try:
                 number, body = encode_body(message, level)
             except (ProtocolError, WrongState) as error:  # The other side is too old for it.
@@ -391,6 +395,7 @@ class LinkCore:
         if not small:
             return
         frames = encode_replies(small, self._timestamps.now())
+        # If requests arrive one at a time, no other reply will follow, so send immediately.
         if self._was_alone and not self._is_scheduled:
             frames = frames[self.connection.send_now(frames) :]
         if frames:
@@ -438,6 +443,8 @@ class LinkCore:
         """
         if self._lost is not None or request_id == 0:
             return
+        # Finish the current frame if this reply differs from it, or if it has no room for another
+        # id.
         if self._batched_ids and (
             (message is not self._batched_reply and message != self._batched_reply)
             or len(self._batched_ids) > OTHER_IDS_MAX
@@ -511,6 +518,7 @@ class LinkCore:
         return min(next_s, now + SILENCE_STEP_S)
 
     def _check_silence(self, now: float) -> None:
+        """Update how long the link has been silent, and act as in the module docstring's table."""
         before_s = self._silent_s
         # Silence means nothing while bytes are unsent, because an unsent request gets no reply.
         if not self._was_waiting or self._outbound_bytes or not self._is_silent():
@@ -532,6 +540,7 @@ class LinkCore:
             return False  # The common case, which needs no system call.
         before = self._unacknowledged_bytes
         self._unacknowledged_bytes = self.connection.unacknowledged_bytes()
+        # If fewer bytes are unacknowledged than before, the other host has received some.
         return self._unacknowledged_bytes >= before
 
     def is_silent_since(self, received: int, unacknowledged_bytes: int) -> bool:
@@ -579,11 +588,14 @@ class LinkCore:
             rest = rest[size_bytes:]
 
     def _receive_part(self, data: bytes | memoryview) -> None:
+        """Decode and handle received bytes, except for requests that the owner rejects."""
         if self._lost is None:  # Ignore anything that arrives after `close`.
             refusal = self._find_refusal(self._last_delay_ms)
             if refusal is None:
                 frames = self._decoder.feed(data)
             else:
+                # The decoder reads only the headers of rejected requests, and adds their ids to
+                # `skipped`.
                 frames = self._decoder.feed(data, refusal.skipped)
                 if refusal.skipped.ids:
                     self._refuse_skipped(refusal)
@@ -612,6 +624,7 @@ class LinkCore:
                     delay_ms = int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
                 else:
                     delay_ms = 0
+            # A request without a delay or without a timeout cannot be late.
             if not delay_ms or not frame.wait_ms:
                 requests.append(frame)
             elif delayed := self._with_delay(frame, delay_ms):
@@ -633,6 +646,8 @@ class LinkCore:
         return replace(frame, wait_ms=frame.wait_ms - delay_ms, delay_ms=delay_ms)
 
     def _receive_reply(self, frame: Frame) -> None:
+        """Pass a reply to the callback of each request that it answers."""
+        # Any further flag means that the node's ring differs from the ring that the request used.
         if frame.flags != REPLY:
             self._owner.on_stale_ring()
         if not frame.other_ids and frame.request_id not in self._pending:
@@ -698,6 +713,7 @@ class LinkCore:
         """Make sure that the queue is sent by the end of this iteration of the event loop."""
         if not self._is_scheduled:
             self._is_scheduled = True
+            # If the environment cannot schedule the call, leave the sending to `_write_rest`.
             if not self.connection.send_later(self._flush):
                 self.is_blocked = True
                 self._write_rest(is_about_to_wait=False)
@@ -805,6 +821,7 @@ def _take_chunk(outbound: list[bytes | memoryview]) -> bytes | memoryview:
             break
         count += 1
     if count == 0:
+        # Not even the first item fits.
         first = memoryview(outbound[0])
         outbound[0] = first[SEND_CHUNK_BYTES:]
         return first[:SEND_CHUNK_BYTES]

@@ -104,14 +104,16 @@ class Links(OutgoingLinks[Link]):
             destination.link.tell(message)
 
     def watch_process(self, address: str) -> Callable[[], bool] | None:
-        """Return a function that tells whether one process has sent all replies from now on.
+        """Return a function that tells whether all replies from now on come from one process.
 
-        That function also returns False after a lost link or a failed dial. This method returns
-        None if ``address`` is unreachable.
+        The function returns False once the node has restarted, a link was lost or a dial has
+        failed. This method returns None if ``address`` is unreachable.
         """
         if not self.is_reachable(address):
             return None
         destination = self._destination(address)
+        # `changes` counts the links made and lost, so it numbers the link that the replies start
+        # on.
         first_link = destination.changes
         if destination.link is None:
             first_link += 1  # Establishing the link will count as one more change.
@@ -148,6 +150,7 @@ class Links(OutgoingLinks[Link]):
                     check(link.connection)
                 except DynamoError as error:
                     link.close(NodeUnavailable(error.message))
+                    # Wait until a new link has replaced the closed one.
                     with trio.move_on_after(REPLACED_S):
                         while destination.link in (None, link):
                             await self._changed.wait()
@@ -180,6 +183,10 @@ class Links(OutgoingLinks[Link]):
             await event.wait()
 
     async def _connect(self, address: str, endpoint: str, hello: Hello | None = None) -> Link:
+        """Connect to ``endpoint``, complete the handshake and return the link.
+
+        ``hello`` replaces the usual handshake message for ``address``.
+        """
         connection = await self._environment.transport.connect(endpoint)
         try:
             handshake = Handshake(

@@ -181,9 +181,11 @@ class Listener:
         """
         try:
             arrived = connection.receive_now(HANDSHAKE_BYTES_MAX)
+            # `feed` raises if the bytes are invalid, and returns the `Hello` if it is complete.
             if arrived and FirstMessage(connection.remote, self._monotonic).feed(arrived):
                 self._checks.check_connection(connection, self._role)
         except Exception as error:
+            # A rejected TLS handshake has already been answered with a TLS alert.
             if isinstance(error, DynamoError) and not isinstance(error, HandshakeRefused):
                 connection.send_now(encoded_refusal(error))
             self._record_failure(connection, error)
@@ -191,6 +193,7 @@ class Listener:
         return arrived
 
     def _record_failure(self, connection: Connection, error: Exception) -> None:
+        """Count and log a connection that did not become a link."""
         if isinstance(error, Overloaded | HandshakeRefused):
             self._refused += 1
             log.warning("connection refused", remote=connection.remote, reason=error.message)
@@ -205,6 +208,11 @@ class Listener:
     async def _serve(
         self, connection: Connection, arrived: bytes, handshake: trio.CancelScope
     ) -> None:
+        """Answer the handshake of a connection, and then run its link until it closes.
+
+        ``arrived`` holds the bytes that were already read. `run` cancels the scope ``handshake`` if
+        too many handshakes are unfinished and this one is the oldest.
+        """
         try:
             with handshake:
                 accepted = await self._answer_handshake(connection, arrived)
@@ -215,6 +223,8 @@ class Listener:
         except Exception as error:
             self._record_failure(connection, error)
             # A thousand handshakes may fail together, for example when idle connections time out.
+            # Let waiting requests go first, so that closing all those connections does not delay
+            # them.
             await event_loop().yield_to_requests()
         finally:
             self._handshakes.pop(connection, None)
@@ -266,8 +276,9 @@ class Listener:
         return reason
 
     async def _run_link(self, connection: Connection, caller: Caller, incoming: Incoming) -> None:
+        """Run a link on an accepted connection, and keep it registered until it closes."""
         link = Link(connection, incoming, self._owner, caller.login)
-        if caller.node is not None:
+        if caller.node is not None:  # The caller is a node, not a client.
             if self._checks.is_removed(caller.node):  # The node was removed during the handshake.
                 raise removed_error(self._identity().cluster, caller.name)
             self._incoming_links.add(link, caller.node)

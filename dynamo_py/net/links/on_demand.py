@@ -76,6 +76,8 @@ class LinkUsage:
 
     def opened(self, now: float, *, is_far: bool) -> None:
         """Record the start of a dial. A link to another region is slow to open, so it is kept."""
+        # An idle link is closed `_idle_s` after its last use. Check if it is needed again soon
+        # after.
         is_recurring = now - self.used_s < self._idle_s + IDLE_S_MAX
         self._idle_s = IDLE_S_MAX if is_recurring or is_far else IDLE_S
         self.opened_s = self.used_s = now

@@ -161,6 +161,7 @@ class OutgoingLinks(Generic[L]):
         if node is not None and node != link.node:
             on_reply(no_connection(address, ANOTHER_NODE))
             return
+        # Tell the sweep that a request may time out, and keep the link from being closed as idle.
         self._has_sent = destination.usage.is_used = True
         if wait_s < self._next_sweep_s:
             self._sweep_sooner.set()
@@ -185,6 +186,8 @@ class OutgoingLinks(Generic[L]):
         """Make a message wait for a dial, or fail it if waiting is pointless."""
         self._open(destination)
         error: DynamoError
+        # Messages wait only for a first attempt (`is_new`). After a failure, the node is likely
+        # down.
         if not destination.is_new or self._monotonic() >= self._waits_until(destination):
             error = no_connection(destination.address, str(destination.reason))
         elif destination.queue and destination.queue.is_full:
@@ -204,10 +207,11 @@ class OutgoingLinks(Generic[L]):
         return destination.usage.opened_s + self._limits.dial_s
 
     def _send_queued(self, destination: Destination[L], link: L) -> None:
+        """Send the messages that have waited for ``link``, and fail those that cannot be sent."""
         queue, destination.queue = destination.queue or (), None
         failed, now = [], self._monotonic()
         for message, on_reply, deadline, node in queue:
-            if on_reply is None:
+            if on_reply is None:  # A one-way message.
                 link.tell(message)
             elif node not in (None, link.node):
                 failed.append((on_reply, ANOTHER_NODE))
@@ -319,6 +323,7 @@ class OutgoingLinks(Generic[L]):
         destination = self._destination(address)
         self._open(destination)
         before = destination.changes
+        # `changes` rises when a link is established or an attempt fails.
         while not (destination.link or destination.changes > before or destination.is_given_up):
             await self._changed.wait()
         if (reason := destination.reason) is not None:
@@ -356,6 +361,7 @@ class OutgoingLinks(Generic[L]):
         return found
 
     def _open(self, destination: Destination[L]) -> None:
+        """Start the task that dials ``destination``, unless it has one or has been given up."""
         if destination in self._active or destination.is_given_up:
             return
         if self.is_full():
@@ -373,6 +379,7 @@ class OutgoingLinks(Generic[L]):
             cancel()
 
     def _dial_now(self, destination: Destination[L]) -> None:
+        """Cancel any backoff or running attempt, and start a new attempt immediately."""
         if self._limits is not None and destination.is_dialing and destination in self._active:
             return  # Overloaded nodes would keep abandoning each other's slow handshakes.
         if not destination.is_given_up:
@@ -381,6 +388,7 @@ class OutgoingLinks(Generic[L]):
             self._open(destination)
 
     def _drop(self, destination: Destination[L], reason: str) -> None:
+        """Close the link to ``destination`` for good, and fail its waiting messages."""
         self._stop(destination)
         link = destination.link
         destination.give_up(reason)
@@ -421,6 +429,8 @@ class OutgoingLinks(Generic[L]):
         """
         while destination.stops == stops:
             if not destination.is_dialing:
+                # Sleep for the backoff. The new event is never set, so only the timeout ends the
+                # wait.
                 await self._wait(self._event(), destination.pause_s)
                 destination.start_attempt()
             try:
@@ -445,7 +455,9 @@ class OutgoingLinks(Generic[L]):
                 self._on_lost(destination.address)
 
     def _on_dial_failed(self, destination: Destination[L], error: DynamoError) -> None:
+        """Record a failed attempt to connect, and report it to the owner."""
         destination.failed(error)
+        # A destination stays new if its node was only too busy. Its messages then keep waiting.
         if not destination.is_new:
             if self._limits is not None:
                 self._stop(destination)  # The next message starts another attempt.
@@ -453,12 +465,15 @@ class OutgoingLinks(Generic[L]):
             self._notify_change()
             self._fail_queued(destination)
         if self._limits is not None and destination.is_busy:
-            return  # A suspicion and its refutation would reach all members, and add to the load.
+            # The node is up, but busy. Reporting the link as lost would make gossip suspect it. The
+            # suspicion and its refutation would reach all members, and add to the load.
+            return
         self._on_lost(destination.address)
         if destination.refusal is not None:
             self._on_refused(destination.address, error)
 
     def _on_dialed(self, destination: Destination[L], link: L) -> None:
+        """Start to use a new link: send the waiting messages, and notify the owner."""
         destination.record_link(link)
         self._notify_change()
         self._send_queued(destination, link)
@@ -498,6 +513,7 @@ class OutgoingLinks(Generic[L]):
                 self._owner.on_unexpected(error)
             else:
                 if is_over:
+                    # Another endpoint has already won, or the attempt was cancelled.
                     self._discard(link)
                 else:
                     is_over = True
@@ -521,16 +537,18 @@ class OutgoingLinks(Generic[L]):
                 self._discard(link)
 
     def _discard(self, link: L) -> None:
+        """Close a link that is not needed. `_run` then closes its connection."""
         link.close(NodeUnavailable("another connection is used"))
         self._start(partial(self._run, link))
 
     # --- silence ---------------------------------------------------------------------------------
 
     def _on_silent(self, silent: L) -> None:
+        """Test a link that has fallen silent. In a small cluster, test all other links too."""
         if self._limits is None:
             self._test_all_links(silent)
         elif self._monotonic() >= self._next_test_at:
-            # In a large cluster, the usual cause is a failure of that node.
+            # In a large cluster, the usual cause is a failure of that node, so test only its link.
             self._next_test_at = self._monotonic() + on_demand.TEST_INTERVAL_S
             self._start_tests([each for each in self._active if each.link is silent], is_first=True)
 
@@ -562,6 +580,7 @@ class OutgoingLinks(Generic[L]):
             second_link, _ = await self._dial(destination, self._connect)
             self._discard(second_link)
             unacknowledged_bytes = link.connection.unacknowledged_bytes()
+            # Give the probe time to return. The new event is never set, so this only sleeps.
             await self._wait(self._event(), PROBE_GRACE_S)
             if link.is_silent_since(received, unacknowledged_bytes):
                 if is_first and link.lost is None:
@@ -586,6 +605,7 @@ class OutgoingLinks(Generic[L]):
             # Otherwise requests that are sent one after another would each wake this task.
             self._next_sweep_s = min(due_s, SILENCE_STEP_S) if has_sent else due_s
             await self._wait(self._sweep_sooner, self._next_sweep_s)
+            # Sleep for at least `SWEEP_S`, however early the event was set.
             await self._wait(self._event(), SWEEP_S)
 
     def _sweep_once(self) -> float:

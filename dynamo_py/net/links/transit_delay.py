@@ -81,9 +81,11 @@ class TransitDelay:
             return delay_ms  # The common case, in which no window would change.
         # Wrap to within half a cycle of the first frame's offset, whatever the clocks' epochs are.
         offset = (offset - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
+        # A frame's delay is its offset above the smallest offset of the last two windows.
         minimums = [minimum.at(now_s) for minimum in self._windows]
         delay_ms = offset - min(minimums, default=offset)
         if now_s - self._window_start_s > WINDOW_S:
+            # Start a new window, and keep only the previous one.
             self._windows = [*self._windows[-1:], _WindowMinimum(offset, now_s)]
             self._window_start_s = now_s
         elif offset < minimums[-1]:

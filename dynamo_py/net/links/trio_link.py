@@ -53,6 +53,7 @@ class Link(LinkCore):
             await self.connection.aclose()
 
     async def _read(self) -> None:
+        """Pass received bytes to `receive` until the connection ends, and then close the link."""
         try:
             await self.connection.receive_each(self.receive, READ_BYTES)
         except DynamoError as error:
@@ -74,6 +75,7 @@ class Link(LinkCore):
                 while data := self._take_outbound():
                     await self.connection.send_all(data)
                     self._outbound_bytes -= len(data)
+                    # Let other tasks run between the chunks of a long queue.
                     if self._outbound_bytes > SEND_CHUNK_BYTES:
                         await trio.lowlevel.checkpoint()
                 self._is_scheduled = self.is_blocked = False

@@ -91,6 +91,7 @@ async def in_thread(work: Callable[[], T]) -> T:
     """
     waiting, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
     loop = event_loop()
+    # Only trio notices the end of a thread, so the event loop must not delay trio meanwhile.
     loop.waiting_in_trio += 1
 
     def deliver(outcome: Any) -> None:
@@ -235,6 +236,7 @@ class TcpConnection:
         buffer = _buffer_for(max_bytes)
 
         def read() -> bool:
+            """Read once, and return False at the end of the stream."""
             try:
                 size_bytes = self._socket.recv_into(buffer)
             except BlockingIOError:
@@ -246,6 +248,7 @@ class TcpConnection:
             return size_bytes > 0
 
         file = self._socket.fileno()
+        # A closed socket has the descriptor -1.
         if file == -1:
             raise self._lost()
         try:
@@ -311,10 +314,11 @@ class TcpListening:
                 continue
             except (OSError, MemoryError) as error:
                 if self._sockets[0].fileno() == -1:
+                    # `aclose` has closed the socket, which now has the descriptor -1.
                     raise trio.ClosedResourceError from None
                 is_limit = self._log_refusal(error)
-                is_gone = getattr(error, "errno", None) == errno.ECONNABORTED
-                if not (is_limit or is_gone):
+                has_client_left = getattr(error, "errno", None) == errno.ECONNABORTED
+                if not (is_limit or has_client_left):
                     raise
             if is_limit:
                 await trio.sleep(ACCEPT_RETRY_S)
@@ -406,6 +410,7 @@ class TcpTransport:
         try:
             if host in _BOTH_FAMILIES:
                 return TcpListening(await _listen_on_both(port, *_BOTH_FAMILIES[host]))
+            # A host name may resolve to several addresses. Only the first is kept.
             listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
             for extra in listeners[1:]:
                 await extra.aclose()
@@ -428,6 +433,7 @@ async def _listen_on_both(port: int, host: str, other: str) -> list[trio.SocketL
         listeners += await trio.open_tcp_listeners(bound, host=other, backlog=BACKLOG)
     except OSError as error:
         # Clients may try the other address first, and must not reach a different program there.
+        # Other errors are ignored, because the machine may lack that address family.
         if port and error.errno == errno.EADDRINUSE:
             await listeners[0].aclose()
             raise

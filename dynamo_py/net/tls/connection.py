@@ -111,12 +111,14 @@ class HandshakeTurns:
         """Raise `HandshakeRefused` if the queue is too long, or if ``host`` has failed too
         often."""
         now_s = self._monotonic()
+        # Estimate the queue as the number of new handshakes times the duration of one turn.
         turn_s = max(self._turn_s, now_s - self._turn_start_s)  # The current turn may be longer.
         if self._new and self._new * turn_s > self.queue_s:
             raise HandshakeRefused("more TLS handshakes arrive than this node can do in time")
         self._refuse_failing(host, now_s)
 
     def _refuse_failing(self, host: str, now_s: float) -> None:
+        """Raise `HandshakeRefused` if ``host`` has about `FAILED_MAX` unexpired failures."""
         if self._failures_expire_s.get(host, now_s) - now_s > FAILED_S * (FAILED_MAX - 1):
             raise HandshakeRefused(f"too many TLS handshakes with {host} have failed just now")
 
@@ -160,16 +162,19 @@ class HandshakeTurns:
             self._new -= 1
 
     async def _step(self, session: TlsSession, data: bytes) -> bool:
+        """Run one step of a handshake, in a thread if recent steps were slow."""
         async with self._steps:
             if self._step_s >= LONG_STEP_S:
                 return await self._offload(partial(self._measured, session, data))
             await event_loop().yield_to_requests()
             advanced = outcome.capture(self._measured, session, data)
-            # Sending the reply, or closing the connection, takes as long as the step itself.
+            # Sending the reply, or closing the connection, takes as long as the step itself. So let
+            # requests go first again, even if the step has failed, and only then return or raise.
             await event_loop().yield_to_requests()
             return advanced.unwrap()
 
     def _measured(self, session: TlsSession, data: bytes) -> bool:
+        """Run one step of a handshake. If it is the first step, record its duration."""
         is_first, started_s = not session.has_advanced, self._monotonic()
         try:
             return session.advance(data)
@@ -234,6 +239,7 @@ class TlsConnection:
             await self._carrier.send_all(last)
         if failure is not None:
             raise failure
+        # Data may have arrived together with the end of the handshake.
         self._ready = session.decrypt(b"")
 
     @property
@@ -298,6 +304,7 @@ class TlsConnection:
             if plain := decrypt(data):
                 take(plain)
             if session.has_ended:
+                # The underlying connection is still open, so only an exception ends its loop.
                 raise _Ended
 
         if not session.has_ended:
@@ -381,7 +388,11 @@ class AcceptedConnection:
         return self._actual.may_contain(text)
 
     def receive_now(self, max_bytes: int) -> bytes:
-        """See `dynamo_py.runtime.environment.Connection.receive_now`."""
+        """See `dynamo_py.runtime.environment.Connection.receive_now`.
+
+        If the bytes start a TLS handshake, they are kept for `_receive_first`, and ``b""`` is
+        returned.
+        """
         first = self._carrier.receive_now(max_bytes)
         if first and first[0] == HANDSHAKE:
             try:
@@ -392,6 +403,7 @@ class AcceptedConnection:
                 raise
             self._first = first
             return b""
+        # Once plain text has arrived, the connection is known not to use TLS.
         self._is_known = bool(first)
         return first
 
@@ -420,6 +432,7 @@ class AcceptedConnection:
 
         Raises `NodeUnavailable` if the handshake fails.
         """
+        # `_first` holds the start of a TLS handshake if `receive_now` has already read it.
         is_new = not self._first
         first = self._first or await self._carrier.receive_some(max_bytes)
         self._first, self._is_known = b"", True

@@ -78,6 +78,7 @@ class TlsSession:
         Afterwards, send the result of `outgoing`, even if this method raised `ProtocolError`.
         Raises `HandshakeRefused` if the other side is too busy for another handshake.
         """
+        # A client's background thread must not enter OpenSSL while the process exits.
         if process_exit.is_near:
             process_exit.end_thread()
         if not self._has_received and data:
@@ -152,6 +153,7 @@ class TlsSession:
         try:
             while not self.has_ended:
                 pieces.append(read(RECORD_BYTES))
+                # An empty read means that the other side has sent its close notification.
                 self.has_ended = not pieces[-1]
                 if not incoming.pending:  # Another `read` would only raise, which is slow.
                     break
@@ -191,7 +193,7 @@ class TlsSession:
             self._unsent = self._unsent[send(self._unsent) :]
             if self._unsent:
                 return 0
-            done = 1
+            done = 1  # The unsent bytes included the first byte of `data`.
         if size_bytes > PIECE_BYTES:
             data = memoryview(data)
         while done < size_bytes:
@@ -215,6 +217,7 @@ class TlsSession:
         """Return the TLS close notification, which should be sent before closing the connection."""
         if self._unsent:  # A notification in the middle of a record would be unreadable.
             return b""
+        # `unwrap` writes the notification, and then raises because the reply has not arrived.
         with suppress(ssl.SSLError, ValueError):
             self._object.unwrap()
         return self._outgoing.read()
@@ -231,9 +234,11 @@ class TlsSession:
     # --- errors ----------------------------------------------------------------------------------
 
     def _failure(self, error: ssl.SSLError) -> DynamoError:
+        """Translate an error of the `ssl` module into an error that says how to fix the problem."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return ProtocolError(self._why_not_trusted(error))
         reason = error.reason or ""
+        # A node sends this alert if it is too busy for another handshake (see `REFUSAL`).
         if "ALERT_INTERNAL_ERROR" in reason:
             return HandshakeRefused(
                 f"{self._remote} has too many TLS handshakes to do, or a fault: try again"

@@ -49,6 +49,7 @@ def keep_out_of(module: dict[str, Any]) -> None:
 
 
 def _wait_for_threads(module: dict[str, Any]) -> None:
+    """Tell background threads to end, and wait until no thread runs a function of ``module``."""
     global is_near
     is_near = True
     clock, pause = RealClock(), threading.Event()
@@ -58,6 +59,7 @@ def _wait_for_threads(module: dict[str, Any]) -> None:
         if not any(_is_in(module, frame) for frame in frames.values()):
             return
         del frames
+        # The event is never set, so this only sleeps.
         pause.wait(0.001)
 
 

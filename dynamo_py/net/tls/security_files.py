@@ -92,7 +92,9 @@ def read_objects(path: Path, kind: str) -> FileObjects:
     content = _read(path)
     if _DER_START.match(content):
         objects = list(_split_der(path, content))
-        return FileObjects(objects, b"".join(_pem(kind, each) for each in objects), False)
+        return FileObjects(
+            objects, b"".join(_pem(kind, each) for each in objects), is_plain_pem=False
+        )
     text = _as_utf_8(path, content)
     # Bytes that were appended to a UTF-16 file decode to arbitrary characters.
     if _BINARY.search(text) or (content.startswith(_UTF_16_MARKS) and not text.isascii()):
@@ -101,6 +103,7 @@ def read_objects(path: Path, kind: str) -> FileObjects:
             " PEM in UTF-8"
         )
     blocks = list(_BLOCK.finditer(text))
+    # Any trace of PEM outside the complete blocks belongs to a truncated block.
     if _BLOCK_REMAINS.search(_BLOCK.sub(b"\n", text)):
         raise InvalidRequest(f"{path} has an incomplete PEM block: copy the whole file again")
     objects = [_decode(path, block) for block in blocks if _is_wanted(path, block, kind)]
@@ -110,6 +113,7 @@ def read_objects(path: Path, kind: str) -> FileObjects:
     # Explanatory text comes before its block, so text after the last list is a failed download.
     if kind == REVOCATION_LIST and _NOT_A_COMMENT.search(text[blocks[-1].end() :]):
         raise InvalidRequest(f"{path} ends with text that is not a revocation list")
+    # OpenSSL finds a block only if the original file has its BEGIN marker on a line of its own.
     is_plain = len(_BEGIN_LINE.findall(content.removeprefix(codecs.BOM_UTF8))) == len(blocks)
     return FileObjects(objects, text if text.endswith(b"\n") else text + b"\n", is_plain)
 
@@ -137,6 +141,7 @@ def _split_der(path: Path, content: bytes) -> Iterator[bytes]:
     while content[start:].strip():
         if not _DER_START.match(content, start):
             raise InvalidRequest(f"{path} begins as DER, but has other data at byte {start}")
+        # An object starts with a tag byte and a length byte. `body` is the offset of its content.
         body, length = start + 2, content[start + 1]
         if length > 0x80:  # In the long form, this byte gives the size of the length field.
             body += length - 0x80
