@@ -46,6 +46,8 @@ def encode_in_segments(
 
     ``with_value`` builds the object that contains the value, and ``encode`` encodes that object.
     """
+    # Encode the object with only the value's MessagePack header in place of the value. The value
+    # then belongs directly after that header.
     head = msgspec.Raw(bytes((_LARGE_HEAD,)) + len(value).to_bytes(4, "big"))
     envelope = encode(with_value(head))
     if len(envelope) >= LARGE_VALUE_BYTES:  # `find_large` might find a second large value instead.
@@ -99,6 +101,7 @@ def find_large(
         elif 0xA0 <= kind < 0xC0:  # A short string (fixstr).
             at += 1 + (kind & 0x1F)
         elif 0xC0 <= kind < 0xE0:
+            # The types whose sizes are in `_SIZES`.
             fixed_bytes, length_bytes = _SIZES[kind - 0xC0]
             at += fixed_bytes + int.from_bytes(data[at + 1 : at + 1 + length_bytes], "big")
         else:  # A small integer, or the header of a short array or map.

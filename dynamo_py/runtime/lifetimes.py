@@ -31,7 +31,9 @@ async def background() -> AsyncIterator[trio.Nursery]:
                 raise
             except BaseException as error:
                 if _has_cancellation(error):
-                    # The cancelled scope must catch it, and that may be this nursery's scope.
+                    # The group contains a `Cancelled`, which must reach the scope that was
+                    # cancelled. That may be this nursery's own scope, so the group cannot be held
+                    # back.
                     raise
                 body_error = error
             nursery.cancel_scope.cancel()

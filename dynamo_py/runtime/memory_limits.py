@@ -124,6 +124,7 @@ def _limits_of_groups(root: Path, own_groups: Path) -> Iterator[_Limit]:
     except OSError:
         return  # This system is not Linux.
     for line in lines:
+        # A line is "id:controllers:path". The line for cgroups v2 names no controllers.
         _, controllers, path = line.split(":", 2)
         if not controllers:
             yield from _limits_up_to(root, path, _VERSION_2)
@@ -146,6 +147,8 @@ def _limits_up_to(root: Path, path: str, files: _GroupFiles) -> Iterator[_Limit]
 
 
 def _limit_of_group(group: Path, max_bytes: int, files: _GroupFiles, advice: str) -> _Limit:
+    """Return a cgroup's limit. Its usage excludes the memory that the kernel can reclaim."""
+
     def used_bytes() -> int:
         used = int((group / files.used).read_text())
         for line in (group / "memory.stat").read_text().splitlines():

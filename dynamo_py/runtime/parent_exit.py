@@ -28,6 +28,7 @@ def terminate_with_parent(parent: int) -> bool:
             threading.Thread(target=_watch, args=(parent,), name="parent", daemon=True).start()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    # The parent may have exited before the signal was arranged.
     return os.getppid() == parent
 
 

@@ -121,7 +121,9 @@ class EventLoop(trio.abc.Instrument):
                     await trio.sleep(POLL_S)
                 else:
                     await trio.lowlevel.wait_readable(selector)
-                if not phases.readable:  # Otherwise the read phase might never finish.
+                # Look for new input only after all earlier input has been read. Otherwise the read
+                # phase might never finish.
+                if not phases.readable:
                     self._poll(0)
         finally:
             self._selector.close()
@@ -153,7 +155,8 @@ class EventLoop(trio.abc.Instrument):
 
     def _poll_while_trio_is_idle(self) -> bool:
         """Wait for sockets until trio needs a turn. Return whether a socket is readable."""
-        # One of the woken tasks is the loop's own.
+        # Trio is idle if the only woken task is the loop's own, and no task waits for an event that
+        # only trio sees.
         if self._idleness.tasks_woken <= 1 and not self.waiting_in_trio:
             left_s = self._idleness.next_turn_s - self._now_s()
             if left_s > 0:
@@ -220,6 +223,7 @@ class EventLoop(trio.abc.Instrument):
 
     def notify_closing(self, file: int) -> None:
         """Stop reading ``file`` before it is closed. `read_each` raises `ClosedResourceError`."""
+        # Only a file that was passed to `watch` has a finisher. No task waits for such a file.
         if file in self._finishers:
             del self._finishers[file]
             self.phases.discard(self._readers[file])

@@ -98,6 +98,7 @@ class PhaseQueues:
         return bool(self.readable or self._to_begin)
 
     def _read(self) -> None:
+        """Call the readable readers, oldest first, until all are done or `PHASE_S` has passed."""
         ends_s = self._now_s() + PHASE_S
         readable = self.readable
         while readable:
@@ -108,6 +109,10 @@ class PhaseQueues:
                 return
 
     def _begin(self) -> None:
+        """Start the queued batches in order, until all are started or `PHASE_S` has passed.
+
+        Also update the average interval between two starts, which `begin_wait_s` uses.
+        """
         now_s = self._now_s()
         ends_s = now_s + PHASE_S
         while True:
@@ -115,6 +120,8 @@ class PhaseQueues:
                 interval_s = now_s - self._last_begin_s
                 self._begin_interval_s += (interval_s - self._begin_interval_s) / SMOOTHING
             queued = self._to_begin.popleft()
+            # Measure the next interval only if another batch is waiting, so that idle time is
+            # excluded.
             self._last_begin_s = now_s if self._to_begin else None
             self._call(*queued)
             if not self._to_begin or (now_s := self._now_s()) >= ends_s:
@@ -176,6 +183,7 @@ class PhaseQueues:
 
     def _call(self, reader: Reader | None, call: Callable[[], object]) -> None:
         """Run ``call``, and end ``reader`` if the call returns False or raises."""
+        # Without a live reader to end, an exception propagates to the event loop.
         if reader is None or reader.has_ended:
             call()
             return

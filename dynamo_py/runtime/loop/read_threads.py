@@ -44,6 +44,7 @@ class ReadThreads:
         if are_all_busy and len(self._threads) < READS_MAX:
             with suppress(OSError, RuntimeError, MemoryError):  # The process is at a limit.
                 self._add_thread()
+            # The read can wait for a busy thread, so it fails only if there is no thread at all.
             if not self._threads:
                 return False
         self._unfinished += 1
@@ -51,6 +52,7 @@ class ReadThreads:
         return True
 
     def _add_thread(self) -> None:
+        """Start one more thread. The first call also creates the pipe that wakes the event loop."""
         if self._pipe is None:
             self._pipe = os.pipe()
             os.set_blocking(self._pipe[0], False)
@@ -63,6 +65,7 @@ class ReadThreads:
         self._threads.append(thread)
 
     def _serve(self, pipe: int) -> None:
+        """Run queued reads in this thread until None is queued, and signal results on ``pipe``."""
         while job := self._queued.get():
             read, on_end = job
             read()
@@ -73,6 +76,7 @@ class ReadThreads:
                 os.write(pipe, b"\0")
 
     def _deliver(self) -> None:
+        """Call ``on_end`` for each finished read. Runs in the event loop, if the pipe has data."""
         assert self._pipe is not None
         with suppress(BlockingIOError):
             os.read(self._pipe[0], READS_MAX)
@@ -82,11 +86,12 @@ class ReadThreads:
             self._finished.popleft()()
 
     def _stop_threads(self) -> None:
+        """Drop the reads that have not started, and wait until all threads have ended."""
         with suppress(Empty):
             while True:
                 self._queued.get_nowait()
         for _ in self._threads:
-            self._queued.put(None)
+            self._queued.put(None)  # Each None ends one thread.
         while self._threads:
             self._threads.pop().join()
 

@@ -32,6 +32,7 @@ async def read_in_phases(
         trio.lowlevel.reschedule(task, result)
 
     def abort(raise_cancel: object) -> trio.lowlevel.Abort:
+        # If `read` itself has cancelled the task, let it finish, so that its exception is not lost.
         if reader is phases.current_reader:
             reader.is_cancelled = True
             return trio.lowlevel.Abort.FAILED

@@ -142,6 +142,7 @@ class Timers:
             heapq.heappop(heap)
 
     def _call_due(self, now: float) -> None:
+        """Run each callback that is due, and schedule the next step of its timer."""
         heap = self._heap
         while heap and heap[0][0] <= now:
             _, _, timer = heapq.heappop(heap)
@@ -151,6 +152,8 @@ class Timers:
             timer.next += 1
             if timer.next < len(timer.steps):
                 next_delay_s, _ = timer.steps[timer.next]
+                # The delays count from the creation of the timer, so the next step waits for the
+                # difference.
                 self._add(timer, next_delay_s - delay_s)
             try:
                 call()

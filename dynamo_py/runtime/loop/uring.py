@@ -44,6 +44,7 @@ def syncing_by_uring() -> Iterator[SyncFile | None]:
 
 
 def _ring() -> _Ring | None:
+    """Return an io_uring instance, or None if the package or the kernel does not provide one."""
     if not hasattr(os, "fdatasync"):  # `_sync` needs it.
         return None
     try:
@@ -124,6 +125,7 @@ class _Ring:
         """Handle the result of a sync. Called when the kernel reports a completion."""
         with suppress(BlockingIOError):  # The previous call has already read the notification.
             self._context.poll()
+        # Each completed operation appends its result to `_results`.
         while self._context.process_events():
             pass
         # Report the result here, because an exception in the operation's callback would be lost.
