@@ -123,6 +123,7 @@ class Authority:
         )
         others, own = self._split(former or b"")
         revoked = x509.RevokedCertificateBuilder(certificate.serial_number, self._now).build()
+        # If the certificate is already revoked, its existing entry in `own` wins.
         for each in ({revoked.serial_number: revoked} | own).values():
             builder = builder.add_revoked_certificate(each)
         signed = builder.sign(self._key, _hash_of(self._key))
@@ -155,6 +156,10 @@ class Authority:
         days: float,
         names: x509.SubjectAlternativeName | None,
     ) -> Signed:
+        """Generate a key, and sign a certificate for it that is valid for ``days``.
+
+        ``purposes`` is its extended key usage, and ``names`` are the hosts of a node.
+        """
         is_ed25519 = isinstance(self._key, ed25519.Ed25519PrivateKey)
         key = ed25519.Ed25519PrivateKey.generate() if is_ed25519 else new_key()
         issuer = self._certificate.subject
@@ -180,6 +185,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
+        # With negative ``days``, the certificate has already expired, and must start before that.
         .not_valid_before(min(now, now + timedelta(days=days)) - CLOCK_SKEW_MAX)
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

@@ -202,8 +202,9 @@ def read_revocation_lists(path: Path) -> RevocationLists:
     try:
         lists = [x509.load_der_x509_crl(each) for each in objects]
         revoked = frozenset(number for each in lists for number in _revoked_by(each))
+        # A delta list holds only recent changes, so its CA must also have a complete list here.
         complete = {_canonical(each.issuer) for each in lists if not _is_delta(each)}
-        partial = [each.issuer for each in lists if _canonical(each.issuer) not in complete]
+        only_delta = [each.issuer for each in lists if _canonical(each.issuer) not in complete]
         due_s: dict[str, float] = {}
         for each in lists:
             if (due := each.next_update_utc) is not None:
@@ -213,9 +214,9 @@ def read_revocation_lists(path: Path) -> RevocationLists:
         raise InvalidRequest(
             f"{path} has a revocation list that cannot be parsed: {error}"
         ) from error
-    if partial:
+    if only_delta:
         raise InvalidRequest(
-            f"{path} has only a delta list of {partial[0].rfc4514_string()}, which omits earlier"
+            f"{path} has only a delta list of {only_delta[0].rfc4514_string()}, which omits earlier"
             " revocations: add the complete list to the file"
         )
     return RevocationLists(revoked, tuple(due_s.items()))

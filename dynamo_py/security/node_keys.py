@@ -121,6 +121,7 @@ def _test_handshake(
 
     This detects a bad certificate when it is loaded, before other nodes fail to connect.
     """
+    # Connect by a name that the certificate covers. A wildcard is replaced by an arbitrary label.
     fitting = [host.replace("*", "any") for host in hosts if fits_a_host(host)]
     if not fitting:
         found = f" but {', '.join(hosts)}, which fits none" if hosts else ""
@@ -131,6 +132,7 @@ def _test_handshake(
     client = TlsSession(connecting, remote=remote, host=fitting[0])
     server = TlsSession(accepting, remote=remote)
     try:
+        # These four steps complete a TLS 1.3 handshake, in which each side checks the other.
         client.advance()
         server.advance(client.outgoing())
         client.advance(server.outgoing())

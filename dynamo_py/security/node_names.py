@@ -64,7 +64,8 @@ def names_in_force(
     source = "security.node_names"
     if not names:
         names, source = read_names(directory), str(directory / NODE_NAMES)
-        # A release without support for node names has renewed the certificate, and dropped its URI.
+        # The file lists a URI, but this node's certificate has none. A release without support for
+        # node names has then renewed the certificate and dropped its URI, so no name is required.
         if names.isdisjoint(own) and _has_uri(names) and not _has_uri(own):
             return frozenset()
     if names and names.isdisjoint(own):

@@ -202,6 +202,7 @@ class NodeSecurity:
             return "was revoked"
         if certificate.expires_s * 1000 <= self._wall_ms():
             return "has expired"
+        # Remember the earliest expiry, so that `run` checks the connections again before it.
         self._next_expiry_s = min(self._next_expiry_s, certificate.expires_s)
         return ""
 
@@ -272,17 +273,21 @@ class NodeSecurity:
         if stamps == self.keys.stamps:
             self._broken, self._why_broken = None, ""
             return
+        # A file's stamp is its inode, time and size, or all zeros if the file is missing.
         is_removed = any(
             any(before) and not any(now)
             for before, now in zip(self.keys.stamps, stamps, strict=True)
         )
         if is_removed and stamps != self._broken:
-            # Tools such as install(1) remove a file before they write its replacement.
+            # Tools such as install(1) remove a file before they write its replacement, so wait for
+            # the next check.
             self._broken = stamps
             return
         try:
             self._keys = read_keys(directory, self._config.node_names)
         except InvalidRequest as error:
+            # Report the error once, and only if the files have not changed since the previous
+            # check.
             if stamps == self._broken and error.message != self._why_broken:
                 self._why_broken = error.message
                 log.error("new certificates cannot be used", reason=error.message)
@@ -341,12 +346,12 @@ class NodeSecurity:
         if self._keys is None:
             return {}
         outdated = self._keys.lists.warnings(self._wall_ms() / 1000)
-        first: dict[str, float] = {"revocation_lists_outdated": len(outdated)}
+        metrics: dict[str, float] = {"revocation_lists_outdated": len(outdated)}
         for validity in self._keys.validities:
             name = "authority" if validity.is_authority else "certificate"
             metric = f"{name}_expires_timestamp_seconds"
-            first[metric] = min(validity.expires_s, first.get(metric, validity.expires_s))
-        return first
+            metrics[metric] = min(validity.expires_s, metrics.get(metric, validity.expires_s))
+        return metrics
 
     def _warn_of_expiry(self) -> None:
         """Log warnings about expiring certificates and outdated revocation lists.
@@ -360,6 +365,8 @@ class NodeSecurity:
             if reason not in before:
                 log.warning("revocation list out of date", reason=reason)
         for validity in self.keys.validities:
+            # The thresholds are in descending order, so the last one that was passed is the most
+            # urgent.
             passed = [days for days in (*WARNED_DAYS, 0) if validity.days_left(now_s) < days]
             if not passed:
                 continue
@@ -399,6 +406,7 @@ class _SecureTransport:
             if mode == "required" or not isinstance(error, NoTls):
                 log.warning("no secure connection", address=address, reason=error.message)
                 raise NodeUnavailable(error.message) from error
+        # The mode is "optional" and the other side has no TLS, so fall back to plain text.
         return await self._plain.connect(address)
 
     async def look_up(self, address: str) -> Sequence[str]:
@@ -408,11 +416,13 @@ class _SecureTransport:
         # Links look up every address that they dial, even IP addresses.
         if not has_host_name(address):
             return found
+        # Replace the IP addresses that were remembered for this name.
         others = {other: name for other, name in self._names.items() if name != address}
         self._names = others | dict.fromkeys(map(numeric_address, found), address)
         return found
 
     async def _connect_tls(self, address: str) -> TlsConnection:
+        """Connect with TLS. If the handshake with an IP address fails, retry by host name."""
         await self._turns.wait()
         connecting = self._security.keys.connecting
         try:
@@ -427,7 +437,8 @@ class _SecureTransport:
     async def _checked(self, connection: TlsConnection) -> Connection:
         """Return the connection if the node's certificate is valid, or raise `ProtocolError`."""
         shown = self._security.read_certificate(connection.certificates)
-        # The other side closes the connection when this node's certificate expires.
+        # The other side closes the connection when this node's certificate expires, so the
+        # connection lasts only until the earlier of the two expiry times.
         expires_s = min(shown.expires_s, self._security.keys.expires_s)
         connection.certificate = shown._replace(expires_s=expires_s)
         try:
