@@ -83,6 +83,7 @@ class _Handler(logging.StreamHandler[TextIO]):
         now_s = self.monotonic()
         if not self._repeated.hold_back(message, facts, kept, now_s):
             if facts != ():
+                # First write the held-back lines with the same fields, to keep the lines in order.
                 self._write(self._repeated.earlier(facts, now_s))
             super().emit(record)
 
@@ -155,7 +156,10 @@ def set_logging(level: Level, format_: Format) -> None:
 
 
 def _kind_of(record: logging.LogRecord) -> tuple[Hashable, Hashable]:
-    """Return a record's message, and the fields that distinguish records with the same message."""
+    """Return a record's message, and the fields that distinguish records with the same message.
+
+    Numeric fields are left out, so lines that differ only in a count or a duration are repeats.
+    """
     source = record.name, record.levelno
     if not hasattr(record, "event"):  # The record comes from another library.
         return (*source, str(record.msg)), record.getMessage()

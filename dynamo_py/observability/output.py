@@ -87,6 +87,8 @@ class Output(io.RawIOBase):
             self._reset()
         line = bytes(data)
         with self._changed:
+            # An integer at the end of the queue counts lines that were dropped since an overflow.
+            # Until half of the buffer is free, further lines are dropped and added to that count.
             has_lost = bool(self._pending) and isinstance(self._pending[-1], int)
             bytes_max = PENDING_BYTES_MAX // 2 if has_lost else PENDING_BYTES_MAX
             if self._pending and self._pending_bytes + len(line) > bytes_max:
@@ -104,6 +106,7 @@ class Output(io.RawIOBase):
         """Try again to report any lost lines that have not been reported yet. Does not block."""
         if self._process == process_id() and self._unreported and not self._has_thread:
             with self._changed:
+                # A count of 0 adds no lost lines, but makes the writer retry the report.
                 self._pending.append(0)
                 self._start_writer()
 
@@ -141,7 +144,10 @@ class Output(io.RawIOBase):
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def _write_all(self, *, may_block: bool = True) -> None:
-        """Write all pending lines. Unless ``may_block`` is set, drop lines that would block."""
+        """Write all pending lines. Unless ``may_block`` is set, drop lines that would block.
+
+        Before each line, report the number of lines that were lost since the last report.
+        """
         while (line := self._next()) is not None:
             try:
                 if self._unreported:
@@ -150,7 +156,8 @@ class Output(io.RawIOBase):
                     self._unreported -= lost
                 self._write_now(line, may_block=may_block)
             except OSError:
-                if line:
+                # Empty bytes only stand in for lost lines, which have been counted already.
+                if line != b"":
                     self._unreported += self._count_lost(line)
 
     def _next(self) -> bytes | None:
@@ -170,6 +177,7 @@ class Output(io.RawIOBase):
 
     def _write_now(self, line: bytes, *, may_block: bool) -> None:
         """Write ``line``, waiting for the reader if ``may_block`` is set. Raises `OSError`."""
+        # If an earlier write failed in the middle of a line, end that line first.
         rest = memoryview(b"\n" + line if self._is_partial_line and line else line)
         # Use poll, because other processes share the descriptor and may have made it non-blocking.
         poll = select.poll()
@@ -178,6 +186,7 @@ class Output(io.RawIOBase):
             if not poll.poll(None if may_block else 0):
                 raise BlockingIOError
             with suppress(BlockingIOError):
+                # A pipe that `poll` reports as writable accepts `PIPE_BUF` bytes without blocking.
                 written_bytes = os.write(self._file, rest[: select.PIPE_BUF])
                 rest = rest[written_bytes:]
                 self._is_partial_line = bool(rest)
@@ -191,6 +200,7 @@ def write_in_threads() -> None:
     """
     for name, file in (("stdout", 1), ("stderr", 2)):
         stream = getattr(sys, name)
+        # Python sets the stream to None if its descriptor was closed when the process started.
         if stream is None:
             _reserve_descriptor(file)
         elif output_of(stream) is None and _descriptor_of(stream) == file:
@@ -205,6 +215,7 @@ def write_in_threads() -> None:
             setattr(sys, name, text)
             # With ``stty tostop``, a terminal would suspend a background process that writes to it.
             signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    # Register the handler only once, however often this function is called.
     atexit.unregister(finish_output)
     atexit.register(finish_output)
 

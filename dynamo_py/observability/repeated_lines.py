@@ -57,12 +57,14 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
 
         `due` later returns a summary of the lines that were held back.
         """
+        # Beyond the limits, all further messages, or field values, share the key None.
         if message not in self._kinds and len(self._kinds) >= MESSAGES_MAX:
             message = None
         kinds = self._kinds.setdefault(message, {})
         if facts not in kinds and len(kinds) >= self.facts_max:
             facts = None
         kind = kinds.get(facts)
+        # The line is no repeat if its kind is new, or has paused with nothing held back.
         if kind is None or (not kind.count and now_s - kind.last_s >= self.pause_s):
             kinds[facts] = _Kind(line, now_s, now_s)
             return False

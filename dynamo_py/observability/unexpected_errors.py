@@ -59,6 +59,7 @@ class UnexpectedErrors:
         log.error("unexpected error", error=error, reason=f"{type(error).__name__}: {error}")
         if not self._recover():
             raise error
+        # Drop the traceback, whose frames would keep large values alive.
         without_frames(error)
 
     def metrics(self) -> dict[str, float]:
