@@ -484,6 +484,7 @@ def nearest_setting(unknown: str) -> str | None:
     """Return the setting whose name is most similar to ``unknown``, or None if none is close."""
     from difflib import get_close_matches
 
+    # A setting can be matched by its name without the section, or with "_" in place of the dot.
     names = {name.rpartition(".")[2]: name for name in SETTINGS}
     names |= {name.replace(".", "_"): name for name in SETTINGS}
     word = unknown.lower().replace("-", "_").rpartition(".")[2]
@@ -496,14 +497,16 @@ def _with_suggestion(unknown: str) -> str:
     near = nearest_setting(unknown)
     if near is None:
         return unknown
+    # If a top-level setting was written inside a section, say where it belongs.
     place = ", above the sections" if "." in unknown and "." not in near else ""
     return f"{unknown} (did you mean {near}{place}?)"
 
 
 def _label(name: str, origin: str) -> str:
+    """Return the label of the setting ``name``, whose ``origin`` is as in `NodeConfig.given`."""
     if not origin:
         return name
-    if "/" in origin:
+    if "/" in origin:  # The path of a file.
         return f"{name} in {origin}"
     return origin if is_named_alike(name, origin) else f"{origin} ({name})"
 

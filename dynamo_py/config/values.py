@@ -84,12 +84,13 @@ def parsed(text: str, kind: Any) -> Any:
     optional setting. Raises `InvalidRequest` if the text is not valid for the type.
     """
     info = inspect.type_info(kind)
-    if isinstance(info, inspect.UnionType) and text.lower() == "none":
+    if isinstance(info, inspect.UnionType) and text.lower() == "none":  # An optional setting.
         return None
     if isinstance(info, inspect.VarTupleType):
         if text.lower() == "none":
             return ()
-        # A list as `written` formats it. A bracket alone may start an address: ``[::1]:7701``.
+        # `written` formats a list as JSON. Check for the quote too, because a bracket alone may
+        # start an IPv6 address, as in ``[::1]:7701``.
         if text.startswith('["'):
             return converted(_from_json(text), kind)
         return tuple(part.strip() for part in text.split(",") if part.strip())
