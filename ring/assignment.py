@@ -46,13 +46,14 @@ class Move:
 def tokens_in(tokens: int) -> Iterator[int]:
     """Yield the tokens in a bitmask in ascending order."""
     while tokens:
-        lowest = tokens & -tokens
+        lowest = tokens & -tokens  # This keeps only the lowest set bit.
         yield lowest.bit_length() - 1
         tokens ^= lowest
 
 
 def next_token(tokens: int, cursor: int) -> int:
     """Return the first token in a non-empty bitmask, going clockwise from ``cursor``."""
+    # `x & -x` keeps only the lowest set bit of x. If no token is ahead, the search wraps around.
     ahead = tokens >> cursor
     if ahead:
         return cursor + (ahead & -ahead).bit_length() - 1
@@ -96,6 +97,7 @@ class Assignment:
         """Return all tokens that are less than ``spacing`` away from another token in
         ``tokens``."""
         found = 0
+        # Rotate the bitmask in both directions, because the ring wraps around.
         for distance in range(1, self.spacing):
             found |= tokens << distance | tokens >> (self.size - distance)
             found |= tokens >> distance | tokens << (self.size - distance)
@@ -182,6 +184,8 @@ class Assignment:
                 return [*moves, Move(node, self._choose_spare(spare, cursor))]
             if direct:
                 return None
+            # No spare token fits, so try to take a token from another node, which then needs a new
+            # one.
             for giver in range(len(self.owned)):
                 options = 0 if giver in done else self.owned[giver] & takeable
                 if not options:
@@ -208,6 +212,7 @@ class Assignment:
 
     def _takeable(self, node: int, domains: Domains, moves: list[Move]) -> int:
         """Return the tokens that ``node`` could take without a clash after ``moves``."""
+        # `owned` becomes the set of tokens that the node's failure domain owns after the moves.
         domain = domains[node]
         owned = 0
         for other, tokens in enumerate(self.owned):

@@ -195,11 +195,11 @@ def _claim_by_machine(
 
     The first node of a machine represents the machine in the claim.
     """
-    first = {node: nodes[0] for nodes in machines.values() for node in nodes}
+    representative = {node: nodes[0] for nodes in machines.values() for node in nodes}
     weights = {nodes[0]: sum(claimants[n].weight for n in nodes) for nodes in machines.values()}
     owners = list(
         claim(
-            [first.get(owner, owner) for owner in present],
+            [representative.get(owner, owner) for owner in present],
             {node: Claimant(weight, claimants[node].zone) for node, weight in weights.items()},
             replicas,
             prefers_own_zone=prefers_own_zone,
@@ -207,15 +207,17 @@ def _claim_by_machine(
     )
     for nodes in machines.values():
         tokens = [token for token, owner in enumerate(owners) if owner == nodes[0]]
+        # Each node appears once per unit of weight, so that equal parts of this list follow the
+        # weights.
         by_weight = [node for node in nodes for _ in range(claimants[node].weight)]
         # With exactly N machines, each machine holds all keys, so its nodes get equal arcs of the
         # ring. With more machines, a node's data depends on its tokens, so the nodes get equal
-        # numbers of tokens.
-        shared = [by_weight[token * len(by_weight) // len(owners)] for token in tokens]
-        if len(machines) > replicas or len(set(shared)) < len(nodes):
+        # numbers of tokens instead. The same applies if some node's arc would contain no token.
+        new_owners = [by_weight[token * len(by_weight) // len(owners)] for token in tokens]
+        if len(machines) > replicas or len(set(new_owners)) < len(nodes):
             ranks = range(len(tokens))
-            shared = [by_weight[rank * len(by_weight) // len(tokens)] for rank in ranks]
-        for token, node in zip(tokens, shared, strict=True):
+            new_owners = [by_weight[rank * len(by_weight) // len(tokens)] for rank in ranks]
+        for token, node in zip(tokens, new_owners, strict=True):
             owners[token] = node
     return tuple(owners)
 
@@ -293,6 +295,7 @@ def _claim_once(
     replicas: int,
     prefers_own_zone: bool,
 ) -> tuple[Node, ...]:
+    """Run one pass of the strategies in the module docstring, and return the new owners."""
     weights = {node: claimant.weight for node, claimant in claimants.items()}
     weighted_count = sum(weight > 0 for weight in weights.values())
     is_by_zone = prefers_own_zone and weighted_count >= OWN_ZONE_NODES_MIN
@@ -300,6 +303,7 @@ def _claim_once(
     if is_by_zone:
         labels = {node: claimant.zone for node, claimant in claimants.items()}
         quotas = kept_within_zones(quotas, present, weights, labels)
+    # The number of tokens that their owners hold beyond their quotas.
     forced_moves = (Counter(present) - Counter(quotas)).total()
     if len(quotas) <= replicas:
         if not forced_moves:
@@ -318,6 +322,7 @@ def _claim_once(
         forced_moves=forced_moves,
     )
     best = _best_assignment(task)
+    # The first rule separates zones if there are at least N zones, and otherwise nodes.
     zones = task.separations[0].domains
     has_one_zone_per_replica = len(set(zones)) == replicas
     if has_one_zone_per_replica and 1 < replicas < len(nodes):
@@ -341,6 +346,10 @@ def _best_assignment(task: _Task) -> Assignment:
 
 
 def _limit_copies(task: _Task, assignment: Assignment, zones: list[str]) -> None:
+    """Apply `limit_copies` if there are several zones, and at least one has several nodes.
+
+    ``zones`` holds the zone of each node.
+    """
     numbers = {zone: number for number, zone in enumerate(dict.fromkeys(zones))}
     if 1 < len(numbers) < len(zones):
         apart = [each.domains for each in task.separations if any(each.enforced)]
@@ -369,6 +378,7 @@ def _separations(
         # With exactly N zones, only one order of the zones has no clashes. Maintaining that order
         # would cost up to twice the moves on every change, and preference lists skip a zone that
         # already has a primary anyway.
+        # A zone, or a node, can be free of clashes only if it owns at most 1/N of the tokens.
         enforced = len(numbers) > replicas and max(zone_quotas) * replicas <= size
         separations.append(_Separation(zones, (enforced,) * len(nodes)))
     enforced_by_node = tuple(
@@ -389,6 +399,7 @@ def _candidates(task: _Task) -> Iterator[Assignment]:
         assignment = task.assignment()
         _meet_quotas(task, assignment, uneven=uneven)
         yield assignment
+    # Last, run the shortest-path search for the first rule that is enforced and has a result.
     for separation in task.separations:
         if not all(separation.enforced):
             continue
@@ -424,7 +435,10 @@ def _meet_quotas(task: _Task, assignment: Assignment, *, uneven: bool) -> None:
 def _cover_deficits(
     assignment: Assignment, nodes: list[Node], separations: list[_Separation], uneven: bool
 ) -> None:
-    """Give tokens to the nodes below their quota, always serving the largest deficit first."""
+    """Give tokens to the nodes below their quota, always serving the largest deficit first.
+
+    With ``uneven``, the distance between a node's new tokens varies.
+    """
     size = assignment.size
     deficits = [
         max(0, quota - count)
@@ -450,6 +464,7 @@ def _take_token(
     assignment: Assignment, separations: list[_Separation], receiver: int, cursor: int
 ) -> int:
     """Give ``receiver`` one more token, without a clash if possible, and return that token."""
+    # Try the rule for zones first. A rule that is not enforced allows no extra moves.
     for separation in separations:
         direct = not separation.enforced[receiver]
         chain = assignment.find_chain(receiver, separation.domains, cursor, direct=direct)
@@ -468,7 +483,8 @@ def _repair(assignment: Assignment, separation: _Separation) -> None:
         progress = False
         failures = 0
         for token in tokens_in(separation.clashing(assignment)):
-            if not separation.clashing(assignment) >> token & 1:
+            still_clashes = separation.clashing(assignment) >> token & 1
+            if not still_clashes:
                 continue  # An earlier repair removed this clash too.
             if _exchange(assignment, separation.domains, token):
                 progress = True
@@ -494,12 +510,14 @@ def _exchange(assignment: Assignment, domains: Domains, token: int) -> bool:
 
 def _reorder_around(assignment: Assignment, domains: Domains, token: int) -> bool:
     """Try to remove a clash by reordering the owners around ``token``. Return True on success."""
+    # `reach` is the greatest distance at which two tokens clash.
     size, reach = assignment.size, assignment.spacing - 1
     owners = assignment.complete_owners()
     for length in SEGMENT_LENGTHS:
         if length + 2 * reach > size:
             return False
         start = token - length // 2
+        # The owners of the segment, with the tokens on each side that can clash with it.
         nearby = [owners[(start + offset) % size] for offset in range(-reach, length + reach)]
         segment = nearby[reach : reach + length]
         reordered = reorder(

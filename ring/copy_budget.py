@@ -48,7 +48,7 @@ class _CopyCounter:
         self.owners = assignment.complete_owners()
         self._zones = zones
         self._replicas = assignment.spacing
-        self._per_zone_max = -(-self._replicas // len(set(zones)))
+        self._per_zone_max = -(-self._replicas // len(set(zones)))  # Rounded up.
         self._walk_max = min(assignment.size, WALK_PER_REPLICA_MAX * self._replicas)
 
     def of_move(self, token: int, giver: int, receiver: int) -> _Copies:
@@ -96,6 +96,7 @@ def limit_copies(
         for token in tokens_in(assignment.moved)
         if (giver := assignment.initial[token]) is not None
     ]
+    # The number of copies above the budget. The most expensive moves are replaced first.
     excess = sum(cost for cost, _ in moves) - forced_moves * replicas * COPIES_PERCENT_MAX // 100
     for cost, token in sorted(moves, reverse=True):
         if excess <= 0 or cost <= replicas:
@@ -119,7 +120,11 @@ def _has_rare_zone(assignment: Assignment, zones: Domains) -> bool:
 def _give_cheaper(
     assignment: Assignment, counter: _CopyCounter, apart: Sequence[Domains], token: int, wanted: int
 ) -> int:
-    """Replace ``token`` with one that costs about ``wanted``. Return the number of copies saved."""
+    """Replace ``token`` with one that costs about ``wanted``. Return the number of copies saved.
+
+    The token returns to its giver, which gives the receiver one of its other tokens instead. The
+    cost of a move is the number of replicas that it copies.
+    """
     owners = counter.owners
     replicas = assignment.spacing
     giver = assignment.initial[token]
@@ -135,11 +140,14 @@ def _give_cheaper(
     receiver = owners[token]
     owners[token] = giver
     others = (at for at in tokens_in(assignment.owned[giver]) if assignment.initial[at] == giver)
+    # The token itself stays an option, in case no other token is better.
     options = token, *islice((at for at in others if fits(at, receiver)), OPTIONS_MAX)
     costs = {at: counter.of_move(at, giver, receiver) for at in options}
 
     def rank(at: int) -> tuple[int, int, int]:
-        # Even fewer copies are no gain, because the receiver would not get its share.
+        # All costs up to `wanted` rank equally, because with even fewer copies the receiver would
+        # not get its share. Ties go to the fewest copies to third nodes, and then to the most
+        # copies.
         return max(wanted, costs[at].total), costs[at].to_third_nodes, -costs[at].total
 
     best = min(options, key=rank)

@@ -104,6 +104,7 @@ class PreferenceLists:
         if self._zones != later._zones:
             # A small zone's new node can change a list from anywhere on the ring.
             return candidates
+        # A list can differ only if its walk has passed a token that changed owner.
         differing = []
         for partition in candidates:
             known = self._lists[partition]
@@ -117,8 +118,8 @@ class PreferenceLists:
         Unlike `after`, this does not compare the owners of all tokens.
         """
         later = PreferenceLists(self.ring.flip(token, receiver))
-        is_local = self._has_same_domains(later)
-        partitions = self.reaching([token]) if is_local else range(self.ring.partitions)
+        has_same_domains = self._has_same_domains(later)
+        partitions = self.reaching([token]) if has_same_domains else range(self.ring.partitions)
         return {partition: later.of_partition(partition) for partition in partitions}
 
     def reaching(self, tokens: Collection[int]) -> Sequence[int]:
@@ -228,6 +229,7 @@ class PreferenceLists:
         old, new = self.ring, later.ring
         if _without_owners(old) == _without_owners(new):
             return True
+        # Nodes have joined or left, or labels have changed. Compare only what the walks depend on.
         return (
             self._rounds == later._rounds
             and self._zones.keys() == later._zones.keys()
@@ -236,6 +238,7 @@ class PreferenceLists:
         )
 
     def _compute(self, partition: int) -> PreferenceList:
+        """Compute and cache a list. If it equals the previous ring's list, reuse that object."""
         found = self._spread_over_zones(partition) if self._zones else self._in_rounds(partition)
         earlier = None if self._earlier is None else self._earlier[partition]
         if earlier == found:
@@ -251,6 +254,8 @@ class PreferenceLists:
         for count in self._rounds:
             chosen: dict[Zone | Machine, Node] = {}
             for steps, token in enumerate(self._clockwise_from(partition)):
+                # Each round starts again at the partition, so record a token only on its first
+                # visit.
                 if steps == len(walked):
                     walked.append(token)
                 owner = owners[token]
@@ -281,6 +286,7 @@ class PreferenceLists:
         # Use the same order as `_in_rounds`, so that the same primaries give an equal list.
         clockwise = sorted(distances, key=distances.__getitem__)
         machines = [ring.machine_of(node) for node in clockwise]
+        # A node's round is the number of earlier primaries that are on the same machine.
         round_of = {node: machines[:at].count(machines[at]) for at, node in enumerate(clockwise)}
         walked = islice(self._clockwise_from(partition), max(distances.values()) + 1)
         return PreferenceList(tuple(sorted(clockwise, key=round_of.__getitem__)), tuple(walked))
@@ -309,6 +315,7 @@ def _rounds(nodes_by_domain: Counter[Zone | Machine], primaries: int) -> tuple[i
     """
     rounds: list[int] = []
     while (missing := primaries - sum(rounds)) > 0:
+        # A domain still has a node to offer if it has more nodes than there were rounds so far.
         domains_with_nodes = sum(count > len(rounds) for count in nodes_by_domain.values())
         rounds.append(min(missing, domains_with_nodes))
     return tuple(rounds)

@@ -32,6 +32,7 @@ def reorder(
     steps, so it may miss a valid order.
     """
     search = _Search(segment, before, after, domains)
+    # Reordering changes at least two tokens.
     for changes in range(2, changes_max + 1):
         if search.extend(0, changes):
             return search.owners
@@ -67,6 +68,7 @@ class _Search:
         if at == len(self._segment):
             return self._fits_following_tokens()
         old = self._segment[at]
+        # The domains of the preceding tokens that are close enough to clash with this token.
         near = self._domains_before[at:]
         for node in self._choices[old] if changes_left else (old,):
             if self._steps_left <= 0:
@@ -86,6 +88,7 @@ class _Search:
         return False
 
     def _fits_following_tokens(self) -> bool:
+        """Return whether the end of the chosen order clashes with no token after the segment."""
         last = self._domains_before[len(self._segment) :]
         return not any(
             domain in last[distance:] for distance, domain in enumerate(self._domains_after)

@@ -70,11 +70,14 @@ class ReplicaLoads:
         return self._tokens[zone] == 1 << token
 
     def _give(self, token: int, giver: int, receiver: int) -> None:
+        """Move ``token`` from ``giver`` to ``receiver``, and update the loads in both zones."""
+        # In the giver's zone, the token's partitions pass to the owner of the zone's next token.
         zone = self._zones[giver]
         gap = self._gap(zone, token)
         self._tokens[zone] ^= 1 << token
         self._add(giver, -gap)
         self._add(self._next_owner(zone, token), gap)
+        # In the receiver's zone, the token takes its partitions from the owner of the next token.
         zone = self._zones[receiver]
         gap = self._gap(zone, token)
         self._add(self._next_owner(zone, token), -gap)
@@ -90,6 +93,7 @@ class ReplicaLoads:
     def _gap(self, zone: int, token: int) -> int:
         """Return the distance back to the zone's previous token, or the ring size if it has
         none."""
+        # `below` and `above` are bitmasks of the zone's tokens before and after `token`.
         below = self._tokens[zone] & ((1 << token) - 1)
         if below:
             previous = below.bit_length() - 1
@@ -133,7 +137,8 @@ def balance_replicas(assignment: Assignment, zones: Domains) -> None:
 
 def _improve(assignment: Assignment, loads: ReplicaLoads, zones: Domains, token: int) -> None:
     """Try a few swap partners for ``token``, and keep the first swap that evens out the loads."""
-    if not assignment.moved >> token & 1:
+    is_still_moved = assignment.moved >> token & 1
+    if not is_still_moved:
         return  # An earlier swap in this pass returned the token to its initial owner.
     size = assignment.size
     owner = assignment.owners[token]
@@ -154,6 +159,7 @@ def _improve(assignment: Assignment, loads: ReplicaLoads, zones: Domains, token:
         options &= ~(1 << other)
         if not _may_swap(assignment, token, other):
             continue
+        # `ReplicaLoads.swap` cannot take away a zone's only token.
         if any(loads.is_only_token(each, zone) for each in (token, other) for zone in set(zones)):
             continue
         before = loads.unevenness

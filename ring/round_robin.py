@@ -45,6 +45,7 @@ def round_robin(
     for first in range(min(slots, len(present))):
         slot_of = _slots_by_token(len(present), slots, first)
         sizes = [slot_of.count(slot) for slot in range(slots)]
+        # For each node, the number of tokens that it owns now in each slot.
         held = {node: [0] * slots for node in nodes}
         for slot, owner in zip(slot_of, present, strict=True):
             if owner in held:
@@ -54,6 +55,8 @@ def round_robin(
             for node, slot in zip(nodes, own_slots, strict=True):
                 if sizes[slot] > quotas[node]:
                     break
+                # A node keeps its tokens in its own slot, and those in shared slots up to its
+                # quota.
                 shared = sum(count for at, count in enumerate(held[node]) if at not in own_slots)
                 kept += held[node][slot] + min(shared, quotas[node] - sizes[slot])
             else:  # Each node's slot fits into its quota.
@@ -98,8 +101,10 @@ def _deal(
     # In shared slots, the current owners keep their tokens as far as their quotas allow.
     shared = [token for token, owner in enumerate(target) if owner is None]
     if len(present) > CONTIGUOUS_TOKENS_MAX:
-        # The next node gets this slot from one owner after another. If its first tokens were all in
-        # one half of the ring, the preference lists of the other half would be very long.
+        # The next node to join gets this slot from one owner after another. If its first tokens
+        # were all in one half of the ring, the preference lists of the other half would be very
+        # long. Sorting by the reversed bits of the index spreads each owner's tokens around the
+        # ring.
         bit_reversed_order = sorted(range(len(shared)), key=lambda at: f"{at:b}"[::-1])
         shared = [shared[at] for at in bit_reversed_order]
     for token in shared:

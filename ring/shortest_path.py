@@ -72,6 +72,7 @@ def cheapest_owners(
     if spacing < 2:
         return None
     distinct = sorted(set(domains))
+    # Count the transitions between states: all sequences of `spacing` different domains.
     transitions = len(distinct)
     for fewer in range(1, spacing):
         transitions *= max(0, len(distinct) - fewer)
@@ -117,6 +118,7 @@ class _Search:
         none."""
         for start in range(len(present) - spacing + 2):
             anchor = [owner for owner in present[start : start + spacing - 1] if owner is not None]
+            # The anchor is usable if all its tokens have owners, in different failure domains.
             if len({domains[owner] for owner in anchor}) == spacing - 1:
                 return cls(present, domains, start, anchor)
         return None
@@ -141,6 +143,7 @@ class _Search:
             for token, owner in enumerate(present)
         ]
         """The cost of giving each token to each node."""
+        # A state is the sequence of the failure domains of the last few tokens, which all differ.
         states = list(permutations(distinct, len(anchor)))
         numbers = {state: number for number, state in enumerate(states)}
         self._sources: list[list[int]] = [[] for _ in states]

@@ -59,6 +59,8 @@ def kept_within_zones(
         for node, weight in weights.items():
             for quota in allowed[node]:
                 if sign * (quota - adjusted[node]) > 0:
+                    # Rank by the distance from the exact share, then from the present number of
+                    # tokens.
                     beyond_share = sign * (quota * total - size * weight)
                     beyond_present = sign * (quota - counts[node])
                     ranked.append((beyond_share, beyond_present, node))
@@ -71,6 +73,7 @@ def kept_within_zones(
                 nodes.append(node)
         return nodes
 
+    # Lower one quota and raise another in pairs, so that the quotas keep their sum.
     for lowered, raised in zip(steps(-1), steps(1), strict=False):
         adjusted[lowered] -= 1
         adjusted[raised] += 1
