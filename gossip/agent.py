@@ -130,6 +130,8 @@ class Agent:
             self._malformed += 1
             return
         if message.cluster == self._cluster and self.member(message.sender.node):
+            # Record the time for each direct payload's topic, and under None for the message
+            # itself.
             times = dict.fromkeys((None, *message.sender.payloads), self._clock())
             self._received_at.setdefault(message.sender.node, {}).update(times)
         self._step(Received(message))
@@ -275,11 +277,12 @@ class Agent:
     # --- actions ------------------------------------------------------------------------
 
     def _step(self, event: Event) -> None:
+        """Pass ``event`` to the protocol, and perform the resulting actions in order."""
         self._actions.extend(self._swim.step(self._clock(), event))
         self._stepped.set()
         self._stepped = trio.Event()
         if self._is_performing:
-            return
+            return  # This call comes from a callback. The outer call performs the new actions.
         self._is_performing = True
         has_changes = False
         try:
@@ -288,6 +291,7 @@ class Agent:
                 self._perform(action)
                 if not isinstance(action, Send):
                     has_changes = True
+                # After the last action, notify the callbacks of `after_changes` once.
                 if has_changes and not self._actions:
                     has_changes = False
                     for callback in self._on_reported:
@@ -296,12 +300,14 @@ class Agent:
             self._is_performing = False
 
     def _perform(self, action: Action) -> None:
+        """Send a message, or report a change to the subscribers."""
         if isinstance(action, Send):
             payload = encode(action.message)
             self._bytes_sent += len(payload)
             self._send(action.address, payload)
             return
         if isinstance(action, MemberChanged) and action.before and not action.after:
+            # The member has been removed from the table.
             self._received_at.pop(action.before.node, None)
         for callback in tuple(self._subscribers):
             callback(action)

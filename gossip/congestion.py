@@ -67,10 +67,15 @@ class Congestion:
             del self._sent_at[next(iter(self._sent_at))]
 
     def record_ack(self, now: float, node: bytes, sequence: int) -> None:
-        """Record an ack from ``node``. It is ignored unless it answers a recorded ping."""
+        """Record an ack from ``node``. It is ignored unless it answers a recorded ping.
+
+        The congestion factor rises if the third slowest of the recent members needs more than the
+        configured ack timeout.
+        """
         if (sent_at := self._sent_at.pop((node, sequence), None)) is None:
             return
         measured, partners = self._measured, self._config.partners
+        # Reinserting the entry keeps the dictionary in the order of the latest acks.
         measured[node] = _measure(now - sent_at, measured.pop(node, None))
         if len(measured) > 2 * partners:
             del measured[next(iter(measured))]

@@ -55,6 +55,7 @@ class DirectPayloads:
         if (known := self._membership.table.get(node)) is None:
             return
         if known.state is not State.ALIVE:
+            # The sender is not considered alive, so its payloads become ordinary payloads at once.
             self._received.setdefault(node, {}).update(payloads)
             self.release(now, node)
             return

@@ -243,8 +243,10 @@ class FailureDetector:
     # --- probes -------------------------------------------------------------------------
 
     def _probe(self, now: float, target: Member) -> None:
+        """Ping ``target``, with timeouts that are extended by congestion or poor local health."""
         sequence, congestion = self._next_sequence(), self._membership.congestion
         factor = congestion.factor(now)
+        # Round trips are measured only in a large cluster, and only within this node's site.
         if self._membership.is_sparse and not self._membership.sites.is_far(target.node):
             congestion.record_ping(now, target.node, sequence)
             factor = congestion.probe_factor(now, target.node)
@@ -267,6 +269,7 @@ class FailureDetector:
                 self._probe_indirectly(sequence, probe)
 
     def _probe_indirectly(self, sequence: int, probe: Probe) -> None:
+        """Ping the target again, and ask a few other members to ping it too."""
         target = probe.target
         candidates = [
             peer
@@ -274,7 +277,8 @@ class FailureDetector:
             if peer.state is State.ALIVE and peer.node != target.node
         ]
         self._outbox.send(target.address, Ping(sequence, target.node), to=target.node)
-        # A helper that is not the target's partner needs a new connection to the slow target.
+        # In a large cluster, ask only one helper. A helper that is not the target's partner needs a
+        # new connection to the target, which is already slow.
         count = min(self._config.helpers, 1) if self._membership.is_sparse else self._config.helpers
         for peer in self._random.sample(candidates, min(count, len(candidates))):
             probe.helpers.append(peer.node)
@@ -282,6 +286,7 @@ class FailureDetector:
             self._outbox.send(peer.address, request, to=peer.node)
 
     def _fail_probe(self, now: float, probe: Probe) -> None:
+        """Mark the target of an unanswered probe as suspect, and update the local health."""
         self._counters.probes_failed += 1
         target = self._membership.table.get(probe.target.node)
         if target is not None and target.incarnation > probe.target.incarnation:

@@ -134,6 +134,7 @@ class Membership:
         """Merge a received update into the member table. O(1)."""
         member = update.member
         if member.node == self.me.node:
+            # Being suspected is a sign that this node itself is slow or cut off.
             if member.state is State.SUSPECT and _must_be_refuted(self.me, member):
                 self._health.worse()
             self._apply_to_me(now, member)
@@ -141,11 +142,13 @@ class Membership:
         known = self.table.get(member.node)
         if known is None and not self._try_admit(now, member):
             return
+        # A doubtful report that a live member is down only makes it suspect, so it can refute.
         is_newly_down = member.state is State.DOWN and known is not None and known.is_live
         if is_newly_down and (from_push_pull or self._may_still_refute(now, member)):
             member = msgspec.structs.replace(member, state=State.SUSPECT)
         merged = member if known is None else merge(known, member)
         self._store(now, known, merged, from_push_pull=from_push_pull)
+        # If the reported suspicion is the current one, its accusers count as confirmations.
         if member.state is State.SUSPECT and merged.precedence() == member.precedence():
             self._confirm(merged.node, update.accusers)
 
@@ -163,7 +166,11 @@ class Membership:
         return now < suspicion.started_at + self._config.suspicion_periods * self._config.period_s
 
     def apply_hearsay(self, now: float, update: Update) -> None:
-        """Handle an update that may only help to find a member (see `Sites.is_hearsay`)."""
+        """Handle an update whose sender is at neither this node's site nor the member's site.
+
+        Such an update may only show that an unknown or failed member is alive, or make this node
+        refute a claim about itself. See `Sites.is_hearsay`.
+        """
         member = update.member
         known = self.table.get(member.node)
         if member.node == self.me.node:
@@ -212,6 +219,7 @@ class Membership:
         """Publish a payload of this node. Raises `GossipError` like `check_payload`."""
         self.check_payload(topic, version, data)
         me = self.table.me
+        # Merging a record that has only the new payload keeps the state and the other payloads.
         published = Member(me.node, me.name, me.address, payloads={topic: Payload(version, data)})
         self.table.put(merge(me, published), now=now)
         self._enqueue((me.node, topic))
@@ -268,6 +276,7 @@ class Membership:
 
     def next_updates(self, to: bytes = b"") -> tuple[Update, ...]:
         """Return the queued updates for a message to the node ``to``, and count them as sent."""
+        # Each other site has its own queue. All other receivers share `queue`.
         queue = self._far_queues.get(self.sites.of(to), self.queue)
         if not queue:
             return ()
@@ -284,6 +293,7 @@ class Membership:
             sends_max=near_sends if queue is self.queue else FAR_SENDS,
             bytes_of=bytes_of,
         )
+        # Combine the keys of one node into a single update.
         topics_by_node: dict[bytes, list[int]] = {}
         for node, topic in keys:
             topics_by_node.setdefault(node, []).append(topic)
@@ -305,6 +315,7 @@ class Membership:
         return self._update(known, {})
 
     def _update_on(self, node: bytes, topics: Sequence[int]) -> Update:
+        """Return an update with the record of ``node``, and only the payloads of ``topics``."""
         member = self.table.get(node)
         assert member is not None
         payloads = {topic: member.payloads[topic] for topic in topics if topic != CORE}
@@ -339,6 +350,8 @@ class Membership:
         known = {} if before is None else before.payloads
         for topic, payload in after.payloads.items():
             if known.get(topic) != payload:
+                # A first payload, or one of a lazy topic, is probably old news if a push-pull
+                # brought it.
                 is_routine = topic not in known or topic in self._config.lazy_topics
                 self._relay((after.node, topic), is_old=from_push_pull and is_routine)
                 self._changes.append(PayloadChanged(after.node, topic, *payload))
@@ -356,6 +369,8 @@ class Membership:
         elif not is_old:
             _, topic = key
             if topic in self._config.lazy_topics:
+                # Queue it as if it had been sent often already, so that only `LAZY_SENDS` sends
+                # remain.
                 sends_max = retransmissions(count, self._config.retransmit_factor)
                 self._enqueue(key, sent=max(0, sends_max - LAZY_SENDS))
             else:
@@ -368,6 +383,7 @@ class Membership:
                 queue.put(key)
 
     def _start_or_end_suspicion(self, now: float, before: Member | None, after: Member) -> None:
+        """Start a suspicion if the member is newly suspect, and end it in any other state."""
         if after.state is not State.SUSPECT:
             self._suspicions.pop(after.node, None)
         elif (
@@ -376,6 +392,7 @@ class Membership:
             self._suspicions[after.node] = Suspicion(now, factor=self.congestion.factor(now))
 
     def _confirm(self, node: bytes, accusers: Iterable[bytes]) -> None:
+        """Add ``accusers`` to the suspicion of ``node``, and gossip it again if any is new."""
         suspicion = self._suspicions[node]
         accusers_max = self._config.confirmations + 1
         new = [accuser for accuser in accusers if suspicion.confirm(accuser, accusers_max)]
@@ -384,6 +401,9 @@ class Membership:
             self.queue.put((node, CORE))
 
     def _deadline_of(self, node: bytes) -> float:
+        """Return the time at which the suspect ``node`` will be declared down."""
+        # The other alive members, which could confirm the suspicion. With sites, only near ones
+        # count.
         alive = self.table.count(State.ALIVE) - 1
         if self.sites:
             alive = sum(peer.state is State.ALIVE for peer in self.near_peers())

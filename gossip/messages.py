@@ -188,6 +188,7 @@ def decode(payload: bytes) -> Message:
 
 def _are_complete(ranges: RangeDigests) -> bool:
     """Return whether each node id falls in exactly one range, so a reply repeats no digest."""
+    # Each range starts where the previous one ends. b"" stands for an open start or end.
     *lows, last_high = [b"", *(entry.high for entry in ranges.entries)]
     is_ascending = all(low < high for low, high in pairwise(lows))
     return bool(lows) and is_ascending and last_high == b""

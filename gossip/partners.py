@@ -39,6 +39,8 @@ def choose_partners(me: bytes, others: Sequence[bytes], count: int) -> set[bytes
     rings, chosen = count // 2, set()
     positions = [_positions(node, rings) for node in others]
     for ring, own in enumerate(_positions(me, rings)):
+        # The smallest clockwise distance is the next member on this ring, and the largest the
+        # previous.
         distances = [(each[ring] - own) % _POSITIONS for each in positions]
         chosen.add(others[distances.index(min(distances))])
         chosen.add(others[distances.index(max(distances))])

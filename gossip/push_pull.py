@@ -53,6 +53,7 @@ def first_answer(table: MemberTable) -> RangeDigests | Digests:
     entries = []
     for start in range(0, len(nodes), width):
         own = nodes[start : start + width]
+        # An empty upper bound makes the last range open-ended.
         high = own[-1] if start + width < len(nodes) else b""
         entries.append(RangeDigest(high, _summary(table, own)))
     assert len(entries) <= RANGES_PER_MESSAGE_MAX
@@ -68,6 +69,7 @@ def differing_ranges(
     """
     nodes = table.nodes()
     ranges: list[tuple[bytes, bytes]] = []
+    # An empty bound means that the range is open on that side.
     low = b""
     for entry in theirs:
         if _summary(table, _within(nodes, low, entry.high)) != entry.fingerprint:

@@ -253,6 +253,7 @@ class Swim:
     # --- sites --------------------------------------------------------------------------
 
     def _set_sites(self, now: float, by_node: Mapping[bytes, str]) -> None:
+        """Set the members' sites. With the first sites, add a failure detector for other sites."""
         self._membership.set_sites(by_node)
         if by_node and len(self._detectors) == 1:
             far = FailureDetector(
@@ -290,7 +291,11 @@ class Swim:
                 self._outbox.send(peer.address, Gossip(), to=peer.node)
 
     def _reconnect_near(self) -> None:
-        """Contact a lost member of this site, which should not wait for a whole lost site."""
+        """Contact a member of this site that is down or has left.
+
+        If a whole other site is lost, this member would otherwise wait for its turn among all the
+        addresses of that site.
+        """
         gone = [member for member in self._membership.table if not member.is_live]
         if (near := self._membership.sites.near(gone)) and self._takes_turn(len(near)):
             self._start_push_pull(self._random.choice(near).address)
@@ -298,6 +303,7 @@ class Swim:
     # --- timers -------------------------------------------------------------------------
 
     def _next_deadline(self) -> float:
+        """Return the earliest time at which a timer that currently matters is due."""
         membership = self._membership
         earliest = min(self._forget_at, self._far_gossip_at, self._direct.announce_at)
         if membership.table.count(State.SUSPECT):
@@ -308,6 +314,7 @@ class Swim:
         has_peers = bool(membership.table.peers())
         if membership.queue and membership.near_peers():
             earliest = min(earliest, self._gossip_at)
+        # A node that has left neither probes, compares tables nor reconnects.
         if membership.me.state is State.LEFT:
             return earliest
         if has_peers:
@@ -350,6 +357,7 @@ class Swim:
             detector.postpone(late)
 
     def _gossip_if_due(self, now: float) -> None:
+        """Send the queued updates to a few random partners at this site, if a round is due."""
         if now < self._gossip_at or not (peers := self._membership.near_partners()):
             return
         fanout = min(self._config.gossip_fanout, len(peers))
@@ -360,9 +368,11 @@ class Swim:
             self._outbox.send(peer.address, Gossip(), to=peer.node)
 
     def _sync_if_due(self, now: float) -> None:
+        """Start the periodic push-pulls: one within this site, and one with another site."""
         if now < self._sync_at:
             return
         interval_s = self._config.sync_interval_s * self._membership.slowdown(now)
+        # Vary the interval at random, from half to one and a half times its length.
         self._sync_at = now + interval_s * (0.5 + self._random.random())
         for peers in (self._membership.near_partners(), self._membership.far_partners()):
             if peers:
@@ -420,6 +430,8 @@ class Swim:
         """Decide whether this node is among the few that now contact one of ``lost`` addresses."""
         if not self._membership.is_sparse:
             return True
+        # The probability is such that about `RECONNECTORS` of the live members contact each
+        # address.
         return self._random.random() * self._membership.table.live_count < RECONNECTORS * lost
 
     def set_seeds(self, seeds: Sequence[str]) -> None:
@@ -451,6 +463,7 @@ class Swim:
     # --- received messages --------------------------------------------------------------
 
     def _receive(self, now: float, message: Message) -> None:
+        """Merge the sender's record and the updates in a message, and then handle its body."""
         self._counters.received += 1
         if message.cluster != self._cluster:
             self._counters.other_cluster += 1
@@ -509,8 +522,10 @@ class Swim:
         """
         known = self._membership.table.get(sender.node)
         if known is None or known.precedence() <= sender.precedence():
+            # The sender's own record would win a merge, so it has nothing to refute.
             return
         if self._membership.buddy_update(sender.node, sender.address) is not None:
+            # The outbox attaches that update to the empty message.
             self._outbox.send(sender.address, Gossip(), to=sender.node)
 
     # --- sent messages ------------------------------------------------------------------
@@ -529,6 +544,7 @@ class Swim:
         self._outbox.send_with(address, TableSummary(self._membership.table.summary))
 
     def _send_states(self, to: Member, to_send: Iterable[bytes], to_ask: Iterable[bytes]) -> None:
+        """Send ``to`` the records of the nodes in ``to_send``, and request those in ``to_ask``."""
         wanted = tuple(to_ask)
         if wanted:
             # Send the request separately, because it may not fit into one message with the records.
@@ -541,9 +557,11 @@ class Swim:
     # --- changes ------------------------------------------------------------------------
 
     def _take_changes(self, now: float) -> list[Change]:
+        """Return the changes to report, and update the probe order and the timers for them."""
         changes = self._membership.take_changes()
         for change in changes:
             if isinstance(change, MemberChanged):
+                # The cache of `_unreached_addresses` depends on each member's address and liveness.
                 if _reached_at(change.before) != _reached_at(change.after):
                     self._unreached = None
                 if change.after is not None:
@@ -566,9 +584,12 @@ class Swim:
             self._payload_sync_at = min(self._payload_sync_at, now + self._payload_backoff_s)
 
     def _update_probe_order(self, before: Member | None, after: Member) -> None:
+        """Add a member that has become live to the probe order. Give a suspect an extra probe."""
         if after.node == self._membership.me.node or not after.is_live:
             return
         if after.state is State.SUSPECT:
+            # Only about `SUSPECT_PROBERS` of the nodes that probe the member give it that extra
+            # probe.
             probers = min(self._membership.table.live_count, self._config.partners or math.inf)
             if self._random.random() * probers < SUSPECT_PROBERS:
                 self._detector_of(after.node).order.add_suspect(after.node)

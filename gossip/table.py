@@ -153,6 +153,7 @@ class MemberTable:
         return [member for member in members if member.is_live and member.node != self._own_node]
 
     def _update_peers(self, before: Member | None, after: Member) -> None:
+        """Keep the cached list of `peers` up to date, or discard it if its members change."""
         if self._peers is None or after.node == self._own_node:
             return
         was_live = before is not None and before.is_live
