@@ -36,6 +36,7 @@ def _check_system() -> None:
     """
     if os.name != "posix" or sys.version_info < (3, 11):
         try:
+            # On such a system, this import fails with an error that says what is unsupported.
             import dynamo_py  # noqa: F401
         except ImportError as error:
             print(f"dyn-cli: {error}", file=sys.stderr)

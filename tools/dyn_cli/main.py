@@ -124,6 +124,7 @@ _HELP_WANTED = getattr(click.exceptions, "NoArgsIsHelpError", ())
 
 
 def _report(error: BaseException, arguments: Sequence[str]) -> None:
+    """Print an error to stderr or, with ``--json``, to stdout. A closed pipe prints nothing."""
     status = status_of(error)
     if os.environ.get("DYN_DEBUG"):
         from dynamo_py.observability.printable import printable_lines
@@ -187,6 +188,7 @@ def _no_node_text(error: BaseException) -> str:
     text = "; ".join(
         f"{', '.join(named)}: {reason}" for reason, named in addresses_by_reason.items()
     )
+    # The advice to start nodes or name others fits only if nothing answers at any address.
     if any(not reason.startswith((_REFUSED, NO_ANSWER)) for reason in addresses_by_reason):
         return f"no node answered at {text}"
     if os.environ.get("DYN_URL", "").strip():

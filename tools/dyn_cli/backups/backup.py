@@ -1,4 +1,8 @@
-"""The `backup` command, which saves the keys of a cluster to a folder or an object store."""
+"""The `backup` command, which saves the keys of a cluster to a folder or an object store.
+
+A backup is a *chain*: one full backup, and the increments that later runs have added. With
+``--keep``, the chains in one parent folder form a *series*.
+"""
 
 from __future__ import annotations
 
@@ -118,11 +122,15 @@ def _save_in_series(
     from dynamo_py.backup.format import MANIFEST
     from dynamo_py.backup.retention import RECENT_UNFINISHED, Series
 
-    # An increment can be so quick that a concurrent full backup writes no file in the meantime.
+    # An unfinished backup may belong to a run that is still going on. An increment can be so quick
+    # that such a run writes no file in the meantime and looks abandoned. So after an increment, the
+    # newest unfinished backups are spared.
     spared = RECENT_UNFINISHED if is_incremental else 0
 
     def prepare(cluster_id: str) -> Series:
-        series = Series(parent, cluster_id, scope, datetime.now(UTC), os.urandom(2), note)
+        series = Series(
+            parent, cluster_id, scope, now=datetime.now(UTC), run_id=os.urandom(2), warn=note
+        )
         series.delete_unfinished(spared=RECENT_UNFINISHED)
         if is_incremental:
             series.continue_newest()
@@ -134,6 +142,7 @@ def _save_in_series(
             await _save(store, series.new, scope, settings, is_incremental, resumes=False)
         except Exception as error:
             with suppress(OSError):
+                # Without a manifest, the new folder holds no finished backup.
                 if MANIFEST not in series.new.names():
                     series.discard_new()
             if isinstance(error, OutputFailed):  # Unfinished backups may be filling the disk.
@@ -155,7 +164,10 @@ def _save_in_series(
 
 
 def _check_new_backup(series: Series, chain: Chain, parent: BackupPlace) -> None:
-    """Raise `OutputFailed` if the new backup is damaged. Discard it if it is a full backup."""
+    """Raise `OutputFailed` if the new backup is damaged. Discard it if it is a full backup.
+
+    The folder of a chain with increments is never discarded, because it also holds earlier states.
+    """
     _, folder, manifest = chain.last
     faults = [chain.fault] if chain.fault else find_faults(folder, manifest)
     if not faults:
@@ -182,7 +194,11 @@ def _with_deletions(answer: Answer, series: Series) -> Answer:
 
 
 async def _record(store: Store, manifest: Manifest) -> None:
-    """Tell the nodes about the backup if it is complete, so that `doctor` knows its age."""
+    """Tell the nodes about the backup if it is complete, so that `doctor` knows its age.
+
+    Complete means that the backup covers all buckets and keys, and that no writes may be missing
+    because of lagging or damaged replicas (``degraded``) or a lagging region (``lag.gaps``).
+    """
     from dynamo_py.errors import DynamoError
     from dynamo_py.wire.client.vitals import RecordBackup
 
@@ -195,6 +211,7 @@ async def _record(store: Store, manifest: Manifest) -> None:
 
 
 def _connect_and_record(settings: Settings, manifest: Manifest) -> None:
+    """Call `_record` on a new connection. The backup is good even if connecting fails."""
     from dynamo_py.errors import DynamoError
 
     with suppress(DynamoError):
@@ -272,6 +289,7 @@ async def _take(run: BackupRun, place: BackupPlace, is_incremental: bool) -> Man
         return saved
 
     names = await trio.to_thread.run_sync(place.names) if is_incremental else []
+    # A manifest marks a finished backup. `NAME` matches the dated folders that --keep creates.
     if MANIFEST in names:
         manifest = await take_increment(run, place, read_settings)
     elif any(map(NAME.fullmatch, names)):
@@ -287,6 +305,7 @@ async def _take(run: BackupRun, place: BackupPlace, is_incremental: bool) -> Man
 
 
 def _check(place: BackupPlace) -> Answer:
+    """Verify every file of the backup in ``place`` and of its increments, for ``--check``."""
     from dynamo_py.backup.chains.chain import read_chain
     from dynamo_py.backup.chains.checking import check_chain
 

@@ -1,4 +1,9 @@
-"""Builds the summary and exit status of a new or checked backup."""
+"""Builds the summary and exit status of a new or checked backup.
+
+A *chain* is a full backup and its increments. Each of them is a *link*, and records one *state*
+that can be restored. A state is a *cut* if it shows all keys at one time. It is *degraded* if it
+may lack acknowledged writes, because too few replicas had caught up or the store was damaged.
+"""
 
 from __future__ import annotations
 
@@ -97,11 +102,16 @@ def note_limits(chain: Chain) -> None:
 
 
 def _note_if_behind(chain: Chain) -> None:
+    """Warn if the last state was read in a region that may have lacked other regions' writes.
+
+    Also name the newest earlier state from another region, which may contain those writes.
+    """
     lag = chain.last.manifest.lag
     note_lag(lag, can_repeat=False)
     if lag is None or not lag.gaps:
         return
-    # An increment through another region copies all keys, and so drops those that have not arrived.
+    # An increment that is read in a different region than its predecessor copies all keys again.
+    # Its state therefore lacks the keys that have not reached that region yet.
     for manifest in reversed([link.manifest for link in chain.links]):
         if manifest.lag and manifest.lag.region != lag.region:
             note(
@@ -143,11 +153,13 @@ def _note_if_no_cut(manifest: Manifest) -> None:
 
 
 def _copied(manifest: Manifest) -> list[int]:
+    """Return the partitions that an increment copied whole, instead of saving only changes."""
     copied = {} if manifest.increment is None else manifest.increment.copied
     return sorted({partition for each in copied.values() for partition in each})
 
 
 def _run_fields(manifest: Manifest) -> dict[str, object]:
+    """Return the JSON fields that describe what one run of `backup` has saved."""
     return {
         "incremental": manifest.increment is not None,
         "keys": sum(manifest.keys.values()),
@@ -160,7 +172,10 @@ def _run_fields(manifest: Manifest) -> dict[str, object]:
 def _answer(
     manifest: Manifest, keys: dict[str, int], verb: str, more_fields: dict[str, object]
 ) -> Answer:
-    """Return a summary with the number of keys in each bucket, and status 1 if it is degraded."""
+    """Return a summary with the number of keys in each bucket, and status 1 if it is degraded.
+
+    ``verb`` follows the total, as in "12 keys saved". ``more_fields`` are added to the JSON.
+    """
     total = sum(keys.values())
     if manifest.degraded:
         note(why_degraded(manifest))

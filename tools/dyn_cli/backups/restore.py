@@ -16,6 +16,7 @@ from dyn_cli.framework.output import Answer, note
 def _checked_time(
     context: click.Context, option: click.Parameter, value: str | None
 ) -> datetime | None:
+    """Parse the value of ``--at``, as a click callback."""
     if value is None:
         return None
     try:

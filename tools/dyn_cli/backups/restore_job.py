@@ -1,4 +1,9 @@
-"""Runs a restore, a dry run or a verification, and asks for confirmation before replacing keys."""
+"""Runs a restore, a dry run or a verification, and asks for confirmation before replacing keys.
+
+A *chain* is a full backup and its increments. Each of them is a *link*, and records one *state*
+that can be restored. The *survey* is the comparison of the cluster with the chosen state before
+anything is written.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,9 @@ from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, is_release_known_to
 
 T = TypeVar("T")
 
+_STARTED = True
+"""The only content of a restore's progress file."""
+
 
 class Flags(NamedTuple):
     """The boolean options of the `restore` command."""
@@ -59,11 +67,12 @@ class Flags(NamedTuple):
 class _ChosenState(NamedTuple):
     chain: Chain
     manifest: Manifest
-    """The chain's last manifest, with the highest token bound of any state."""
+    """The chain's last manifest, with the highest bound on fencing tokens of any state."""
     later: list[ChainLink]
-    """The states of the same cluster that may be later."""
+    """The states of the same cluster that may be later than the chosen one."""
     known: list[ChainLink]
-    """All states of the same cluster, whose keys show which names are not mistakes."""
+    """All states of the same cluster. A bucket or prefix that occurs in any of them is not a typo,
+    even if the chosen state has no such keys."""
 
 
 def run_restore(
@@ -103,7 +112,11 @@ def run_restore(
 
 
 def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
-    """Choose the state to restore. Fencing tokens and revocations also depend on later states."""
+    """Choose the state to restore: the newest one, or the last cut at or before ``at``.
+
+    The other states are needed too, because a restore must neither issue their fencing tokens again
+    nor bring back the access that they have revoked.
+    """
     if at is None:
         backups = [read_backup(place)]
         chain = backups[0].chain
@@ -145,6 +158,7 @@ class _Run:
         self._known = state.known
         self._wanted = wanted
         self._wait_s = settings.timeout_s or WAIT_S
+        # `_step` replaces this function with one that updates the step's progress line.
         self._show: Callable[[str], None] = lambda text: None
         self._restoration = Restoration(
             requests,
@@ -154,6 +168,7 @@ class _Run:
             wait_s=self._wait_s,
             on_progress=_progress_reporter(lambda text: self._show(text)),
         )
+        # These identify a restore: the target cluster, the backup, and the selected keys.
         arguments = (requests.cluster_id, manifest.cluster_id, manifest.began, wanted)
         self._progress_path = state_folder() / f"restoring-{digest_of(arguments)}.json"
         self._job = ResumableJob(self._progress_path, arguments, bool)
@@ -192,19 +207,22 @@ class _Run:
             settings = await self._apply_settings(is_dry_run=True)
             return restore_report.of_dry_run(restoration, survey, settings, needs_choice)
         self._confirm(survey, needs_choice)
+        # Locks must not get fencing tokens that the backed-up cluster has already issued.
         warning = await raise_tokens_after(
             self._manifest, self._requests, self._requests.cluster_id, wait_s=self._wait_s
         )
         if warning:
             note(warning)
+        # Record that a restore has started. This is optional, so errors are ignored.
         with suppress(OSError):
             self._progress_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._job.save(True)
+        self._job.save(_STARTED)
         settings = await self._apply_settings(is_dry_run=False)
         # Print the changes now, because they would never be shown if the run were interrupted.
         for line in settings.changes:
             note(line)
-        # A bucket's resolver determines which values a delete hides.
+        # A bucket's resolver determines which values a delete hides, so a new resolver makes the
+        # survey outdated.
         if settings.has_changed_resolver:
             await self._step("comparing the cluster with the backup", restoration.survey_again)
         await self._step("restoring", restoration.write)
@@ -258,15 +276,16 @@ class _Run:
             note(f"this state has no keys that begin with {prefix}")
 
     async def _apply_settings(self, *, is_dry_run: bool) -> SettingsReport:
+        """Restore the bucket properties, users and rights, unless their file is damaged."""
         restoration, manifest = self._restoration, self._manifest
         path = self._link.path_of(manifest.settings.name)
         if any(fault.file == path for fault in restoration.faults):
-            return SettingsReport([], [], [], [])
-        selection = Selection(
-            restoration.buckets, restoration.scope == Scope(), restoration.replaces
-        )
+            return SettingsReport(changes=[], failures=[], notes=[], differences=[])
+        is_everything = restoration.scope == Scope()  # No bucket or prefix is selected.
+        selection = Selection(restoration.buckets, is_everything, restoration.replaces)
         saved = settings_of(self._link.place, manifest)
         if saved.access and selection.is_everything and not self._flags.verify:
+            # Do not bring back the access that a later state shows as revoked.
             saved.access = without_revoked(saved.access, self._later, note)
         return await apply_settings(
             self._requests, saved, manifest, selection, is_dry_run=is_dry_run
@@ -284,6 +303,8 @@ class _Run:
             return True
         if not survey.same:
             return False
+        # There are two signs of an interrupted restore. Either a restore wrote all the matching
+        # keys while others are still missing, or the progress file of an earlier run exists.
         is_half_done = survey.same_by_restore == survey.same and survey.counts[KeyStatus.MISSING]
         was_interrupted = is_half_done or self._job.unchecked()
         return not was_interrupted
@@ -313,7 +334,11 @@ class _Run:
 
 
 def _progress_reporter(show: Callable[[str], None]) -> Callable[[str, int], None]:
-    """Return a function that shows the number of keys that a step of the restore has handled."""
+    """Return a function that shows the number of keys that a step of the restore has handled.
+
+    Its first argument names the step by a word such as "checked". The step "deleted" shows no
+    remaining time, because it handles the keys that are not in the backup.
+    """
     estimate = ProgressEstimate()
     current_step = ""
     total = 0

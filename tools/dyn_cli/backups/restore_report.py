@@ -65,7 +65,7 @@ def of_verification(
         problems += settings.differences
     if restoration.faults:
         problems.append("the damaged files of the backup could not be compared")
-    document = _counts(result, 0)
+    document = _counts(result, restored=0)
     text = f"{counted(result.same, 'key')} as in the backup{_listed(document, ['expired'])}"
     if differences:
         text += f"; {counted(sum(differences.values()), 'key')} not as in the backup"
@@ -90,7 +90,8 @@ def of_dry_run(
     lines += settings.failures
     text: list[str | TextTable] = [table_of(restoration, survey), *lines]
     text.append(f"{verdict}; nothing was changed")
-    answer = _answer(restoration, survey, settings, document, text, [])
+    # A dry run succeeds whatever it finds.
+    answer = _answer(restoration, survey, settings, document, text, problems=[])
     return answer._replace(status=ExitStatus.DONE)
 
 
@@ -115,8 +116,14 @@ def _answer(
     text: Iterable[str | TextTable],
     problems: list[str],
 ) -> Answer:
+    """Print the notes and ``problems`` to stderr, and return the summary with its exit status.
+
+    ``counts`` are the numbers of keys for the JSON document. A comparison is *degraded* if too few
+    replicas had caught up, so that it may have overlooked writes.
+    """
     notes = list(settings.notes)
-    if restoration.is_exact and not restoration.has_seen_all_buckets:
+    deletes_extra_keys = restoration.is_exact
+    if deletes_extra_keys and not restoration.has_seen_all_buckets:
         notes.append("only the backup's buckets were compared, because you may not read the others")
     if buckets := ", ".join(restoration.unexpired_buckets):
         notes.append(
@@ -131,7 +138,8 @@ def _answer(
     if problems:
         status = ExitStatus.ANSWER_IS_NO
     elif comparison.is_degraded and restoration.replaces:
-        # A write that the comparison missed would be a difference from the backup.
+        # After --replace, the cluster must equal the backup. An overlooked write would violate
+        # that, so success cannot be confirmed.
         status = ExitStatus.NO_QUORUM_OR_TIMED_OUT
     lines = {"settings": settings.changes, "notes": notes, "problems": problems}
     faults = [fault._asdict() for fault in restoration.faults]
@@ -140,11 +148,13 @@ def _answer(
 
 
 def _listed(counts: Mapping[str, int], names: Iterable[str]) -> str:
+    """Format the named counts that are not 0 as a suffix, such as ``, 3 newer here, 1 expired``."""
     texts = {"same": "as in the backup", "newer": "newer here"}
     return "".join(f", {counts[name]} {texts.get(name, name)}" for name in names if counts[name])
 
 
 def _described(differences: Mapping[KeyStatus, int], comparison: Comparison) -> Iterator[str]:
+    """Yield a line for each kind of difference, with its number of keys and some examples."""
     for status, count in differences.items():
         examples = [_name(key) for key in comparison.examples[status]]
         rest = ", …" if count > len(examples) else ""

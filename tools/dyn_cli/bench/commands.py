@@ -202,6 +202,10 @@ def _run(
     *,
     prepares: bool,
 ) -> ExitStatus:
+    """Measure each plan in turn, and print the results.
+
+    The exit status is 1 if all operations of some plan failed.
+    """
     if settings.data is not None:
         raise usage_error("benchmarks measure a cluster: give --node instead of --data")
     import msgspec
@@ -224,7 +228,8 @@ def _run(
                 note(summary(rows[-1]))
         return rows
 
-    # Any pause in this process would be measured as latency.
+    # Any pause in this process would be measured as latency. `run_alone` is like `trio.run`, but
+    # keeps the garbage collector's pauses short.
     rows = run_alone(measure_all)
     results = Results(machine=this_machine(), rows=tuple(rows))
     if output is not None:

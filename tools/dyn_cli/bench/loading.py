@@ -85,15 +85,16 @@ async def count_inserted(bucket: Bucket, count: int, *, timeout_s: float) -> int
     step = 1
     while count + step <= RECORDS_MAX and await exists(count + step - 1):
         step *= 2
-    # There are at least `step // 2` further records, and fewer than `step`.
-    there, missing = step // 2, step
-    while missing - there > 1:
-        middle = (there + missing) // 2
+    # Beyond `count`, there are at least `step // 2` records, and fewer than `step`. Narrow that
+    # range down until its bounds are adjacent.
+    known_present, known_missing = step // 2, step
+    while known_missing - known_present > 1:
+        middle = (known_present + known_missing) // 2
         if await exists(count + middle - 1):
-            there = middle
+            known_present = middle
         else:
-            missing = middle
-    return count + there
+            known_missing = middle
+    return count + known_present
 
 
 async def scan_starts(bucket: Bucket) -> list[str | None]:
@@ -174,7 +175,9 @@ async def load(
 def _batch_size(in_flight: int, value_bytes: int) -> int:
     """Return the batch size per worker that keeps at most ``in_flight`` records in flight."""
     size = math.ceil(in_flight / WORKERS)
-    if size >= IN_FLIGHT_MAX * VALUES_MAX:  # `overwrite_many` itself sends no more at a time.
+    # `overwrite_many` keeps at most this many records in flight. If that is within the worker's
+    # share, a larger batch cannot exceed the limit.
+    if size >= IN_FLIGHT_MAX * VALUES_MAX:
         size = max(size, BATCH_RECORDS)
     return min(size, max(1, BATCH_BYTES_MAX // value_bytes))
 
@@ -194,7 +197,7 @@ async def _put(
     bucket: Bucket, records: dict[bytes, bytes], timeout_s: float
 ) -> Mapping[bytes | str, DynamoError]:
     """Write records with retries. Return the last error of each record that was not written."""
-    failed: dict[bytes | str, DynamoError] = {}
+    failed_for_good: dict[bytes | str, DynamoError] = {}
     backoff = Backoff(RETRY_FIRST_S)
     for attempt in range(ATTEMPTS_MAX):
         try:
@@ -202,10 +205,10 @@ async def _put(
         except SomeFailed as failure:
             errors = failure.errors
         else:
-            return failed
-        failed |= {key: error for key, error in errors.items() if not error.retryable}
-        retryable = errors.keys() - failed.keys()
+            return failed_for_good
+        failed_for_good |= {key: error for key, error in errors.items() if not error.retryable}
+        retryable = errors.keys() - failed_for_good.keys()
         records = {key: value for key, value in records.items() if key in retryable}
         if records and attempt < ATTEMPTS_MAX - 1:
             await trio.sleep(backoff.take_pause_s())
-    return failed | {key: errors[key] for key in records}
+    return failed_for_good | {key: errors[key] for key in records}

@@ -40,6 +40,7 @@ class OperationLatencies:
 
     def record(self, latency_ns: int) -> None:
         """Add one latency."""
+        # Round the latency up, by setting all bits after the leading `KEPT_BITS` to 1.
         shift = max(0, latency_ns.bit_length() - KEPT_BITS)
         upper_bound_ns = (((latency_ns >> shift) + 1) << shift) - 1
         self._counts[upper_bound_ns] += 1
@@ -116,6 +117,7 @@ class OperationRecorder:
             self.errors[error] += 1
 
     def _counts(self, at_s: float) -> bool:
+        """Return whether an operation at ``at_s`` is in the window, and if so remember its time."""
         if at_s < self.begin_s or self.is_over(at_s):
             return False
         self._last_s = max(self._last_s, at_s)

@@ -52,11 +52,13 @@ async def measure(
 async def _measure_through(
     plan: LoadPlan, buckets: Sequence[Bucket], servers: Sequence[Server], *, prepares: bool
 ) -> ResultRow:
+    """Run the plan's load, and return its results. ``buckets`` has one handle for each client."""
     work = await work_of(plan, buckets, prepares=prepares)
     before = await take_samples(servers)
     begin_s = trio.current_time() + plan.warm_up_s
     end_s = begin_s + plan.seconds if plan.operations is None else float("inf")
     recorder = OperationRecorder(begin_s, end_s, plan.operations)
+    # This holds the client's CPU time at the end of the warm-up, and later the time used since.
     cpu_s = 0.0
 
     async def sample_after_warm_up() -> None:

@@ -90,6 +90,7 @@ class StoreWork:
             self.missing += 1
 
     async def _update(self, bucket: Bucket) -> None:
+        """Overwrite a record with its cached context. If there is none, read the record first."""
         number = self._choose_to_write()
         try:
             context = self._contexts.get(number)
@@ -115,6 +116,7 @@ class StoreWork:
             self._inserted.finish(number)
 
     async def _scan(self, bucket: Bucket) -> None:
+        """Scan a random number of keys from a random position, and then read their values."""
         cursor = self._cursors[int(self._generator.random() * len(self._cursors))]
         wanted = 1 + int(self._generator.random() * SCAN_KEYS_MAX)
         keys: list[str | bytes] = []
@@ -155,6 +157,7 @@ class StoreWork:
         self._remember(number, done)
 
     def _remember(self, number: int, done: Stored) -> None:
+        """Cache the context that a put has returned, for the next overwrite of the record."""
         if done.siblings_count > 1:
             # This context does not cover the siblings, so the next overwrite has to read them.
             self._contexts.forget(number)

@@ -193,6 +193,7 @@ def cells(turns: Sequence[ResultRow]) -> tuple[str, ...]:
 
 
 def _load(row: ResultRow) -> tuple[str, ...]:
+    """Return the cells that identify a measurement: workload, keys, value size and concurrency."""
     amount = f"{row.in_flight}" if row.loop == "closed" else f"{row.rate_per_s:,.0f}/s"
     clients = f" on {row.connections}" if row.connections > 1 else ""
     return row.workload, f"{row.records:,} {row.choice}", f"{row.value_bytes:,}", amount + clients

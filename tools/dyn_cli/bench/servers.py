@@ -127,6 +127,7 @@ async def metrics_page(server: Server) -> str:
 
 
 def _get_metrics(address: str, access: ConnectOptions | None) -> str:
+    """Fetch /metrics with blocking calls. Return "" on any network error."""
     connection = HTTPConnection(address, timeout=METRICS_S)
     if access and access["tls"]:
         context = _context(str(access["tls"]), str(access["credential"]))
@@ -172,6 +173,10 @@ def costs(
 
 
 def _cost(name: str, was: Used | None, now: Used | None, operations: int) -> ServerCost:
+    """Return a server's usage per operation between the samples ``was`` and ``now``.
+
+    All figures are unknown if a sample is missing, or if there were no operations.
+    """
     if was is None or now is None or not operations:
         return ServerCost(name=name)
 

@@ -156,7 +156,11 @@ class Zipfian:
         self.grow(count)
 
     def grow(self, count: int) -> None:
-        """Increase the number of items to ``count``. The number must never decrease."""
+        """Increase the number of items to ``count``. The number must never decrease.
+
+        This updates the two constants that `choose` needs. Zeta is the sum of all items' weights,
+        and eta scales the approximation for the items after the first two.
+        """
         assert count >= self._count
         if count == self._count:
             return
@@ -166,13 +170,16 @@ class Zipfian:
         else:
             self._zeta = zeta(count)
         self._count = count
-        # With one or two items, `choose` always returns from one of its first two cases.
+        # `rest` is the probability of all items after the first two. If there are none, `choose`
+        # never uses eta, and 1.0 only avoids a division by zero.
         rest = 1 - zeta(2) / self._zeta if count > 2 else 1.0
         self._eta = (1 - (2 / count) ** (1 - THETA)) / rest
 
     def choose(self) -> int:
         """Return a random item from 0 to ``count - 1``. Item 0 is the most frequent."""
         drawn = self._random()
+        # Zeta is the sum of all weights. Items 0 and 1 have the weights 1 and 0.5**THETA, and are
+        # chosen exactly. For the other items, a formula approximates the distribution.
         share = drawn * self._zeta
         if share < 1:
             return 0
@@ -206,4 +213,5 @@ def fnv_64(number: int) -> int:
     for _ in range(8):
         hashed = ((hashed ^ (number & 0xFF)) * _FNV_PRIME) & _64_BITS
         number >>= 8
+    # YCSB is written in Java, where a hash with its top bit set is a negative number.
     return hashed if hashed < 1 << 63 else (1 << 64) - hashed

@@ -87,6 +87,11 @@ def _node_document(node: NodeStatus) -> dict[str, object]:
 
 
 def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
+    """Yield the output of `cluster status`: the nodes, their jobs, pending work and warnings.
+
+    Unless ``lists_all`` is set, a large cluster gets a short form, which lists only the nodes that
+    need attention and merges similar lines.
+    """
     from dynamo_py.diagnosis.condensing import condensed_lines, is_large, summed_token_waits
     from dynamo_py.diagnosis.words import counted, listed, without_majority
     from dynamo_py.wire.reasons.released import waits_of
@@ -102,6 +107,7 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
         yield _node_table(nodes, has_machines=has_machines, has_regions=has_regions)
     if len(nodes) < len(found.nodes):
         yield _healthy_line(found.nodes)
+    # During an upgrade, name the nodes that still run the oldest release, `found.release`.
     if len({node.release for node in found.nodes if node.release}) > 1:
         names = [node.name for node in found.nodes if node.release == found.release]
         older = listed(names) if is_short else ", ".join(names)
@@ -141,6 +147,7 @@ def _needs_attention(node: NodeStatus) -> bool:
 
     Holding hints does not count, because many nodes hold them for one node that is down.
     """
+    # A negative number of keys means that the node has not reported its stats.
     is_serving = (node.membership, node.state) == ("member", "up") and node.keys >= 0
     problems = node.starting, node.incomplete, node.disk_full, node.is_damaged, node.ahead_ms
     return not is_serving or any(problems)

@@ -49,7 +49,11 @@ def doctor(settings: Settings, ignore: tuple[str, ...], lists_all: bool) -> Answ
 
 
 def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object], set[str]]:
-    """Return a sentence about the cluster, the findings, their inputs, and the nodes' names."""
+    """Return a sentence about the cluster, the findings, their inputs, and the nodes' names.
+
+    The inputs are the nodes' reports, for ``--json``. With ``--data``, a store that is too damaged
+    to open gives a finding instead of an error.
+    """
     from dynamo_py.diagnosis.bundle import inputs_of
     from dynamo_py.diagnosis.examination import examine
     from dynamo_py.diagnosis.summary import summarize
@@ -68,16 +72,21 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object],
         remedy = f"restore a backup, or run {words.command('salvage', str(settings.data), 'NEW')}"
         finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, error.message, remedy)
         return "the store cannot be opened", [finding], {}, set()
-    summary, inputs = summarize(found), inputs_of(found, os.urandom(16))
+    summary, inputs = summarize(found), inputs_of(found, salt=os.urandom(16))
     if settings.data is None:
         return summary.text, summary.findings, inputs, set(found.status_of)
+    # An embedded store always has one node, and the commands in its remedies need --data.
     findings = [each for each in summary.findings if each.code is not Code.TOO_FEW_NODES]
+    # `words.command` puts backticks around a command. Drop the closing one, so more can follow.
     prefix = words.command("--data", str(settings.data)).removesuffix("`")
     return summary.text, [_with_prefix(each, prefix) for each in findings], inputs, set()
 
 
 def _with_prefix(finding: Finding, prefix: str) -> Finding:
-    """Make the commands of a remedy refer to an embedded store. `salvage` names it by itself."""
+    """Replace ``dyn-cli`` in a finding's remedy with ``prefix``, which adds ``--data DIR``.
+
+    The command `salvage` is left alone, because it takes the directory as an argument.
+    """
     remedy, *calls = finding.remedy.split("`dyn-cli")
     for arguments in calls:
         program = "`dyn-cli" if arguments.startswith(" salvage") else prefix

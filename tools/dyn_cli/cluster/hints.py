@@ -50,6 +50,7 @@ async def hints(store: Store, timeout_s: float) -> Answer:
 
 
 def _text(found: HintFigures) -> Iterator[str | TextTable]:
+    """Yield a table of the hints by holder and target, and lines about unknown or lost hints."""
     unknown = _unknown(found)
     if found.kept:
         rows = [
@@ -60,7 +61,7 @@ def _text(found: HintFigures) -> Iterator[str | TextTable]:
                 size(kept.bytes),
                 span(kept.age_ms / 1000),
                 kept.per_minute,
-                "?" if kept.eta_s < 0 else span(kept.eta_s),
+                "?" if kept.eta_s < 0 else span(kept.eta_s),  # Negative means unknown.
             )
             for kept in found.kept
         ]

@@ -41,8 +41,9 @@ class InSync:
         import trio
         from msgspec.structs import replace
 
-        # A pair that is left without a problem still lacks a comparison since the first poll.
-        is_due = self._asked_s is None or any(not pair.problem for pair in self.left)
+        # Ask the nodes to compare at the first poll, and again while a pair has no known problem
+        # but has not been compared since the first poll.
+        needs_comparison = self._asked_s is None or any(not pair.problem for pair in self.left)
         now_s = trio.current_time()
         if self._asked_s is None:
             self._asked_s = now_s
@@ -50,7 +51,7 @@ class InSync:
         # than `elapsed_s` certainly happened after the first poll. Comparisons from around the time
         # of the first poll are ambiguous, so those pairs are compared again.
         self.elapsed_s = now_s - self._asked_s
-        report = await store.admin.sync(compare=is_due)
+        report = await store.admin.sync(compare=needs_comparison)
         self.report = replace(
             report,
             pairs=[p for p in report.pairs if p.node not in ignored and p.peer not in ignored],
@@ -69,6 +70,7 @@ class InSync:
         return 0 <= pair.age_ms < self.elapsed_s * 1000
 
     def _progress(self) -> list[str]:
+        """Return a line that counts the compared pairs, and some problems. Return [] once done."""
         if not self.left:
             return []
         done = self.pairs - len(self.left)

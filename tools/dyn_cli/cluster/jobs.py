@@ -26,6 +26,10 @@ def job_lines(found: Status, *, is_summed: bool) -> Iterator[str]:
 
 
 def _line(nodes: list[str], jobs: list[JobFigures]) -> str:
+    """Describe ``jobs``, which are of one kind and run on ``nodes``, in a single line.
+
+    The remaining time is that of the slowest job, and is unknown unless all jobs report one.
+    """
     from dynamo_py.diagnosis.words import counted, listed, rate_and_time_left
 
     kind, unit = jobs[0].kind, jobs[0].unit

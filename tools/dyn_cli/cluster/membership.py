@@ -145,7 +145,11 @@ async def _print_loss(store: Store, *nodes: str) -> None:
 
 
 def loss_lines(loss: Loss) -> list[str]:
-    """Describe the data that may be lost. Return [] if the lost nodes held no data."""
+    """Describe the data that may be lost. Return [] if the lost nodes held no data.
+
+    ``loss`` counts the partitions that lose all their replicas (``gone``), a majority of them
+    (``newest``), or a minority (``touched``).
+    """
     nodes = ", ".join(loss.nodes)
     parts = (
         (loss.gone, "lost with {}: all copies of {}% of the keys, but for hints that others hold"),
@@ -169,6 +173,7 @@ def _answer(done: Changed, no_change_text: str = "nothing was changed") -> Answe
 
 
 def _text(done: Changed, no_change_text: str) -> Iterator[str]:
+    """Yield the changes that were made, any others that are staged, and the next command to run."""
     from dynamo_py.wire.reasons.kinds import Kind
     from dynamo_py.wire.reasons.released import changes_of
 
@@ -178,5 +183,6 @@ def _text(done: Changed, no_change_text: str) -> Iterator[str]:
     yield from (f"also staged: {line}" for line in done.staged if line not in just_staged)
     if done.staged:
         yield "next: dyn-cli cluster plan, then dyn-cli cluster commit or clear"
+    # Discarding a staged change is the only kind of change that moves no data.
     elif any(each.kind != Kind.UNSTAGED for each in changes):
         yield "next: dyn-cli cluster transfers --follow"

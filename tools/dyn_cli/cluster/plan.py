@@ -53,6 +53,7 @@ async def plan(store: Store, timeout_s: float) -> Answer:
 
 
 def _text(found: Plan) -> Iterator[str | TextTable]:
+    """Yield the output of `cluster plan`. A *token* is a part of the ring that one node owns."""
     yield from (f"staged: {change}" for change in found.staged)
     if not found.staged:
         running = "a change is in progress" if found.moves else "nothing has to move"

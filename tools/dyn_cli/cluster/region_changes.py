@@ -1,4 +1,8 @@
-"""Starts changes of regions and waits for them. Each change returns the node's report."""
+"""Starts changes of regions and waits for them. Each change returns the node's report.
+
+A region's state is "waiting" while its nodes run but the region is not part of the cluster. After
+`region add` it is "filling" and then "active". During its removal it is "leaving".
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,11 @@ async def remove_region(store: Store, name: str, show: Show, *, force: bool) -> 
 
 
 async def _remove_own_region(store: Store, name: str, show: Show, *, force: bool) -> list[str]:
-    """Follow the removal until the region's nodes exit, and let another region confirm it."""
+    """Remove the region that ``store`` is connected to, and wait until it is gone.
+
+    The region's nodes exit at the end, so they may stop answering before they report success. In
+    that case, connect to another region to confirm the removal. Its addresses are fetched first.
+    """
     import trio
 
     from dynamo_py.client.connecting import connect
@@ -105,6 +113,8 @@ async def _remove_own_region(store: Store, name: str, show: Show, *, force: bool
 async def _wait_until(
     store: Store, name: str, condition: Callable[[Region], bool], show: Show
 ) -> None:
+    """Poll until the region ``name`` meets ``condition``. Raises `Refused` if it is removed."""
+
     async def is_done() -> bool:
         regions = await store.admin.regions()
         region = _named(regions, name)
@@ -117,6 +127,8 @@ async def _wait_until(
 
 
 async def _wait_until_gone(store: Store, name: str, show: Show) -> None:
+    """Poll until the region is no longer listed, or is "waiting" and so outside the cluster."""
+
     async def is_gone() -> bool:
         region = _named(await store.admin.regions(), name)
         if region is None or region.state == "waiting":

@@ -116,6 +116,8 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     assert condition.report is not None
     pairs, out_of_sync = condition.report.pairs, condition.left
 
+    # The region's entry has its own number of replicas, and shows whether that is being lowered.
+    # Fetch it only if there are other regions, or if some change is in progress.
     regions = []
     if in_other_regions or (region and status.waiting_for):
         with suppress(ProtocolError):  # Nodes of earlier releases cannot list the regions.
@@ -137,7 +139,11 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
 
 
 async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
-    """Return the nodes of a large region that are down, and share no partition with ``node``."""
+    """Return the nodes of a large region that are down, and share no partition with ``node``.
+
+    Large means more than `NEIGHBOURS_MIN` nodes. In a smaller region, every node that is down
+    counts against stopping ``node``, so the result is empty.
+    """
     from dynamo_py.client.routing.router import Routing
     from dynamo_py.ring import NEIGHBOURS_MIN
 
@@ -155,7 +161,10 @@ async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
 async def _without_hints_for(
     store: Store, down: Sequence[str], nodes: Sequence[NodeStatus]
 ) -> list[NodeStatus]:
-    """Recount each node's hints, and omit the hints that cannot be delivered anyway."""
+    """Return ``nodes`` with hint counts that leave out the hints for the ``down`` nodes.
+
+    Those hints cannot be delivered anyway. A node whose hints are unknown keeps its count.
+    """
     from msgspec.structs import replace
 
     found = await store.admin.hints()
@@ -168,7 +177,11 @@ async def _without_hints_for(
 
 
 async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeStatus]) -> list[str]:
-    """Probe the nodes that would remain. Equal replicas do not prove that they can write."""
+    """Return a line for each other node that could not cover for ``node``, with the reason.
+
+    Equal replicas do not prove that the other nodes can write. They are therefore asked for their
+    *vitals*, a report for which they test their disks and links.
+    """
     from dynamo_py.diagnosis.examination import vitals_of_all
     from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
     from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
@@ -182,7 +195,8 @@ async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeSta
     vitals = []
     if with_vitals:
         vitals = await vitals_of_all(store.low_level.requests, with_vitals, CHECK_S, PROBE_S)
-    # A node that is too old to be probed counts as answering if the status has its stats.
+    # A node that is too old to report vitals counts as answering if the status has its number of
+    # keys, which is otherwise negative.
     answering = {other.name for other in others if other not in with_vitals and other.keys >= 0}
     answering |= {each.node for each in vitals}
     unfit = {other.name: "has a full disk" for other in others if other.disk_full}
@@ -227,7 +241,12 @@ def _reasons(
 def _lost_quorums(
     node: str, nodes: Sequence[NodeStatus], replicas: int, pairs: Sequence[PairSync]
 ) -> list[str]:
-    """Return a reason if some keys would lack a majority of their replicas without ``node``."""
+    """Return a reason if some keys would lack a majority of their replicas without ``node``.
+
+    ``pairs`` are the pairs of replicas that anti-entropy compares. They show which nodes hold each
+    partition.
+    """
+    # Only nodes that own tokens (parts of the ring) hold replicas.
     owners = [member.name for member in nodes if member.tokens > 0]
     if replicas == 1:  # There are no pairs that would show the node's partitions.
         return [f"{node} has the only replica of some keys"] if node in owners else []

@@ -50,6 +50,7 @@ async def ring(store: Store, timeout_s: float) -> Answer:
 
 
 def _text(found: Ring) -> Iterator[str | TextTable]:
+    """Yield a table that gives each node a letter, and then the letter of each token's owner."""
     total = len(found.owners)
     region = "" if found.region == "main" else f", region {found.region}"
     yield f"cluster {found.cluster}{region}: {total} tokens, each key on {found.replicas} nodes"

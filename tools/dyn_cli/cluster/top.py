@@ -1,4 +1,8 @@
-"""The `top` command, which shows request rates, the busiest clients and keys, and slow requests."""
+"""The `top` command, which shows request rates, the busiest clients and keys, and slow requests.
+
+Nodes name each key by its *routing key*: the bucket, a NUL byte and the key. A *group* is the set
+of keys in a sorted bucket that share the text before their first slash.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +88,7 @@ def top(settings: Settings, once: bool, interval_s: float, lists_all: bool) -> A
 
 
 async def _measured(store: Store, interval_s: float) -> Activity:
+    """Return the activity of one interval. The first request makes the nodes start collecting."""
     import trio
 
     await store.admin.activity()
@@ -92,15 +97,16 @@ async def _measured(store: Store, interval_s: float) -> Activity:
 
 
 async def _follow(store: Store, interval_s: float, lists_all: bool) -> None:
+    """Redraw the screen with the current activity at every interval, until cancelled."""
     import trio
 
     with screen("measuring…") as draw:
-        await store.admin.activity()
+        await store.admin.activity()  # This makes the nodes start collecting stats.
         await trio.sleep(interval_s)
 
         async def draw_again() -> bool:
             draw(text_of(_text(await store.admin.activity(), lists_all)))
-            return False
+            return False  # Never done, so `poll_until` keeps calling.
 
         await poll_until(draw_again, draw, poll_s=interval_s)
 
@@ -153,6 +159,7 @@ def _document(found: Activity) -> dict[str, object]:
 
 
 def _sources_document(nodes: Sequence[NodeActivity]) -> dict[str, object]:
+    """Return the JSON fields about the sources of load: clients, locks and buckets."""
     from dynamo_py.client.activity import busiest_clients, held_locks, largest_buckets
 
     return {
@@ -177,6 +184,10 @@ def _sources_document(nodes: Sequence[NodeActivity]) -> dict[str, object]:
 
 
 def _transactions_document(nodes: Sequence[NodeActivity]) -> dict[str, object]:
+    """Return the JSON fields about transactions.
+
+    ``swept`` counts the abandoned transactions that a node has finished.
+    """
     from dynamo_py.client.activity import (
         conflict_keys,
         conflicts_per_second,
@@ -248,6 +259,8 @@ def _group(routing: bytes) -> dict[str, object]:
 
 
 def _requests(found: Activity, is_short: bool) -> Iterator[str | TextTable]:
+    """Yield the table of request rates. With ``is_short``, it has only the busiest and slowest
+    nodes, and one row for all nodes that did not answer."""
     from dynamo_py.diagnosis.words import listed
 
     nodes = found.nodes
@@ -273,6 +286,7 @@ def _extremes(nodes: Sequence[NodeActivity], *kinds: Kind) -> list[NodeActivity]
 
 
 def _text(found: Activity, lists_all: bool) -> Iterator[str | TextTable]:
+    """Yield the request rates, and then each further table that has rows, with its title."""
     from dynamo_py.client.activity import busiest, busiest_groups, highest
     from dynamo_py.diagnosis.condensing import is_large
 
@@ -304,6 +318,7 @@ def _text(found: Activity, lists_all: bool) -> Iterator[str | TextTable]:
 
 
 def _transactions(nodes: Sequence[NodeActivity], is_short: bool) -> Iterator[tuple[str, TextTable]]:
+    """Yield the titles and tables about transactions: commit rates, conflicts and held keys."""
     from dynamo_py.client.activity import (
         conflict_keys,
         conflicts_per_second,
@@ -340,6 +355,11 @@ def _keys(unit: str, found: Iterable[tuple[bytes, object]], what: str = "key") -
 def _keys_with_clients(
     unit: str, found: Iterable[tuple[bytes, object]], lists: Iterable[Sequence[KeyClient]]
 ) -> TextTable:
+    """Return a table of keys, each with a figure and the client that is responsible for it.
+
+    ``found`` has each routing key with its figure, whose column is titled ``unit``. ``lists`` has
+    each node's report of the clients of these keys.
+    """
     from dynamo_py.client.activity import client_by_key
 
     names = {key: _client(each.user, each.host) for key, each in client_by_key(lists).items()}
@@ -379,6 +399,7 @@ def _locks(nodes: Sequence[NodeActivity]) -> TextTable:
 
 
 def _buckets(nodes: Sequence[NodeActivity]) -> TextTable:
+    """Return a table of the largest buckets. Nodes report their growth in bytes per second."""
     from dynamo_py.client.activity import largest_buckets
 
     rows = [
@@ -389,6 +410,7 @@ def _buckets(nodes: Sequence[NodeActivity]) -> TextTable:
 
 
 def _typed(routing: bytes) -> tuple[str, str]:
+    """Split a routing key into its bucket and key, each quoted as it would be typed in a shell."""
     bucket, _, key = routing.partition(b"\0")
     return typed(bucket), typed(key)
 
@@ -410,6 +432,7 @@ def _slow_requests(nodes: Sequence[NodeActivity]) -> TextTable:
 
 
 def _slow_row(node: str, request: SlowRequest) -> tuple[object, ...]:
+    """Return the table row for a slow request, including the stage that took longest."""
     from dynamo_py.client.activity import took_us
 
     stage, stage_us = max(request.stages, key=lambda step: step[1], default=("", 0))

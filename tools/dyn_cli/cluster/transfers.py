@@ -181,6 +181,7 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
         return pending
     # Right after a commit, no transfer has started yet. The plan shows whether any will.
     plan = await store.admin.plan(sized=False)
+    # With staged changes, the plan describes those, and they move nothing until a commit.
     if plan.staged:
         return []
     if plan.moves:
@@ -210,6 +211,7 @@ def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) ->
             found = await store.admin.transfers()
             pending = await _pending_transfers(store, found)
             lines = [f"waiting: {reason}" for reason in pending]
+            # The jobs' rates and remaining times need another request, so fetch them less often.
             if pending and not settings.is_json and next(polls) % POLLS_PER_ESTIMATE == 0:
                 status = await store.admin.status()
                 jobs[:] = job_lines(status, is_summed=is_large(status.nodes))
@@ -222,8 +224,10 @@ def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) ->
 
 
 def _changes(is_json: bool) -> Callable[[Transfers, list[str]], None]:
-    """Return a callback that prints only the lines or JSON documents that changed since its last
-    call."""
+    """Return a callback for `_follow` that prints only what differs from its previous call.
+
+    It prints lines of text or, with ``is_json``, JSON documents.
+    """
     last: list[Any] = []
 
     def show(found: Transfers, pending: list[str]) -> None:

@@ -55,6 +55,7 @@ class _Condition(NamedTuple):
     new_check: Callable[[Sequence[str]], Pending]
     """Creates the check for one wait, given the nodes to ignore. A check may keep state."""
     done: str
+    """The message once the condition holds. It is formatted with the cluster's status."""
 
 
 CONDITIONS = {

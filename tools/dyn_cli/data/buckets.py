@@ -162,13 +162,18 @@ async def _check_exists(store: Store, bucket: str) -> None:
     if bucket in known:
         return
     scan = store.bucket(bucket).scan()
+    # A single key proves that the bucket exists.
     async for _ in scan:
         return
-    if scan.degraded:  # The drop waits for the replicas, or reports that keys may be left.
+    # Too few replicas answered, so the bucket may have keys after all. Let the drop go ahead: it
+    # waits for the replicas, or reports that keys may be left.
+    if scan.degraded:
         return
     type_prefix = bucket[: bucket.find("/") + 1]  # Such as "strong/", or "" without a type.
     inherited = properties.get(type_prefix)
-    if inherited and inherited.w == "everywhere":  # A failed drop may have emptied only one region.
+    # If the bucket's type writes to all regions, an earlier drop may have failed after emptying
+    # only this region. Wait until the other regions have those deletes too.
+    if inherited and inherited.w == "everywhere":
         await confirm_prefix(store.low_level.requests, bucket_prefix(bucket))
     with trio.move_on_after(SUGGEST_S):
         known.update(await store.admin.bucket_names())
@@ -178,6 +183,7 @@ async def _check_exists(store: Store, bucket: str) -> None:
 
 
 async def _drop(store: Store, bucket: str) -> int:
+    """Drop the bucket with a progress line, and return the number of deleted keys."""
     latest: WorkProgress | None = None
 
     def on_progress(progress: WorkProgress) -> None:
@@ -247,6 +253,7 @@ async def set_bucket(
       dyn-cli bucket set sessions codec=json ttl=3600
     """
     done = await store.admin.set_bucket(bucket, **properties, timeout=timeout_s)
+    # Indexes from `bucket ensure-index` survive this command, even if the user left them out.
     if "index" in properties and done.index:
         listed = {name.strip() for name in (properties["index"] or "").split(",")}
         if kept := ", ".join(name for name in done.index.split(",") if name not in listed):

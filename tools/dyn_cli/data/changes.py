@@ -110,7 +110,8 @@ def _cleanup_at_signals() -> Iterator[None]:
             yield
     except Interrupted as interruption:
         die_of(interruption.number)
-        raise KeyboardInterrupt from None  # PID 1 survives the signal.
+        # `die_of` returns only for PID 1 in a container, which the signal cannot kill.
+        raise KeyboardInterrupt from None
 
 
 class _Progress:
@@ -155,6 +156,7 @@ class _Progress:
 async def _print_changes(
     feed: Changes, progress: _Progress, bucket: str, *, follow: bool, is_json: bool
 ) -> None:
+    """Print changes until the feed has caught up or, with ``follow``, until interrupted."""
     progress.advance(feed.cursor)  # An unwritable file fails before anything is printed.
     wait_s = QUIET_S
     while follow or not feed.caught_up:
@@ -164,10 +166,13 @@ async def _print_changes(
         else:
             _print_change(change, bucket, is_json=is_json)
         progress.advance(feed.cursor)
+        # After a change, return from the poll soon, so that the new cursor is saved promptly.
         wait_s = QUIET_S if change is None else SAVE_S
 
 
 def _print_change(change: Change, bucket: str, *, is_json: bool) -> None:
+    """Print one change: a JSON document, a line for each value, or only the key if it is
+    deleted."""
     key = change.key if isinstance(change.key, bytes) else change.key.encode()
     if is_json:
         found = found_document(change, change.values)

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 
 
 def _unless_never(ctx: click.Context, _: click.Parameter, seconds: float | None) -> float | None:
+    """Check that exactly one of SECONDS and ``--never`` is given, as a click callback.
+
+    The check is skipped during shell completion (``resilient_parsing``).
+    """
     is_never = bool(ctx.params.get("never"))
     has_seconds = seconds is not None
     if is_never == has_seconds and not ctx.resilient_parsing:
@@ -64,6 +68,9 @@ async def ttl(store: Store, timeout_s: float, key: bytes, bucket: str) -> Answer
 
 
 def _answer(bucket: str, key: bytes, ttl_s: float | None, text: str, *, exists: bool) -> Answer:
+    """Return the result of `expire` or `ttl`. For a missing key, text output raises an error, while
+    JSON output says ``"exists": false``."""
+
     def lines() -> Iterator[str]:
         if not exists:
             raise AnswerIsNo(f"key {typed(key)} not found in bucket {bucket}")

@@ -70,6 +70,7 @@ async def _group(store: Store, group: bytes) -> dict[str, object]:
 def _text(
     bucket: str, key: bytes, found: Explanation, group: dict[str, object] | None
 ) -> Iterator[str | TextTable]:
+    """Yield the output of `explain`. ``group`` is None unless the bucket is sorted."""
     yield f"key        {typed(key)} in bucket {bucket}"
     if group is not None:
         facts = [typed(key.partition(b"/")[0])]

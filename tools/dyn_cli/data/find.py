@@ -38,7 +38,11 @@ def _value(typed: str) -> object:
 def _range(
     field: str, value: str | None, start: str | None, to: str | None, *, parse: bool
 ) -> list[Any]:
-    """Return the positional arguments of `Bucket.find` that follow the field."""
+    """Return the positional arguments of `Bucket.find` that follow the field.
+
+    The result is ``[]`` for all keys, ``[value]`` for one value, or ``[lower, upper]`` for a range,
+    in which None is an open end. ``start`` is the option ``--from``.
+    """
     from dynamo_py.client.scans.written_queries import written_range
     from dynamo_py.wire.terms import fields_of
 
@@ -64,7 +68,12 @@ def _where(texts: tuple[str, ...], *, parse: bool) -> dict[str, object]:
 
 
 def _may_need_parse(asked: list[Any], typed: tuple[str | None, ...], warning: str) -> bool:
-    """Return whether unparsed arguments cannot match, or form a range of unquoted times."""
+    """Return whether to advise the user to add ``--parse``, if the arguments were not parsed.
+
+    ``asked`` is the result of `_range`, and ``typed`` has the arguments as the user wrote them. The
+    advice is given if a node's ``warning`` says that the query cannot match any value, or if an end
+    of a range looks like a time.
+    """
     from dynamo_py.wire.terms import TimeText, parse_text
 
     if not asked or isinstance(asked[0], tuple):  # Parsed arguments are tuples.

@@ -105,6 +105,7 @@ def found_document(found: Fetched, values: Iterable[object]) -> dict[str, object
 
 
 def _value(bucket: str, key: bytes, found: Fetched, values: tuple[bytes, ...]) -> Iterator[bytes]:
+    """Yield the output of `get`. Raises an error if the key is missing or its siblings differ."""
     if found.degraded:
         note("newer writes may be missing: too few complete replicas have answered")
     if not found.exists:
@@ -117,11 +118,13 @@ def _value(bucket: str, key: bytes, found: Fetched, values: tuple[bytes, ...]) -
             f" {_key_arguments(bucket, key)} VALUE"
         )
     yield bytes_of(values[0])
+    # Raw bytes go to a pipe or file unchanged. Counters, sets and maps always end their line.
     if is_terminal(sys.stdout) or not isinstance(values[0], bytes):
         yield b"\n"
 
 
 def _list_siblings(found: Fetched) -> None:
+    """Print each sibling's number, time, size and first bytes to stderr."""
     from datetime import UTC, datetime
 
     for number, sibling in enumerate(found.siblings, 1):
@@ -227,7 +230,8 @@ async def set_value(
 
 
 def _check_readable(data: bytes, bucket: str, codec: str | None) -> None:
-    """Raise `Refused` if the bucket's codec cannot decode the value, as clients would need to."""
+    """Raise `Refused` if the bucket's codec cannot decode the value, because clients would then
+    fail to read it."""
     from dynamo_py.client.values.codecs import codec_named
     from dynamo_py.errors import InvalidRequest
 

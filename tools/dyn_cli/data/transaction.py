@@ -18,12 +18,15 @@ if TYPE_CHECKING:
 
 def _read(ctx: click.Context, _: click.Parameter, path: str | None) -> list[ParsedKey]:
     """Parse the document before connecting, so that a slow pipe does not use up the timeout."""
+    # click sets this flag during shell completion, which must not read any input.
     if ctx.resilient_parsing:
         return []
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.http.transactions.document import DOCUMENT_BYTES_MAX, parse_document
 
-    if path in (None, "-") and (sys.stdin is None or (not path and is_terminal(sys.stdin))):
+    # An explicit "-" reads even from a terminal. `sys.stdin` is None if stdin is closed.
+    reads_stdin = path in (None, "-")
+    if reads_stdin and (sys.stdin is None or (not path and is_terminal(sys.stdin))):
         raise click.UsageError("no document: name a FILE, or pipe the document to stdin", ctx)
     with click.open_file(path or "-", "rb") as file:
         data = file.read(DOCUMENT_BYTES_MAX + 1)

@@ -66,6 +66,7 @@ class DevCluster:
         self._entry = entry
         self._source = source
         self._log_starts: dict[int, int] = {}
+        """For each node that this object has launched, the size of its log before that launch."""
 
     @classmethod
     def open(cls, path: Path) -> DevCluster:
@@ -141,6 +142,8 @@ class DevCluster:
         After a failure, the nodes that this call started are stopped again. If the cluster was new,
         everything except its logs is deleted.
         """
+        # A cluster is founded once it has been ready. Until then, node 1 has to start first, and
+        # each further region has to be added.
         is_new = not self._entry.is_founded and not any(n.process for n in self.nodes)
         if self._entry.is_secure:
             files = SecurityFiles(self.directory.security)
@@ -169,6 +172,7 @@ class DevCluster:
             raise
 
     async def _wait_ready(self, region: str) -> None:
+        """Wait until each node of the region sees all its members as ready for a quorum write."""
         from dyn_cli.dev.readiness import why_not_ready
 
         def why_not(status: Status | None, node_id: str | None) -> str | None:
@@ -228,6 +232,7 @@ class DevCluster:
         except BaseException:
             with trio.CancelScope(shield=True):
                 await self._stop_all([added.number])
+            # Delete the data directory only if the new node ran. Otherwise it is not ours.
             if self.node(added.number).process is not None:
                 shutil.rmtree(self.directory.data_of(added), ignore_errors=True)
             self._save(before)
@@ -362,6 +367,7 @@ class DevCluster:
     # --- processes and logs ---------------------------------------------------------------------
 
     def _arguments(self, node: NodeEntry) -> list[str]:
+        """Return the command line that runs ``node``."""
         # With -P, a ring.py in the user's working directory cannot shadow the `ring` package.
         arguments = [sys.executable, "-P", "-m", "dyn_cli", "node", "run"]
         if self._source:
@@ -392,6 +398,7 @@ class DevCluster:
         self.directory.save(entry)
 
     async def _reason(self, node: NodeEntry, why_not: WhyNot) -> str | None:
+        """Ask the node for its status, and return why it is not ready, or None if it is."""
         # Imported lazily, because `dev status` and `dev kill` start faster without the client.
         from dyn_cli.dev.readiness import ask_status
 
@@ -418,7 +425,11 @@ class DevCluster:
                 asked_s = trio.current_time()
 
     def _check_alive(self, awaited: tuple[int, ...]) -> None:
-        """Raise `Refused` if one of these nodes was started by this object and has since exited."""
+        """Raise `Refused` if one of these nodes was started by this object and has since exited.
+
+        If several nodes are awaited, a node that exited because it was removed from the cluster is
+        not an error. It is marked as gone, so that the others can start without it.
+        """
         for number in awaited:
             was_launched = number in self._log_starts
             if not was_launched or self.state(number) is not ProcessState.STOPPED:
@@ -434,6 +445,7 @@ class DevCluster:
         reason = last_line.removeprefix("dyn-cli: ")
         if "address already in use" not in reason:
             return reason
+        # Cut off the node's own advice. A founded cluster's ports can no longer be changed.
         problem = reason.partition(": choose")[0]
         if self._entry.is_founded:
             return f"{problem}: end what listens there"

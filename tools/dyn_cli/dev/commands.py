@@ -290,6 +290,7 @@ def logs(settings: Settings, number: int, directory: Path, follow: bool, lines: 
     if not log.exists():
         raise Refused(f"{node.name} has no log: it was never started")
     with log.open("rb") as file:
+        # `rest` is the text after the last line break, which the node may still be writing.
         *complete, rest = file.read().split(b"\n")
         for line in complete[max(0, len(complete) - lines) :]:
             show(line)

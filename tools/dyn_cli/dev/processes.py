@@ -58,6 +58,7 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
     finally:
         os.close(output)
         os.close(no_input)
+    # If the process has already exited, the empty start time will never match a live process.
     _, started = _look_up(pid) or ("", "")
     return ProcessEntry(pid, started)
 
@@ -124,14 +125,15 @@ def _look_up(pid: int) -> tuple[str, str] | None:
 
 
 def _look_up_in_proc(pid: int) -> tuple[str, str] | None:
+    """Like `_look_up`, on systems that have /proc."""
     try:
         stat = (_PROC / str(pid) / "stat").read_text(errors="replace")
         boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
     except (FileNotFoundError, ProcessLookupError):
         return None
     # Skip the program's name, which may contain any character. The state is field 3 in proc(5), and
-    # the start time is field 22. The start time is relative to boot, so it is combined with the
-    # boot id.
+    # the start time is field 22. The split starts at field 3, so their indexes are 0 and 19.
+    # The start time is relative to boot, so it is combined with the boot id.
     fields = stat.rpartition(")")[2].split()
     return fields[0], f"{boot}:{fields[19]}"
 

@@ -79,7 +79,8 @@ def why_not_ready(status: Status | None, ids: Mapping[str, str | None]) -> str |
     if status is None:
         return NO_ANSWER
     nodes_by_id = {node.id: node for node in status.nodes}
-    # With more nodes than partitions, some nodes never get a token.
+    # A member normally has to own a token (a part of the ring) to be ready. But there is one token
+    # per partition, so with more nodes than partitions, some nodes never get one.
     owners = sum(node.tokens > 0 for node in status.nodes)
     is_every_token_needed = status.partitions > 0 and owners == status.partitions
     for name, node_id in ids.items():

@@ -47,7 +47,8 @@ def free_base_port(
     """
     width = PORT_STEP * nodes
     lowest, highest = (first, PORT_MAX) if first else (FIRST_PORT, LAST_PORT)
-    # Clusters find each other's markers only if all bases are multiples of `PORT_STEP`.
+    # Round up to a multiple of `PORT_STEP`. Only then do all clusters agree on which ports are
+    # markers, the ports that owners keep bound to reserve a node's range (`MARKER_OFFSET`).
     first_base = lowest + (-lowest % PORT_STEP)
     bases = range(first_base, highest - width + 1, width)
     # Vary by pid, so that two programs that start concurrently do not try the same ports.
@@ -62,6 +63,7 @@ def free_base_port(
 
 
 def _is_free(port: int) -> bool:
+    """Return whether the port can be bound. Lingering closed connections do not count."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -167,6 +169,7 @@ def cluster_directory(parent: Path | None = None) -> Iterator[Path]:
     with TemporaryDirectory(prefix="dynamo-", dir=parent) as directory:
         down = [sys.executable, "-P", "-m", "dyn_cli", "dev", "down", "--purge", "--dir", directory]
         with subprocess.Popen(
+            # `read` returns when the pipe closes, and the shell then runs the command `down`.
             ["/bin/sh", "-c", 'read -r _; exec "$@"', "sh", *down],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -178,7 +181,9 @@ def cluster_directory(parent: Path | None = None) -> Iterator[Path]:
                 yield Path(directory)
             finally:
                 if (Path(directory) / STATE_FILE).exists() and _has_live_nodes(Path(directory)):
-                    watchdog.communicate()  # An interruption has kept the owner from stopping them.
+                    # An interruption has left nodes running. Close the pipe, and wait until the
+                    # shell has stopped them.
+                    watchdog.communicate()
                 watchdog.kill()
 
 
@@ -220,6 +225,7 @@ async def start_on_free_ports(
                 for k in range(nodes):
                     attempt.enter_context(_marker(base_port + PORT_STEP * k + MARKER_OFFSET))
                 await cluster.up()
+                # The nodes are up, so keep the marker ports bound until `reservation` is closed.
                 reservation.push(attempt.pop_all())
             return cluster
         except Refused as error:  # Another program may have taken a port since the check.

@@ -131,13 +131,16 @@ def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], is_foreground: 
                 raise
 
     if is_foreground:
-        # Otherwise, output blocked by Ctrl-S would keep Ctrl-C from stopping the nodes.
+        # Print from other threads. Otherwise, output that Ctrl-S has blocked would keep Ctrl-C from
+        # stopping the nodes.
         write_in_threads()
     try:
         trio.run(until_signal, up)
     except KeyboardInterrupt as interruption:
         if not is_ready:
             note("interrupted: the nodes that were started are stopped again")
+        # `until_signal` passes the signal as the argument. SIGTERM and SIGHUP are normal ways to
+        # end a ready cluster, whereas Ctrl-C gives the usual status for an interruption.
         is_asked_to_end = is_ready and signal.SIGINT not in interruption.args
         return ExitStatus.DONE if is_asked_to_end else ExitStatus.INTERRUPTED
     return ExitStatus.DONE

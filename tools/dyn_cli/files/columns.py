@@ -3,6 +3,9 @@ each row.
 
 Instead of a column name, the user may specify a dotted path into a column, such as ``user.id``. A
 key may also combine several columns, such as ``customer,date``.
+
+A cell of the type `Raw` holds undecoded JSON text, whose first byte shows its type. A cell is
+`UNSET` if the row lacks it, and `REPEATED` if its name occurs twice in one JSON object.
 """
 
 from __future__ import annotations
@@ -66,9 +69,11 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
     """
     key, value, columns = options.key, options.value, plan.columns
     if plan.is_exported and key in (None, "key") and value in (None, "value"):
+        # An explicit "--value value" allows rows with members that `export` does not write.
         if plan.json:
             plan.json.drops_other_members = value is not None
         return Columns(None, None)
+    # Even if `export` wrote the file, the user has chosen other columns, so read it as any table.
     plan.is_exported = False
     has_mongodb_id = plan.json is not None and "_id" in columns
     if key is None and "key" not in columns and not has_mongodb_id:
@@ -93,6 +98,7 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
 
     # Dotted paths and the uniqueness of the key can only be checked against actual rows.
     rows = _first_rows(path, plan)
+    # A comma separates the columns of a combined key, unless it is part of one column's name.
     parts = [key] if _resolve_column(key, plan, rows) else key.split(",")
     first, *further = (_require_column("--key", each, path, plan, rows) for each in parts)
     if value is not None:
@@ -104,6 +110,7 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
 
 
 def _describe_columns(plan: ReadingPlan) -> str:
+    """List the file's first column names for an error message, with advice for its format."""
     names = ", ".join(name[:_NAME_CHARACTERS_MAX] for name in plan.columns[:_SHOWN_MAX])
     more = ", …" if len(plan.columns) > _SHOWN_MAX else ""
     advice = ""
@@ -115,9 +122,10 @@ def _describe_columns(plan: ReadingPlan) -> str:
 
 
 def _first_rows(path: Path, plan: ReadingPlan) -> list[Fields]:
+    """Return a bounded sample of the readable rows at the start of the file."""
     found: list[Fields] = []
     size_bytes = 0
-    for row in islice(read_plan(path, plan, 0, 1), SAMPLED_ROWS_MAX):
+    for row in islice(read_plan(path, plan, end=0, line=1), SAMPLED_ROWS_MAX):
         if isinstance(row.content, Fields):
             found.append(row.content)
             size_bytes += len(row.content.document)
@@ -164,6 +172,7 @@ def _require_column(
     if (found := _resolve_column(name, plan, rows)) is not None:
         return found
     names = plan.columns
+    # For a path such as user.idd, also consider the members of "user" in the first row.
     outer = name.rpartition(".")[0]
     if outer and rows:
         with suppress(InvalidRequest):
@@ -220,6 +229,7 @@ def key_and_value(row: Fields, columns: Columns, codec: str | None) -> tuple[byt
 
 
 def _key_of(row: Fields, columns: Columns) -> bytes:
+    """Return a row's key. The cells of a key with several columns are joined with slashes."""
     assert columns.key is not None, "only exported rows name no column"
     if not columns.further_keys:
         return _key_part(row, columns.key)
@@ -241,6 +251,7 @@ def _key_part(row: Fields, name: str) -> bytes:
         key = cell if isinstance(cell, bytes) else str(cell).encode()
     if key:
         return key
+    # The cell is no usable key. If it is an object, suggest its first member instead.
     inner = next(iter(_members(cell)), None)
     if inner is None:
         raise InvalidRequest(f"there is no key in column {name}")

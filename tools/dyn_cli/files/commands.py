@@ -31,6 +31,7 @@ _format = click.option(
 
 
 def _checked_encoding(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """Return the canonical name of the codec in ``--encoding``, as a click callback."""
     import codecs
 
     if value is None:
@@ -46,11 +47,12 @@ def _checked_encoding(ctx: click.Context, param: click.Parameter, value: str | N
 
 
 def _checked_delimiter(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """Return the character that ``--delimiter`` names, as a click callback."""
     if value is None:
         return None
     if value in ("tab", r"\t"):
         return "\t"
-    is_surrogate = "\ud800" <= value <= "\udfff"  # A byte that is not UTF-8.
+    is_surrogate = "\ud800" <= value <= "\udfff"  # Stands for a byte that is not UTF-8.
     if len(value) != 1 or value in '"\r\n' or is_surrogate:
         raise click.BadParameter("one character, or tab", ctx, param)
     return value
@@ -59,6 +61,7 @@ def _checked_delimiter(ctx: click.Context, param: click.Parameter, value: str | 
 def _checked_columns(
     ctx: click.Context, param: click.Parameter, value: str | None
 ) -> tuple[str, ...] | None:
+    """Split the value of ``--columns`` into distinct names, as a click callback."""
     if value is None:
         return None
     names = tuple(name.strip() for name in value.split(","))

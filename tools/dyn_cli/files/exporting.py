@@ -127,6 +127,7 @@ class Exporter:
             note(f"going on after {counted(done.keys, 'key')}, as of {done.began} or later")
         self._done = done
         # Rows that an earlier run read while its region was behind stay in the file.
+        # So if that run recorded a lag, keep it instead of measuring the lag again.
         keeps_earlier_lag = done.read and done.lag and done.lag.gaps
         if not keeps_earlier_lag:
             done.lag = await wait_for_regions(requests, wait_s=self._wait_s)
@@ -155,6 +156,7 @@ class Exporter:
     # --- the file ---------------------------------------------------------------------------------
 
     def _add(self, part: WalkedRange, page: ScanPage, properties: BucketProperties) -> None:
+        """Buffer the rows of a page and the position after it. Write them if the buffer is full."""
         codec, is_by_field = properties.codec or None, properties.resolver == BY_FIELD
         for key, record in zip(page.keys, page.records, strict=True):
             saved = saved_key(key, record, codec, page.now_ms, is_by_field=is_by_field)
@@ -177,6 +179,7 @@ class Exporter:
             data = gzip.compress(data, LEVEL)  # Concatenated gzip members form a valid file.
         try:
             with self._part.open("ab") as file:
+                # Drop anything that an interrupted run wrote after its last saved progress.
                 file.truncate(done.size_bytes)
                 file.write(data)
             done.size_bytes += len(data)
@@ -202,6 +205,8 @@ class Exporter:
         return not remaining and checksum == done.checksum
 
     def _finish(self) -> None:
+        """Check the partial file, convert it if the format is Parquet, and give it its final
+        name."""
         if not self._partial_file_matches(self._done):
             raise OutputFailed(f"another program has changed {self._part}: export again")
         new = self._part

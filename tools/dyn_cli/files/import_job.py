@@ -32,7 +32,8 @@ def import_file(
     before = path.stat()
     # Include ctime, because a program can reset a file's modification time but not its ctime.
     version = (before.st_ino, before.st_size, before.st_mtime_ns, before.st_ctime_ns)
-    ledger = Ledger(path, (version, bucket, options), "line")
+    ledger = Ledger(path, (version, bucket, options), unit="line")
+    # An interrupted run has saved how it read the file, which spares detecting that again.
     plan = ledger.done.plan
     if plan is None:
         with progress_line(f"looking at {path}"):
@@ -73,15 +74,19 @@ def import_server(settings: Settings, scheme: str, url: str, bucket: str | None)
     else:
         raise usage_error(f"{scheme}:// is neither redis:// nor riak://")
     with closing(server):
-        ledger = Ledger(Path(server.name), (server.id, bucket), "key")
-        _run(settings, ledger, server, Columns(None, None), bucket)
-    return _summary(ledger, [])
+        ledger = Ledger(Path(server.name), (server.id, bucket), unit="key")
+        _run(settings, ledger, server, Columns(key=None, value=None), bucket)
+    return _summary(ledger, skipped_lines=[])
 
 
 def _run(
     settings: Settings, ledger: Ledger, source: RowSource, columns: Columns, bucket: str | None
 ) -> None:
-    """Import the rows that no earlier run has imported."""
+    """Import the rows that no earlier run has imported.
+
+    The ``ledger`` keeps the counts and the position. It resumes an earlier run only if the cluster
+    still has the keys that the run stored.
+    """
     unit = ledger.unit
 
     async def run(store: Store) -> None:

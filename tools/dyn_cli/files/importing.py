@@ -117,6 +117,8 @@ class _Window:
                 self.size_bytes += entry.memory_bytes
                 key = entry.routing_key
                 self.by_key[key].append(_Pending(requests.partition_of(key), read, entry))
+            # `filled` is 1 when the first limit is reached. If the import could not resume after
+            # this row, read on until it can, but at most to twice the limit.
             filled = max(
                 len(self.rows) / WINDOW_ROWS,
                 self.size_bytes / WINDOW_BYTES,
@@ -162,10 +164,13 @@ class Importer:
         if any(properties_of(bucket).codec != codec for bucket, codec in earlier.codecs.items()):
             return False
         comparison = Comparison(self._requests, keys, wait_s=self._wait_s)
+        # Many keys are compared by a scan. A few keys, or keys that the user may not scan, are
+        # looked up individually.
         is_scanned = keys.rows() > LOOKED_UP_MAX
         if is_scanned:
             prefixes = prefixes_for([_common_prefix(*each) for each in keys.bounds().values()])
             try:
+                # The function says that no other key in the cluster counts as a difference.
                 await comparison.scan(prefixes, lambda key: False)
             except PermissionDenied:
                 comparison = Comparison(self._requests, keys, wait_s=self._wait_s)
@@ -178,6 +183,7 @@ class Importer:
     async def run(self, on_progress: Callable[[], object]) -> None:
         """Store all rows after the position that the ledger has saved. The ledger must be open."""
         requests, done = self._requests, self._ledger.done
+        # Expiry times are judged by the cluster's clock, which may differ from this machine's.
         self._offset_ms = milliseconds(await hybrid_time(requests)) - requests.monotonic() * 1000
         if not done.rows:
             await self._check_rights()
@@ -200,6 +206,7 @@ class Importer:
             return
         for bucket in sorted(self._source.buckets()):
             try:
+                # Any key will do to test the right to write the whole bucket.
                 await check_may_write(self._requests, [routing_key(bucket, "key")])
             except InvalidRequest:
                 continue  # The bucket name is invalid, so its rows will be rejected.
@@ -207,7 +214,8 @@ class Importer:
                 await check_may_write(self._requests, self._first_key_of(bucket))
 
     def _first_key_of(self, bucket: str) -> list[bytes]:
-        for row in self._source.rows(0, 1):
+        """Return a list with the routing key of the bucket's first valid row, or [] if none is."""
+        for row in self._source.rows(end=0, line=1):
             if self._bucket_of(row) == bucket:
                 try:
                     return [self._entry(row).routing_key]
@@ -264,6 +272,7 @@ class Importer:
     def _convert(self, row: SourceRow) -> tuple[ReadRow, ImportedKey | None]:
         """Return the row's entry for the ledger, and the key to store unless the row is invalid or
         has expired."""
+        # The ledger does not need the row's content, which may be large.
         read = ReadRow(row._replace(content=""))
         try:
             entry = self._entry(row)
@@ -275,6 +284,7 @@ class Importer:
             if loss:
                 read.row = read.row._replace(loss=loss)
         now_ms = self._requests.monotonic() * 1000 + self._offset_ms
+        # An expiry time of 0 means that the value never expires.
         read.has_expired = all(0 < value.expires_ms <= now_ms for value in entry.values)
         return read, None if read.has_expired else entry
 
@@ -295,18 +305,20 @@ class Importer:
         if isinstance(content, ImportedKey):
             entry = content._replace(bucket=bucket)
             for value in content.values:
+                # Counters, sets and maps have this field, and do not use the bucket's codec.
                 if TYPE_FIELD not in value.fields:
                     check_readable(value.value, codec)
         elif isinstance(content, Saved):
             entry = ImportedKey(bucket, content.key_bytes, values_of(content, codec))
         else:
             key, data = key_and_value(content, self._columns, codec)
-            entry = ImportedKey(bucket, key, [SavedValue(data, 0, {})])
+            entry = ImportedKey(bucket, key, [SavedValue(data, expires_ms=0, fields={})])
         entry.check()
         return entry
 
 
 def _are_unmerged_states(values: list[SavedValue]) -> bool:
+    """Return whether ``values`` are several concurrent states of one counter, set or map."""
     return len(values) > 1 and len(with_merged_states(values)) == 1
 
 

@@ -104,11 +104,12 @@ def _count(document: bytes | memoryview, byte: bytes) -> int:
 
 
 def _check_utf8(document: bytes | memoryview) -> None:
+    """Raise `InvalidRequest` unless ``document`` is UTF-8. A large one is decoded in pieces."""
     try:
         if isinstance(document, bytes):
             document.decode()
         else:
-            deque(codecs.iterdecode(_pieces(document), "utf-8"), maxlen=0)
+            deque(codecs.iterdecode(_pieces(document), "utf-8"), maxlen=0)  # Keeps nothing.
     except UnicodeDecodeError:
         raise InvalidRequest("it has bytes that are no text in UTF-8") from None
 
@@ -149,6 +150,7 @@ def check_width(text: Raw) -> None:
     """Raise `InvalidRequest` if a valid JSON list or object has too many members, or if its member
     names are too long in total."""
     document = memoryview(text)
+    # Counting all commas is cheap. Only if there are many, count those of the outermost level.
     if _count(document, b",") >= MEMBERS_MAX:
         commas = (each for each in _outer_tokens(document) if document[each.start()] == ord(","))
         if any(count >= MEMBERS_MAX for count, _ in enumerate(commas, 1)):
@@ -178,6 +180,8 @@ def first_byte(value: Raw) -> bytes:
 
 def text_of(string: Raw) -> bytes:
     """Return the unescaped content of a valid JSON string, as UTF-8."""
+    # A long string is never decoded to a `str`, which can take four times the memory. Only its
+    # escapes are decoded, and the bytes between them are copied.
     if len(string) <= KEY_BYTES_MAX:
         return _decode_string(string).encode()
     text, start, view = bytearray(), 1, memoryview(string)
@@ -200,6 +204,8 @@ def check_decodable(document: bytes) -> None:
 
     # An escape takes several bytes, but decodes to one character.
     characters = len(document) - document.count(b"\\") // 2 - 4 * document.count(b"\\u00")
+    # Subtract the memory for the text. The rest is the budget for the objects, which `cost`
+    # estimates from the punctuation.
     budget_bytes = DECODED_BYTES_MAX - characters * (4 if _WIDE.search(document) else 2)
     if cost(0, len(document)) <= budget_bytes:
         return
@@ -261,6 +267,8 @@ def _fraction(text: str) -> float | Decimal:
     significant_digits = len(bytes(exact.as_tuple().digits).rstrip(b"\0")) or 1
     if significant_digits > _FLOAT_DIGITS:
         return exact
+    # The float is good enough if it gives the same number again when it is printed, either in its
+    # shortest form or with as many digits as ``text``.
     shortest = Decimal(repr(number))
     with_same_digits = Decimal(f"{number:.{significant_digits - 1}e}")
     return number if exact in (shortest, with_same_digits) else exact

@@ -106,12 +106,14 @@ class Ledger:
         cluster still has everything that the earlier run stored.
         """
         keys = self._keys = self._open_keys()
+        # The files next to the source are unavailable, so no progress is saved.
         if self._keys_path is None:
             with suppress(OSError):
                 state_folder().mkdir(mode=0o700, parents=True, exist_ok=True)
             self.rejected_path = state_folder() / f"{self.path.name}.{os.getpid()}.rejected"
 
         async def still_holds(earlier: ImportProgress) -> bool:
+            # Forget the keys that the earlier run added after it last saved its progress.
             keys.remove_from(earlier.stored)
             holds = (
                 earlier.cluster == cluster
@@ -125,6 +127,7 @@ class Ledger:
         earlier = await self._job.resume(still_holds) if self._keys_path else None
         self.done = earlier or ImportProgress(cluster=cluster, plan=self.done.plan)
         keys.remove_from(self.done.stored)
+        # Rows after the saved position will be read again, so remove their rejections.
         if self.done.rejected_bytes:
             os.truncate(self.rejected_path, self.done.rejected_bytes)
         elif self.rejected_path.exists():
@@ -133,6 +136,8 @@ class Ledger:
         self._save()
 
     def _open_keys(self) -> ExpectedKeys:
+        """Open the file of fingerprints. If that fails, use a temporary table and save no
+        progress."""
         assert self._keys_path is not None
         try:
             return ExpectedKeys.reopened(self._keys_path)
@@ -157,6 +162,7 @@ class Ledger:
         done.rejected += len(rejected)
         done.expired += expired
         done.replaced += len(rows) - len(stored) - len(rejected) - expired
+        # These rows were accepted, but some part of them could not be preserved.
         lossy = [r.row for r in rows if r.row.loss and not (r.reason or r.has_expired)]
         done.incomplete += len(lossy)
         self._report(sorted(rejected + [(row, row.loss) for row in lossy], key=_line_of))

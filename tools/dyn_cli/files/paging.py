@@ -30,11 +30,18 @@ def rows_of(pages: Iterable[Page], line: int) -> Iterator[SourceRow]:
     Only the last row of each page has a position at which the import can resume.
     """
     for page, end in pages:
+        # Yield each row one step late, because only the end of the page shows which row is last.
         row = None
         for found in page:
             if row is not None:
                 yield row
-            row = SourceRow(None, line, found.name[:_TEXT_BYTES_MAX], found.content, found.loss)
+            row = SourceRow(
+                end=None,
+                line=line,
+                text=found.name[:_TEXT_BYTES_MAX],
+                content=found.content,
+                loss=found.loss,
+            )
             line += 1
         if row is not None:
             yield row._replace(end=end)

@@ -129,6 +129,7 @@ def find_plan(path: Path, options: ImportOptions) -> tuple[ReadingPlan, list[str
 def _plan_json(
     path: Path, sample: bytes, encoding: Encoding, options: ImportOptions, guesses: list[str]
 ) -> ReadingPlan:
+    """Return the plan for a JSON file. ``has_old_breaks`` means that lines seem to end in CR."""
     if encoding.has_old_breaks and b"\n" in first_bytes(path):
         # The file has line feeds, so a carriage return before the first of them may just be
         # whitespace inside a JSON value.
@@ -146,6 +147,10 @@ def _shown(encoding: str) -> str:
 def _plan_csv(
     path: Path, encoding: Encoding, options: ImportOptions, guesses: list[str]
 ) -> ReadingPlan:
+    """Return the plan for a CSV file.
+
+    Unless `export` wrote the file, this reads all of it, to find its quoting and numeric columns.
+    """
     format_options = CsvOptions(
         options.key or "key",
         options.delimiter,
@@ -181,6 +186,7 @@ def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[So
 
 
 def _text_rows(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
+    """Yield the rows of a JSON or CSV file after the offset ``end``, which is 0 for all rows."""
     if plan.json is not None:
         with open_text(path, plan.encoding) as stream:
             yield from read_json_rows(stream, plan.json, end, is_exported=plan.is_exported)
@@ -209,7 +215,7 @@ class FileSource(NamedTuple):
         if self.plan.format == "parquet":
             return parquet_file.buckets_of(self.path)
         buckets: set[str] = set()
-        for bucket in filter(None, map(_bucket_of, self.rows(0, 1))):
+        for bucket in filter(None, map(_bucket_of, self.rows(end=0, line=1))):
             buckets.add(bucket)
             if len(buckets) >= BUCKETS_MAX:
                 break

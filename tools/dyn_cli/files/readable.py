@@ -82,6 +82,7 @@ def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
     while remaining and at < len(data) and len(remaining) <= CBOR_DEPTH_MAX + 1:
         head = data[at]
         at += 1
+        # An item's first byte has its type in the top three bits, and its length or value below.
         major, info = head >> 5, head & 31
         remaining[-1] -= 1
         if head == _BREAK:
@@ -90,7 +91,7 @@ def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
                 return False
         elif info == _INDEFINITE and _BYTES <= major <= _MAP:
             remaining.append(-1)
-        elif info > 27:
+        elif info > 27:  # These codes are reserved or invalid here.
             return False
         else:
             # Below 24, `info` is the argument. Otherwise, the argument has 1, 2, 4 or 8 bytes.
@@ -111,6 +112,7 @@ def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
                 if argument in refused_tags:
                     return False
                 remaining.append(1)
+        # Close the containers whose items are complete.
         while remaining and not remaining[-1]:
             remaining.pop()
     return not remaining and at == len(data)

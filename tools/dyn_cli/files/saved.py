@@ -181,6 +181,7 @@ def _fits_the_import_limits(saved: Saved) -> bool:
     if len(line) + line.count(b'"') > ROW_BYTES_MAX - KEY_BYTES_MAX:  # CSV doubles each quote.
         return False
     try:
+        # An import does not decode a single JSON value, so only its stored text counts then.
         if saved.value is UNSET or saved.siblings:
             check_decodable(line)
         elif STORED_TEXT in saved.fields:
@@ -210,6 +211,7 @@ def _plain(data: bytes, codec: str | None) -> Saved:
         if may_expand(data):
             return Saved(base64=data)
         try:
+            # Use the readable form only if converting it back gives exactly the same bytes.
             document = json.loads(json.dumps(cbor2.loads(data), allow_nan=False))
             if cbor2.dumps(document) == data:
                 return Saved(cbor=document)
@@ -333,6 +335,7 @@ def _type_field(saved: Saved) -> dict[str, bytes]:
 
 
 def _data_in(saved: Saved, codec: str | None) -> bytes:
+    """Return the bytes to store for one value, in a bucket with this ``codec``."""
     kind = kind_of(saved)
     content = getattr(saved, kind)
     match kind:
@@ -343,6 +346,7 @@ def _data_in(saved: Saved, codec: str | None) -> bytes:
             return codec_named(codec or "cbor").encode(content)
         case "text" | "base64":
             data = content if isinstance(content, bytes) else content.encode()
+            # With this field, the bytes are the encoded state of a counter, set or map.
             if TYPE_FIELD not in saved.fields:
                 check_readable(data, codec)
             else:
@@ -352,6 +356,7 @@ def _data_in(saved: Saved, codec: str | None) -> bytes:
 
 
 def _check_state(data: bytes) -> None:
+    """Raise `InvalidRequest` unless ``data`` is a valid encoded state of a counter, set or map."""
     if len(data) > _MERGED_STATE_BYTES_MAX:
         raise InvalidRequest(f"a counter, set or map has at most {_MERGED_STATE_BYTES_MAX} bytes")
     try:
@@ -372,10 +377,10 @@ def new_crdt_value(change: Operation, kind: str) -> SavedValue:
 
     Raises `InvalidRequest` if the result is too large.
     """
-    state = encode_state(TypeState().changed(change, _ACTOR, 1))
+    state = encode_state(TypeState().changed(change, _ACTOR, now=1))
     if len(state) > STATE_BYTES_MAX:
         raise InvalidRequest(f"a {kind} has at most {STATE_BYTES_MAX} bytes, not {len(state)}")
-    return SavedValue(state, 0, {TYPE_FIELD: kind.encode()})
+    return SavedValue(state, expires_ms=0, fields={TYPE_FIELD: kind.encode()})
 
 
 def _state_of(kind: str, value: Any) -> bytes:
@@ -399,7 +404,10 @@ def _state_of(kind: str, value: Any) -> bytes:
 
 
 def _operation(kind: str, value: Any) -> Any:
-    """Return the Riak operation that builds this value from an empty counter, set or map."""
+    """Return the Riak operation that builds this value from an empty counter, set or map.
+
+    In Riak, the name of a map's field ends in its type, as in ``likes_counter``.
+    """
     match kind:
         case "set":
             return {"add_all": value}
@@ -561,10 +569,12 @@ def _check_memory(more: bytes) -> None:
     # all. So check the whole cell if much of it is missing from the outline.
     outlined_bytes = sum(map(len, parts)) + sum(len(each.value) for each in values)
     is_complete = len(more) - outlined_bytes <= _LARGE_BYTES
+    # The joined parts are not valid JSON, but the estimate only counts characters.
     check_decodable(b"{".join(parts) if is_complete else more)
 
 
 def _value_in(kind: str, cell: bytes) -> Saved:
+    """Decode the ``value`` cell of a row whose value is of this ``kind``."""
     try:
         if kind == "base64":
             return Saved(base64=b64decode(cell, validate=True))

@@ -69,9 +69,16 @@ def expected_key(requests: Requests, partition: int, entry: ImportedKey) -> Expe
 
     The row number is left at 0 for the ledger to fill in.
     """
+    # In a bucket with a TTL, a value without its own expiry time gets one that is not known here.
     default_ms = ANY_EXPIRY if requests.properties_of(entry.bucket).ttl_ms else 0
     values = [
         fingerprint_of(each.value, each.expires_ms or default_ms, each.fields.items())
         for each in entry.values
     ]
-    return ExpectedKey(0, partition, entry.routing_key, 0, b"".join(values))
+    return ExpectedKey(
+        number=0,
+        partition=partition,
+        key=entry.routing_key,
+        timestamp=0,
+        fingerprint=b"".join(values),
+    )

@@ -164,6 +164,7 @@ def find_encoding(path: Path, sample: bytes, named: str | None = None) -> Encodi
 
 
 def _has_old_breaks(text: bytes) -> bool:
+    """Return whether the lines of ``text`` end in a bare carriage return, as in classic Mac OS."""
     if text.startswith(b'{"'):  # A carriage return inside a JSON row is not a line break.
         return bool(_BREAK_BETWEEN_OBJECTS.search(text.partition(b"\n")[0]))
     # Ignore quoted cells if possible, because their line breaks may differ from those between rows.
@@ -184,9 +185,11 @@ def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[st
                     f" {named}: leave out --encoding"
                 )
             return name, len(bom)
+    # Guess the byte order. In big-endian text, an ASCII character starts with a NUL.
     if named in ("utf-16", "utf-32"):
         return named + ("-be" if sample[0] == 0 else "-le"), 0
     nulls = sample.count(0)
+    # Text with few NULs is neither UTF-16 nor UTF-32. If ``named`` is None, it stays undecided.
     if named or nulls <= len(sample) // 4 or _TEXT_LINE.match(sample):
         return named, 0
     # In UTF-16 and UTF-32, ASCII characters are padded with NULs, whose positions show the variant.
@@ -211,6 +214,7 @@ def _utf_8_or_code_page(path: Path) -> str:
     """
     decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
     lines = invalid_lines = letters = invalid_bytes = 0  # These count only non-ASCII text.
+    # Whether the chunks with invalid UTF-8 look like Western European text in Windows-1252.
     is_western = True
     for chunk in _chunks(path):
         text = decoder.decode(chunk, final=not chunk)
@@ -218,6 +222,7 @@ def _utf_8_or_code_page(path: Path) -> str:
             continue
         lines += len(_NON_ASCII_LINE.findall(text))
         letters += len(text) - len(text.encode("ascii", "ignore"))
+        # The decoder has turned each byte that is not UTF-8 into a surrogate character.
         if found := len(_INVALID_LINE.findall(text)):
             invalid_lines += found
             invalid_bytes += len(text) - len(text.encode("utf-8", "ignore").decode())

@@ -89,7 +89,11 @@ def note_lag(lag: RegionLag | None, *, can_repeat: bool = True) -> None:
 
 
 def describe_lag(lag: RegionLag) -> str:
-    """Return a phrase such as ``behind eu by at least 5 min``."""
+    """Return a phrase such as ``behind eu by at least 5 min``.
+
+    ``lag.behind`` has the lag in seconds for each region whose writes may be missing. It is None if
+    the lag is unknown.
+    """
     if lag.behind is None:
         return "unable to report its lag"
     if not lag.behind:

@@ -54,6 +54,7 @@ def settings_of(ctx: click.Context) -> Settings:
     if data is not None:
         if nodes:
             raise click.UsageError("give either --data or --node, not both", ctx)
+        # The path takes the place of the addresses, so that no command can reach a cluster.
         nodes = (str(data),)
     settings = Settings(
         tuple(dict.fromkeys(nodes or _nodes_of_environment(ctx))),
@@ -104,6 +105,10 @@ def usage_error(why: str) -> click.UsageError:
 
 
 def _collect(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+    """Save a common option's value for `settings_of`, as a click callback.
+
+    Defaults are not saved, because they would override a value given before the command's name.
+    """
     assert param.name is not None
     if ctx.get_parameter_source(param.name) is ParameterSource.COMMANDLINE:
         collected = ctx.meta.setdefault(_META_KEY, {})
@@ -157,6 +162,7 @@ class _WithCommonOptions(click.Command):
     """A command that accepts the common options and lists them in a separate help section."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
+        """Add the common options, show defaults in ``--help``, and let the shell complete paths."""
         super().__init__(*arguments, **named)
         for each in self.params:
             if isinstance(each, click.Option) and isinstance(each.default, _SHOWN_DEFAULT_TYPES):
@@ -201,6 +207,7 @@ class Command(_WithCommonOptions):
         self._timeout_s = timeout_s
 
     def _run(self, **parameters: Any) -> int | None:
+        """Call the command's function, print its `Answer` if any, and return the exit status."""
         settings, function = settings_of(click.get_current_context()), self._function
         if iscoroutinefunction(function):
             from dyn_cli.framework.connection import ask

@@ -88,7 +88,11 @@ def with_store(
 
 
 class _Call(Generic[T]):
-    """The work of a command, whose errors get an outcome that covers all of its requests."""
+    """The work of a command, which may consist of several requests.
+
+    An error's ``outcome`` covers all of them: it says "not_applied" only if no earlier request of
+    the command may have changed anything either.
+    """
 
     def __init__(self, work: Callable[[Store], Awaitable[T]], timeout_s: float | None) -> None:
         self._work = work
@@ -167,6 +171,7 @@ def with_store_in_trio(
                 try:
                     async with connect(*settings.nodes, **settings.connect_options()) as store:
                         is_connected = True
+                        # Let a request fail with its own, more specific error first.
                         scope.deadline += GRACE_S
                         return await call.run(store.low_level.requests)
                 except NodeUnavailable as error:
@@ -174,6 +179,7 @@ def with_store_in_trio(
                         raise
                     refused = error
                 await trio.sleep(CONNECT_RETRY_S)
+        # This point is reached only after the timeout. Report how far the command had come.
         if is_connected:
             raise call.timed_out()
         if refused is not None:

@@ -17,6 +17,8 @@ class ProgressEstimate:
     def suffix(self, share: float, keys: int = 0) -> str:
         """Record the share and the keys that are done, and return text for the end of the line."""
         now_s = time.monotonic()
-        self._keys.record(-keys, now_s)  # The total is unknown, and the rate does not depend on it.
+        # A meter takes the remaining work, and computes the rate from its decrease. The total
+        # number of keys is unknown, but the negated count decreases at the same rate.
+        self._keys.record(-keys, now_s)
         self._share.record(max(0.0, 1 - share), now_s)
         return rate_and_time_left(self._keys.per_s, "key", self._share.left_s)

@@ -162,6 +162,7 @@ def _usage_text(error: click.UsageError) -> str:
         return text
     path, command = context.command_path, context.command
     if isinstance(error, click.NoSuchOption):
+        # `OPTIONS` has advice for the options of other tools, such as --host.
         name = error.option_name
         _, _, subcommand = path.partition(" ")
         known = OPTIONS.get(f"{subcommand}/{name}") or OPTIONS.get(name)

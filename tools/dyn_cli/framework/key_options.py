@@ -130,6 +130,7 @@ def value_to_store(on_empty_input: Callable[[], None]) -> Callable[[F], F]:
     stdin, and ``on_empty_input`` is called if stdin is empty.
     """
 
+    # click parses --file first, because it is eager, and its callback leaves the file in `meta`.
     def read(ctx: click.Context, param: click.Parameter, value: str | None) -> bytes:
         file = ctx.meta.get(_FILE)
         if value is not None and file is not None:

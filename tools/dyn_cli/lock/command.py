@@ -115,6 +115,7 @@ def _release(lease: Lease) -> None:
     try:
         lease.release(timeout=min(TIMEOUT_S, max(RELEASE_S_MIN, left_s)))
     except LockLost:
+        # If no time was left, the lease has simply expired, and there is nothing to add.
         if left_s:
             note("the lock was deleted or replaced while the command was running")
     except DynamoError as error:

@@ -81,6 +81,7 @@ def callers_environment() -> dict[bytes, bytes]:
     """Return the environment without the ``LC_CTYPE`` that Python sets in the C locale."""
     environment = dict(os.environb)
     with suppress(OSError), open("/proc/self/environ", "rb") as file:
+        # This file has the environment as it was when the process started, as NAME=VALUE items.
         original = dict(each.partition(b"=")[::2] for each in file.read().split(b"\0"))
         environment.pop(b"LC_CTYPE", None)
         if b"LC_CTYPE" in original:
@@ -206,6 +207,11 @@ class JobGuard:
         self._channel.send(ABORTED if self._is_aborted else EXITED, self._command.returncode)
 
     def _start(self, arguments: Sequence[str]) -> None:
+        """Start the command, and move the guard into a session of its own.
+
+        The command inherits the writing end of the *marker* pipe. Nothing is written to it. It only
+        shows when all processes of the job have closed their inherited files.
+        """
         # Only the foreground process group may use a terminal, so if there is a terminal, the
         # command stays in the caller's group. Otherwise it gets its own group, so that no signal
         # reaches it twice.
@@ -238,6 +244,7 @@ class JobGuard:
                     if self._command.returncode < 0:  # A signal has killed it.
                         self._is_interrupted = True
                     self._lingering_at_s = now_s() + LINGER_S
+        # `waitpid` raises this if there are no children, and returns the pid 0 if all still run.
         except ChildProcessError:
             return False
 
@@ -254,12 +261,14 @@ class JobGuard:
         return is_marker_closed and all(each.session != self._session for each in descendants())
 
     def _read_messages(self) -> None:
+        """Act on dyn-cli's messages. If dyn-cli has died, nothing renews the lease, so abort."""
         for word, number in self._channel.receive():
             if word == EXPIRES:
                 self._expires_s = number
             elif word == LOST:
                 self._abort(GRACE_S)
             else:
+                # The word is FORWARD or TYPED, and the number is a signal.
                 self._is_interrupted |= number in ENDING_SIGNALS
                 if word == FORWARD:
                     self._forward(int(number))
@@ -271,6 +280,7 @@ class JobGuard:
     def _forward(self, number: int) -> None:
         """Signal the command and its process group, as timeout(1) does."""
         processes = descendants()
+        # The whole job gets the signal if it is to stop or continue, or if the command has exited.
         if self._command.returncode is None and number not in (signal.SIGSTOP, signal.SIGCONT):
             processes = self._in_commands_groups(processes)
         _deliver(processes, number)
@@ -294,8 +304,13 @@ class JobGuard:
         return [each for each in processes if each.group in groups]
 
     def _enforce_deadlines(self) -> None:
+        """Send the signals and the report that are due.
+
+        The job gets SIGTERM shortly before the lease expires, or once an interrupted command has
+        exited. It gets SIGKILL at the time that `_terminate` has scheduled.
+        """
         if now_s() >= self._abort_at_s():
-            self._abort(math.inf)
+            self._abort(grace_s=math.inf)  # The lease alone limits the time until SIGKILL.
         if self._is_interrupted and self._command.returncode is not None:
             self._terminate(now_s() + LEFTOVER_GRACE_S)
         # Repeat on every pass, because a process may just have forked.
@@ -307,14 +322,18 @@ class JobGuard:
             self._channel.send(LINGERING)
 
     def _abort_at_s(self) -> float:
+        """Return when the job must get SIGTERM, or infinity if it has already been aborted."""
         return math.inf if self._is_aborted else self._expires_s - self._ttl_s * TERMINATE_SHARE
 
     def _abort(self, grace_s: float) -> None:
+        """Terminate the job. SIGKILL follows after ``grace_s``, or just before the lease
+        expires."""
         self._is_aborted = True
         self._terminate(min(now_s() + grace_s, self._expires_s - self._ttl_s * KILL_SHARE))
 
     def _terminate(self, kill_at_s: float) -> None:
         """Send SIGTERM to the whole job, once, and schedule SIGKILL."""
+        # An infinite time means that this is the first call. Skip SIGTERM if SIGKILL is due now.
         if self._kill_at_s == math.inf and now_s() < kill_at_s:
             processes = descendants()
             send_signal(processes, signal.SIGTERM)
@@ -322,7 +341,10 @@ class JobGuard:
         self._kill_at_s = min(self._kill_at_s, kill_at_s)
 
     def _sleep(self, woken: int) -> None:
-        """Wait until a message arrives, a child exits, or the next deadline passes."""
+        """Wait until a message arrives, a child exits, or the next deadline passes.
+
+        ``woken`` is the pipe that receives a byte when a child exits.
+        """
         events = select.poll()
         events.register(woken, select.POLLIN)
         if not self._channel.is_closed:

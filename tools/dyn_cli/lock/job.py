@@ -1,4 +1,8 @@
-"""dyn-cli's side of a running job: starts the guard, and relays signals and renewals to it."""
+"""dyn-cli's side of a running job: starts the guard, and relays signals and renewals to it.
+
+The *guard* is the child process that runs the user's command, and ends it before the lease expires.
+It sends *reports*, such as `guard.EXITED`, over a socket.
+"""
 
 from __future__ import annotations
 
@@ -72,15 +76,19 @@ class LockedJob:
         finally:
             ours.close()
             final_reports = (guard.EXITED, guard.ABORTED, guard.NOT_STARTED)
+            # Without a final report, the guard has died and may have left the job running.
             if not any(word in self._reports for word in final_reports):
                 _kill_descendants(unrelated)
             guard.set_subreaper(False)
         return self._status()
 
     def _start_guard(self, connected: socket.socket) -> subprocess.Popen[bytes]:
+        """Start the guard's process, which inherits the socket ``connected`` and starts the
+        command."""
         connected.set_inheritable(True)
         self._expires_s = time.monotonic() + self._lease.left
         settings = (connected.fileno(), self._ttl_s, guard.now_s() + self._lease.left)
+        # With -IS, Python ignores its environment variables and the installed packages.
         return subprocess.Popen(
             [sys.executable, "-IS", guard.__file__, *map(str, settings), *self._arguments],
             env={**guard.callers_environment(), b"DYN_LOCK_TOKEN": b"%d" % self._lease.token},
@@ -88,13 +96,14 @@ class LockedJob:
         )
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        """Relay signals and renewals to the guard, and read its reports, until it has exited."""
         while process.poll() is None:
             received = next_signal(self._signals, TICK_S)
             self._read_reports()
             if received is not None and received.number in guard.RELAYED_SIGNALS:
                 self._relay(received)
             self._report_lease()
-            # The guard is stuck: it should have exited.
+            # The guard was told that the lock is lost, and should have exited by now.
             if time.monotonic() >= self._kill_guard_at_s:
                 process.kill()
         self._read_reports()
@@ -109,6 +118,11 @@ class LockedJob:
                 threading.Thread(target=note, args=[text]).start()
 
     def _report_lease(self) -> None:
+        """Tell the guard if the lease was renewed or lost. ``left`` is 0 once it is lost.
+
+        The guard gets times on its own clock, `guard.now_s`, which keeps running in a system
+        suspend.
+        """
         # Read the clocks first, so that a pause between the reads can only make the lease look
         # shorter.
         monotonic_s, shared_s, left_s = time.monotonic(), guard.now_s(), self._lease.left
@@ -122,6 +136,10 @@ class LockedJob:
             self._channel.send(guard.EXPIRES, shared_s + left_s)
 
     def _relay(self, received: Received) -> None:
+        """Pass a signal on to the job. After Ctrl-Z, also suspend dyn-cli until it is continued.
+
+        A *typed* signal comes from the keyboard, so the terminal has sent it to a running job too.
+        """
         number, is_typed = received
         self._has_seen_ctrl_c |= is_typed and number == signal.SIGINT
         has_job_received_it = is_typed and guard.STARTED in self._reports
@@ -138,7 +156,10 @@ class LockedJob:
         self._channel.send(guard.FORWARD, signal.SIGCONT)
 
     def _status(self) -> int:
+        """Return the exit status from the guard's reports. Raises `Refused` if the job was
+        ended."""
         if (code := self._reports.get(guard.EXITED)) is not None:
+            # A negative code is the signal that killed the command. Shells report 128 plus that.
             return KILLED - code if code < 0 else code
         if (code := self._reports.get(guard.NOT_STARTED)) is not None:
             note(f"{self._arguments[0]}: {os.strerror(code)}")

@@ -55,6 +55,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     log_to_stderr(time.monotonic)
     set_logging(config.log_level, config.log_format)
     _offer_security(config)
+    # `given` has the settings that the user has set explicitly.
     if "processes" in config.given:
         _warn_of_missing_nodes(config)
     if config.processes > 1:
@@ -105,6 +106,7 @@ def run_nodes(configs: Sequence[NodeConfig]) -> int:
     from dynamo_py.node.processes import run_each
     from dynamo_py.observability.log import get_logger, log_to_stderr, set_logging
 
+    # In a child, the result is its node's configuration. In the parent, it is the exit status.
     own = run_each(configs, time.monotonic)
     if isinstance(own, int):
         return own
@@ -119,6 +121,7 @@ def run_nodes(configs: Sequence[NodeConfig]) -> int:
 
 
 def _warn_of_missing_nodes(config: NodeConfig) -> None:
+    """Warn about each node that has data here, but no longer runs because ``--processes`` fell."""
     from dynamo_py.node.process_configs import missing_nodes
     from dynamo_py.observability.log import get_logger
 

@@ -65,6 +65,7 @@ def salvage(settings: Settings, damaged_dir: Path, new_dir: Path, unlisted: bool
 
 
 def _lines(result: salvaging.Salvaged, directory: Path) -> Iterator[str]:
+    """Yield the summary of a salvage: how many rows were copied, and whether any are lost."""
     rows = result.rows
     for space, noun in _NOUNS.items():
         total = rows.expected[space].rows if space in rows.expected else "an unknown number of"

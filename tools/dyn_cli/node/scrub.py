@@ -43,8 +43,18 @@ def scrub(settings: Settings, node: str | None) -> Answer:
         except DynamoError as error:
             if settings.data is None or not is_caused_by_damage(error):
                 raise
-            found = NodeScrub(str(settings.data), 0, True, 0, 0, [error.message], [], "")
-            report = ScrubReport([found], [], [])
+            # The embedded store is too damaged to open. Report that like any other damage.
+            found = NodeScrub(
+                node=str(settings.data),
+                run=0,
+                is_finished=True,
+                rows=0,
+                rows_total=0,
+                damage=[error.message],
+                repaired=[],
+                advice="",
+            )
+            report = ScrubReport(nodes=[found], older=[], silent=[])
     is_damaged = any(each.damage or each.repaired for each in report.nodes)
     document = {
         "is_damaged": is_damaged,

@@ -32,6 +32,7 @@ def with_setting_options(command: F) -> F:
                 text += f"  [default: {setting.default}]"
             if not is_named_alike(name, setting.option):
                 text += f"  ({name})"
+            # A Python parameter name cannot contain a dot. `config_of` reverses this.
             parameter = name.replace(".", "__")
             option = click.option(
                 setting.option, parameter, help=text, **_parser_arguments(setting)
@@ -68,7 +69,9 @@ def _parser_arguments(setting: Setting) -> dict[str, Any]:
     if words := choices_of(setting.type):
         return {"metavar": f"[{'|'.join(words)}]"}
     if isinstance(setting.default, bool):
+        # With None, an omitted flag does not override the file or the environment.
         return {"is_flag": True, "default": None}
     if setting.range == ADDRESS:
+        # A setting whose default is an empty tuple is a list, so its option may be repeated.
         return {"type": options.ADDRESS, "multiple": setting.default == ()}
     return {"type": type(setting.default) if isinstance(setting.default, int | float) else str}

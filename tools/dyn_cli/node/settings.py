@@ -41,6 +41,7 @@ def config_of(config_file: Path | None, given: dict[str, Any]) -> NodeConfig:
         _resolve_directory(overrides, None)
         fields = in_file | overrides
         _check_required(fields, in_file)
+        # Record each setting's source: an option, a variable, or otherwise the file's path.
         set_by |= {name: SETTINGS[name].option for name in options}
         return config_from_mapping(fields, lambda name: set_by.get(name, path))
     except InvalidRequest as error:
@@ -89,6 +90,7 @@ def _resolve_directory(fields: dict[str, Any], config_file: Path | None) -> None
 
     beside = None if config_file is None else config_file.parent
     section = fields.get("security")
+    # The security directory may be written with a dotted name, or inside a [security] table.
     for table, name in (
         (fields, "data_dir"),
         (fields, "security.directory"),

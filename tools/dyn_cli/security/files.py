@@ -96,6 +96,7 @@ class SecurityFiles:
         current_hosts = self._current_hosts(are_others_given=bool(hosts))
         names = dict.fromkeys([*current_hosts, *hosts, self._ensure_node_name()])
         if self._next_key.exists():
+            # Complete the rotation: the new CA's key replaces the old one.
             self._next_key.replace(self._key)
         authority = self._authority()
         for_nodes = authority.sign_node(NODES_NAME, names)
@@ -213,12 +214,14 @@ class SecurityFiles:
             )
 
     def _write_authorities(self, certificates: bytes) -> None:
+        """Atomically replace both copies of ``ca.crt``, for the clients and for the nodes."""
         for path in (self.authorities, self.nodes / "ca.crt"):
             temporary = path.with_name(f"{path.name}.new")
             temporary.write_bytes(certificates)
             temporary.replace(path)
 
     def _write_signed(self, nodes: Signed, admin: Signed, authority: bytes) -> None:
+        """Write the keys and certificates of the nodes and of the first admin."""
         write_private(self.nodes / "tls.key", nodes.key)
         # Append the CA's certificate. OpenSSL sends both anyway, but would otherwise look up and
         # verify the CA's certificate for every handshake.

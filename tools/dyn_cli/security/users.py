@@ -195,6 +195,7 @@ def revoke(settings: Settings, user: str, role: str | None, **what: Any) -> Answ
     Pass the same arguments as for `grant`. The user keeps any access that other rights or roles
     allow. `security user list` shows them.
     """
+    # A file name as USER suggests that the user wants to revoke a certificate.
     if Path(user).is_file():
         raise usage_error(
             "security revoke-certificate revokes a certificate; this withdraws rights"
@@ -237,6 +238,7 @@ def _own_name() -> str:
     """Return the name of the user that ``DYN_URL`` or ``DYN_CREDENTIAL`` identifies."""
     options = settings_of(click.get_current_context()).connect_options()
     credential: str = options.get("credential", os.environ.get("DYN_CREDENTIAL", ""))
+    # A credential is USER:PASSWORD, token:TOKEN, cert:FILE, or file:FILE with one of those inside.
     name, _, rest = credential.partition(":")
     if name == "file":
         from dynamo_py.client.arguments import credential_in

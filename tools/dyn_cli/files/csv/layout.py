@@ -1,6 +1,12 @@
 """Detects the delimiter and the header of a CSV file from its first rows.
 
-A *title* is a line above the header, such as a report's name, that is not part of the table.
+A *title* is a line above the header, such as a report's name, that is not part of the table. A
+*label* is a title with the shape "label, value", such as ``Customer,Acme``. A cell counts as *data*
+if it is unlikely to be a column name: a number, a date, an email address, NULL or a UUID.
+
+The string ``key`` is the name of the key column, from ``--key``. Finding that name in a row is the
+main evidence that the row is the header. A row's ``fault`` is set if it cannot be split into
+cells.
 """
 
 from __future__ import annotations
@@ -109,8 +115,9 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
     Raises `Refused` if the header is missing or ambiguous.
     """
     begin, line = 0, 1
+    # Skip to --header-line. `begin` is the offset of the line with the number `line`.
     while line < (options.header_line or 1):
-        _, size_bytes = read_line(stream, 0)
+        _, size_bytes = read_line(stream, bytes_max=0)
         if not size_bytes:
             break
         begin += size_bytes
@@ -163,6 +170,7 @@ def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[
         ):
             if row.fault or any(map(bytes.strip, row.cells)):
                 yield row
+            # Stop after `SAMPLE_BYTES`, but read at least three rows, however large they are.
             if count >= 2 and row.end - begin > SAMPLE_BYTES:
                 return
 
@@ -187,6 +195,7 @@ def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tupl
         # delimiter also splits the row below.
         below = [row for row in rows if row.line > header.line]
         splits_rows = not below or bool(below[0].fault) or len(below[0].cells) > 1
+        # After that, prefer the earlier header, and then more rows of the same width.
         return 2, splits_rows, -header.line, usual_rows if width > 1 else 0
     if width < 2 or _name(rows[0].text) == options.key:
         return _UNFIT
@@ -206,7 +215,8 @@ def _break_tie(
         (dialect,) = candidates.values()
         return dialect
     key_at = options.key_index(columns) or 0
-    # Splitting at the wrong delimiter usually leaves the correct delimiter inside the key cell.
+    # Try the likeliest delimiters first. Skip one that leaves a rival delimiter inside the key
+    # cells, because that usually means that the rows were split at the wrong character.
     for delimiter in (options.suffix_delimiter, "\t", ";"):
         if delimiter not in candidates:
             continue
@@ -214,6 +224,7 @@ def _break_tie(
         keys = b"".join(cells[key_at] for cells in rows if key_at < len(cells))
         if any(other.encode() in keys for other in candidates if other != delimiter):
             continue
+        # A semicolon wins only against commas that are all decimal separators, as in "1,5".
         if delimiter != ";" or ({*candidates} == {",", ";"} and _has_only_decimal_commas(rows)):
             return candidates[delimiter]
     names = " or ".join(_DELIMITER_NAMES.get(each, each) for each in candidates)
@@ -301,10 +312,14 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
 
 
 def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
-    """Return the header if it contains the name ``key``. Raises `Refused` if it is ambiguous."""
+    """Return the header if it contains the name ``key``. Raises `Refused` if it is ambiguous.
+
+    Returns None if no row with that name can be the header.
+    """
     rows_with_key = [row for row in rows if _has_name(row, key)]
     if not rows_with_key:
         return None
+    # If the first row with the name is only a label, such as "Key column,id", use the second.
     first = rows_with_key[0]
     if (
         len(rows_with_key) > 1
@@ -321,12 +336,18 @@ def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
         )
     if headers:
         return headers[0]
+    # Only rows with a single cell have the name. Below other lines, such a row is a header only if
+    # the table has one column.
     has_one_column = len(rows[-1].cells) == 1
     return first if first is rows[0] or has_one_column else None
 
 
 def _unnamed_header(rows: list[CsvRecord], key: str) -> CsvRecord:
-    """Return the header if the key is an unnamed column, such as the index of a pivot table."""
+    """Return the header if the key is an unnamed column, such as the index of a pivot table.
+
+    This is the first mostly filled row, if ``key`` is one of the names generated for its cells (see
+    `_unique`). Otherwise it is the first row that is not a title.
+    """
     width, _ = _usual_width(rows)
     if width > 1:
         mostly_filled = (row for row in rows if len(_filled_columns(row)) > width / 2)
@@ -342,9 +363,11 @@ def _may_be_label(row: CsvRecord, key: str) -> bool:
 
 
 def _has_other_width(rows: list[CsvRecord], label: CsvRecord, header: CsvRecord) -> bool:
-    """Return whether ``label`` is too narrow for the table below it, or too wide for one column.
+    """Return whether the width of ``label`` shows that ``header`` is the table's real header.
 
-    If several rows are between the two, they may be a table, which must not be skipped.
+    That is so if the table from ``header`` on is wider than ``label``, or has only one column. The
+    result is False if several rows lie between the two, because those may be a table of their own,
+    which must not be skipped.
     """
     at = rows.index(header)
     label_width = _filled_columns(label)[-1] + 1
@@ -386,7 +409,12 @@ def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
 def _rows_like(
     lines: list[CsvRecord], header: CsvRecord, table: list[CsvRecord], key_column: int
 ) -> list[CsvRecord]:
-    """Select the ``lines`` that resemble the rows of ``table``, which are as wide as ``header``."""
+    """Select the ``lines`` that resemble the rows of ``table``, which are as wide as ``header``.
+
+    A line does if most of its cells are filled, each with a kind of content (`_kind_of`) that its
+    column has in the table, and if its key looks like the table's keys. Comments, totals and labels
+    that end in a colon never do.
+    """
     width = len(header.cells)
     kinds = [{_kind_of(row.cells[column]) for row in table} - {"empty"} for column in range(width)]
     used_columns = sum(map(bool, kinds))
@@ -438,6 +466,7 @@ def _is_position(key: str, header: CsvRecord) -> bool:
     It is a name if the header numbers its columns, as pandas does by default.
     """
     names = [_name(header.cells[at]) for at in _filled_columns(header)]
+    # A header that numbers its columns reads 0, 1, 2, … or 1, 2, 3, …
     numberings = ([str(start + at) for at in range(len(names))] for start in (0, 1))
     return key in map(str, range(len(header.cells) + 1)) and names not in numberings
 
@@ -466,6 +495,7 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
     rows = rows[with_key[0] :]
     rivals = [at - with_key[0] for at in with_key[1:]]
     first = rows[0]
+    # A rival is a later row that also has the name. It matters only if it is unlikely to be data.
     for at in rivals:
         row = rows[at]
         is_label = _is_label_above(first, row)
@@ -479,6 +509,8 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
         if row.cells != first.cells and _starts_second_block(rows, at):
             return [first, row]
 
+    # Finally, a first row of two cells may be a label and its value. It is ambiguous if a column of
+    # data starts only below the next row with the name.
     is_pair = len(_filled_columns(first)) == 2 and not _COMMENT.match(first.text)
     if rivals and is_pair and _may_be_label(first, key):
         at = rivals[0]
@@ -521,7 +553,10 @@ def _is_header_below_title(rows: list[CsvRecord], at: int, key: str, *, is_comme
 
 
 def _starts_data(above: list[CsvRecord], row: CsvRecord, below: list[CsvRecord]) -> bool:
-    """Return whether ``row`` has only text, and a column of numbers or dates starts below it."""
+    """Return whether ``row`` has only text, and a column of numbers or dates starts below it.
+
+    The rows ``above`` must have no data in that column.
+    """
     if _has_data(row):
         return False
     return any(
@@ -561,6 +596,7 @@ def _contradicts_header(rows: list[CsvRecord], at: int, key: str, *, is_label: b
     data_columns = [each for each in _filled_columns(row) if _is_data_column(below, each)]
     if _has_data(row) or not data_columns:
         return False
+    # Text in only one such column is not enough by itself, and needs further evidence.
     if has_key_moved or len(data_columns) > 1:
         return True
     return data_columns == [key_at] and _is_data_column(between, key_at)
@@ -578,6 +614,7 @@ def _is_data_column(rows: list[CsvRecord], at: int) -> bool:
 
 def _follows_blank_line(rows: list[CsvRecord], at: int) -> bool:
     """Return whether there is a gap in the file between ``rows[at]`` and the previous row."""
+    # ``rows`` omits blank lines, so they show only as bytes that belong to neither row.
     return at < len(rows) and rows[at - 1].end + len(rows[at].text) < rows[at].end
 
 
@@ -663,6 +700,7 @@ def _below_header(header: CsvRecord, dialect: Dialect) -> CsvLayout:
     return CsvLayout(
         dialect=dialect,
         columns=_unique(names),
+        # The number of the last column that has a name.
         cells_min=max((number for number, name in enumerate(names, 1) if name), default=1),
         begin=header.end,
         line=header.line + header.text.count(b"\n"),
@@ -702,6 +740,7 @@ def _without_header(
     """Return the layout of a file whose column names come from ``--columns``. No rows are skipped
     as titles."""
     width, _ = _usual_width(rows)
+    # A row fits if it has a cell for each column, and nothing beyond. A malformed row may fit.
     has_fitting_row = any(
         row.fault or (len(row.cells) >= len(columns) and not any(row.cells[len(columns) :]))
         for row in rows

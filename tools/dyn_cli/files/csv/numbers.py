@@ -3,6 +3,8 @@
 A column is numeric only if every cell is a number or empty. If a cell is ambiguous, such as
 ``1.250`` (a fraction, or 1250), the user gets a message that names the column, the cell and the
 option that resolves the ambiguity.
+
+A *mark* is a decimal separator: a point or a comma.
 """
 
 from __future__ import annotations
@@ -23,6 +25,10 @@ _OTHER_MARK = {".": ",", ",": "."}
 
 
 def _number(mark: str, *, has_groups: bool) -> re.Pattern[bytes]:
+    """Return a pattern for an empty cell or a number with the decimal separator ``mark``.
+
+    With ``has_groups``, the other mark may separate thousands.
+    """
     whole = r"0|[1-9]\d*"
     if has_groups:
         whole += rf"|[1-9]\d{{0,2}}(?:[{_OTHER_MARK[mark]}]\d{{3}})+"
@@ -75,12 +81,17 @@ class _Column:
     """Whether some cell has a separator that must be a decimal separator, because it cannot
     separate thousands."""
     thousands: str = ""
+    """A cell such as ``1.250``, whose separator may be for decimals or for thousands."""
     code: str = ""
+    """A cell such as ``1E3``, which may be a number or a product code."""
     first: str = ""
     """The line and content of the first non-empty cell."""
     is_dotted: bool = True
+    """Whether all cells look like ``1.234.567``, which may also be a phone number."""
     has_only_addresses: bool = True
+    """Whether all cells look like IP addresses."""
     why_text: str = ""
+    """The cell that made this a text column, if the user might not expect that."""
 
 
 class NumberFinder:
@@ -115,7 +126,11 @@ class NumberFinder:
     def _add_cells(
         self, column: _Column, cells: Sequence[bytes], lines: Sequence[int], *, is_key: bool
     ) -> None:
-        """Update the evidence about ``column`` with its cells in one block of rows."""
+        """Update the evidence about ``column`` with its cells in one block of rows.
+
+        ``column.marks`` keeps the decimal separators with which all cells are numbers. Emptying it
+        makes the column text for good. `where` cites a cell for a message to the user.
+        """
 
         def where(at: int) -> str:
             text = " ".join(cells[at][:160].decode(errors="replace").split())[:40]
@@ -137,6 +152,7 @@ class NumberFinder:
             column.has_only_addresses = all(map(_IP_ADDRESS.fullmatch, cells))
         mark = column.marks[0]
         for at, cell in enumerate(cells):
+            # Plain integers and empty cells raise no doubts.
             if len(cell) < _EXTREME_DIGITS and (cell.isdigit() or not cell):
                 continue
             if is_key and as_json(cell, mark) != cell:
@@ -163,7 +179,11 @@ class NumberFinder:
         self, cells: Sequence[bytes], marks: list[str], *, had_numbers: bool
     ) -> int | None:
         """Return the index of the first cell that is not a number, so that the user can be told why
-        the column is text. Returns None if the column is obviously text."""
+        the column is text. Returns None if the column is obviously text.
+
+        Text is surprising if earlier blocks ``had_numbers``, if at most half of the cells are text,
+        or if the cell is almost a number, such as ``$1,000``.
+        """
 
         def is_number(cell: bytes, mark: str) -> bool:
             return len(cell) <= _CELL_BYTES_MAX and bool(self._patterns[mark].fullmatch(cell))
@@ -184,6 +204,7 @@ class NumberFinder:
 
         A description of each guess is appended to ``guesses``.
         """
+        # A separator is proven by a cell such as 1.25, in which it cannot separate thousands.
         proven = {each.marks[0] for each in self._columns if each.marks and each.has_fractions}
         detected = "," if "," in proven else "."
         decimal = self._decimal or detected
@@ -193,6 +214,8 @@ class NumberFinder:
         numbers = []
         notes = {}
         for at, (name, column) in enumerate(zip(self._names, self._columns, strict=True)):
+            # `thousands`, `code`, `first` and `why_text` each cite an example cell, or are empty if
+            # the column has none (see `_Column`).
             is_ambiguous = column.thousands and not (column.has_fractions or self._decimal)
             if not column.marks:
                 if column.why_text:
@@ -224,5 +247,6 @@ def _fits_a_float(number: bytes) -> bool:
     value = float(number)
     if value != 0:
         return math.isfinite(value)
+    # The result 0 is correct only if all digits before the exponent are zeros.
     mantissa, _, _ = number.lower().partition(b"e")
     return not mantissa.strip(b"-0.")

@@ -59,6 +59,7 @@ def complete_records(
     """
     width = len(layout.columns)
     widths = range(layout.cells_min, width + 1)
+    # In a file that `export` wrote, NUL bytes are part of the values.
     keeps_nul = layout.is_exported
 
     def completed(record: CsvRecord) -> CsvRecord | None:
@@ -84,6 +85,7 @@ def complete_records(
 
 
 def _content(cells: list[bytes], layout: CsvLayout, *, is_exported: bool) -> Saved | Fields | str:
+    """Parse a row's cells. If the row is invalid, return the reason as a string."""
     try:
         if is_exported:
             return from_cells(dict(zip(layout.columns, cells, strict=False)))
@@ -106,7 +108,7 @@ def _fields(cells: list[bytes], layout: CsvLayout) -> Fields:
         numbers = numbers[: bisect_left(numbers, len(cells))]
     # The cells that do not become strings, by index.
     typed = {at: Raw(as_json(cells[at], layout.decimal)) if cells[at] else None for at in numbers}
-    typed.update(dict.fromkeys(nulls))
+    typed.update(dict.fromkeys(nulls, None))
     if sum(map(len, cells)) > _PIECE_BYTES:
         document = _large_document(cells, typed, names)
         return Fields(_members(document), document)
@@ -151,6 +153,7 @@ def _large_document(cells: list[bytes], typed: dict[int, Raw | None], names: lis
         pieces = (cell[start : start + _PIECE_BYTES] for start in range(0, len(cell), _PIECE_BYTES))
         document.write(b'"')
         for piece in codecs.iterdecode(pieces, "utf-8"):
+            # Escape the piece for JSON, and drop the quotes that this adds around it.
             document.write(encode_basestring(piece)[1:-1].encode())
             if document.tell() > ROW_BYTES_MAX:
                 raise InvalidRequest(f"as JSON, the row is larger than {ROW_BYTES_MAX} bytes")

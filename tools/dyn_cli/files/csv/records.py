@@ -6,6 +6,10 @@ first line and parses the remaining lines again. It does not do so if those line
 of a cell rather than like rows.
 
 Cells are bytes, because a `str` can take four times as much memory.
+
+Positions such as ``at``, ``start``, ``stop`` and ``end`` are indexes into the reader's buffer,
+which normally begins with the current record. A *fault* is the reason why a record is malformed, or
+"" if it is valid.
 """
 
 from __future__ import annotations
@@ -140,6 +144,7 @@ class RecordReader:
             if blank := _BLANK_LINES.match(buffer):
                 self._drop(blank.end())
                 continue
+            # The length of the next line, or 0 if it is long or not completely buffered.
             size = buffer.find(b"\n", 0, _CHUNK_BYTES) + 1
             text = bytes(buffer[:size])
             if size and (cells := self._split_line(text)) is not None:
@@ -212,6 +217,7 @@ class RecordReader:
 
     def _has_wrong_width(self, spans: list[tuple[int, int, bool]]) -> bool:
         """Return whether a record has too few cells, or a filled cell after the last column."""
+        # Without the valid numbers of cells, nothing can be checked.
         if not self._widths:
             return False
         cells_min, cells_max = self._widths[0], self._widths[-1]
@@ -225,6 +231,7 @@ class RecordReader:
         second_line = buffer.find(b"\n", start, stop) + 1
         if not second_line:
             return False
+        # If no line break follows the cell, its last line ends with the record, at `end`.
         end_of_last_line = buffer.find(b"\n", stop) + 1 or end
         if not self._are_rows(second_line, end_of_last_line):
             return False
@@ -241,6 +248,7 @@ class RecordReader:
         first line."""
         offset, line, text = self._offset, self._line, bytes(self._buffer[:EXCERPT_BYTES])
         self._count_reread(len(self._buffer))
+        # Scan the record again to find its end, this time dropping the input as the scan advances.
         self._is_skipping = True
         end, _, fault = self._scan()
         self._is_skipping = False
@@ -294,25 +302,34 @@ class RecordReader:
         if not self._buffer.startswith(b"\n", at):
             return at
         # The cell continues on the next line.
+        # Give up if recovery from stray quotes has used up its budget for scanning input again.
         is_rereading = self._offset < self._reread_to
         input_bytes = self._offset + len(self._buffer)
         if is_rereading and self._reread_bytes > _REREAD_BYTES_FREE + 2 * input_bytes:
             return at
         if self._is_skipping:
+            # The record is too large. If the next lines look like rows, blame a stray quote.
             at = self._look_ahead(at, _CHUNK_BYTES)
             if self._are_rows(at + 1, len(self._buffer)):
                 return at
         return self._advance(_IN_QUOTES, at)
 
     def _end_of_plain_cell(self, at: int) -> int:
+        """Return the position of the delimiter or line break that ends an unquoted cell.
+
+        More input is read as needed. At the end of the input, this is the length of the buffer.
+        """
         buffer = self._buffer
         while True:
             found = self._cell_end.search(buffer, at)
             if found is None:
+                # Search the last bytes again later, because they may be the start of a delimiter.
                 at = self._release(max(at, len(buffer) - _LOOKAHEAD_BYTES))
                 if not self._fill():
                     return len(buffer)
-            elif found.lastindex:  # A backslash escapes the next byte.
+            elif found.lastindex:
+                # The pattern's only group has matched: a backslash. Skip it, and the byte that it
+                # escapes unless that is a carriage return.
                 at = self._look_ahead(found.start()) + 1
                 if at < len(buffer) and not buffer.startswith(b"\r", at):
                     at += 1
@@ -332,6 +349,7 @@ class RecordReader:
         return bool(cell_counts) and 2 * wide_enough >= len(cell_counts)
 
     def _count_reread(self, end: int) -> None:
+        """Charge ``end`` bytes to the budget for rescanning, and note how far the scan has come."""
         self._reread_bytes += end
         self._reread_to = self._offset + self._buffer.rfind(b"\n", 0, end - 1) + 1
 
@@ -362,7 +380,10 @@ class RecordReader:
 
     def _release(self, at: int) -> int:
         """If the record is being skipped, drop the input before ``at``. Return the new value of
-        ``at``."""
+        ``at``.
+
+        Otherwise the input is kept, and `_BufferFull` is raised once the record is too large.
+        """
         if self._is_skipping:
             self._drop(at)
             return 0

@@ -46,6 +46,7 @@ class _Keys:
     last: bytes = b""
 
     def add(self, key: bytes) -> None:
+        """Update the statistics with the next key. An "id" is a key with a digit or an ``@``."""
         if not key.strip():
             self.empty += 1
             return
@@ -150,7 +151,13 @@ def _choose_quoting(
     guesses: list[str],
 ) -> _Survey:
     """Choose the quoting style that fits the file best, and return the statistics for that
-    style."""
+    style.
+
+    ``quoted`` has the statistics from reading the file with double quotes. The alternatives are
+    psql's backslash escapes, and no quoting. ``read_with`` reads the whole file again, so each
+    alternative is tried only if there are signs of it.
+    """
+    # Only a real CSV writer doubles a quote inside a quoted cell.
     is_quoting_proven = quoted.doubled >= max(quoted.stray, 1)
     may_be_escaped = bool(quoted.backslash_line) and not quoted.has_other_backslash
     # Text such as C:\new could be a path or an escaped line break. Assume PostgreSQL output only if
@@ -168,6 +175,7 @@ def _choose_quoting(
             return escaped
     if may_be_escaped or quoted.has_null:
         guesses.append(f"backslashes as text, as in line {quoted.backslash_line} (--quoting)")
+    # These rows have a misplaced quote, or a multi-line cell that looks like swallowed rows.
     doubtful_rows = quoted.stray + quoted.hiding
     if not is_quoting_proven and doubtful_rows >= max(quoted.quoted, 1):
         literal = read_with("none")
@@ -195,6 +203,7 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
     quoted_cell = re.compile(rb'(?:^|%b) ?"' % re.escape(delimiter.encode()))
     doubled_quote = re.compile(quoted_cell.pattern + rb'[^"]*+""')
     escaped_text = re.compile(_ESCAPED_TEXT % re.escape(delimiter.encode()))
+    # The keys are only evidence for choosing the quoting, which these delimiters do not need.
     key_at = None if delimiter in _ALWAYS_QUOTED else options.key_index(layout.columns)
     rows: list[list[bytes]] = []
     lines: list[int] = []
@@ -216,6 +225,7 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
             stats.hiding_line = stats.hiding_line or record.line
         if record.was_padded:
             stats.has_padding = True
+        # An unnamed column at the end counts only if some row has a value in it.
         if any(cells[stats.width :]):
             stats.width = max(number for number, cell in enumerate(cells, 1) if cell)
         if stats.quoting == "backslash" and NULL in cells:
@@ -237,7 +247,11 @@ def _add_quotes(
     quoted_cell: re.Pattern[bytes],
     doubled_quote: re.Pattern[bytes],
 ) -> None:
-    """Count a record that contains a quote as evidence for or against quoting."""
+    """Count a record that contains a quote as evidence for or against quoting.
+
+    ``quoted_cell`` matches a quote at the start of a cell, and ``doubled_quote`` matches a doubled
+    quote inside such a cell. A quote that is anywhere else, or in a malformed record, is *stray*.
+    """
     if record.fault or not (record.hides_rows or quoted_cell.search(record.text)):
         stats.stray += 1
         return
@@ -250,6 +264,7 @@ def _add_quotes(
 
 
 def _add_backslashes(stats: _Survey, record: CsvRecord, escaped_text: re.Pattern[bytes]) -> None:
+    """Count a record that contains a backslash as evidence for or against psql's escapes."""
     stats.backslash_line = stats.backslash_line or record.line
     stats.has_null = stats.has_null or NULL in record.cells
     is_excerpt = sum(map(len, record.cells)) > len(record.text)

@@ -3,6 +3,10 @@
 The layout is inferred from the first rows of the file. This never causes fields of later rows to be
 dropped silently. A later row that does not fit the layout is rejected, with a message that names
 the option that would store it.
+
+An *element* is the unparsed text of one row, and its ``fault`` says why it is invalid, if it is.
+*Annotations* are the type wrappers of MongoDB and DynamoDB, such as ``{"N": "1"}``. *Pages* are
+DynamoDB responses, whose rows are in the member ``Items``.
 """
 
 from __future__ import annotations
@@ -130,6 +134,7 @@ def _content_of(
             return _LATE_ANNOTATIONS
         if unwrap in UNWRAPPERS:
             plain = UNWRAPPERS[unwrap](document)
+            # An unwrapper returns the same object if it found no annotation.
             if plain is not document:
                 return Fields(members_of(plain), plain)
         return Fields(members, document)
@@ -161,6 +166,8 @@ def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
             "earlier rows have the form that `export` writes, and this one does not:"
             f" --value {WHOLE_ROW} stores whole rows{column}"
         )
+    # Check the members of the first value and of each sibling. `REPEATED` marks a name that occurs
+    # twice.
     values = [members]
     if "siblings" in members and members["siblings"] is not REPEATED:
         check_width(members["siblings"])
@@ -173,6 +180,7 @@ def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
     for name, part in parts:
         if part is REPEATED:
             raise repeated_name(name)
+    # JSON values stay undecoded, so only the other members count towards the memory limit.
     check_decodable(b",".join(part for name, part in parts if name not in ("value", "siblings")))
     for name, part in parts:
         if name in ("cbor", "map", "fields", "key") and b"{" in (text := bytes(part)):
@@ -209,6 +217,8 @@ def find_json_layout(
             columns.update(dict.fromkeys(content.values))
     if not columns and layout.unwrap != "none":
         raise Refused(f"{path}{_first_fault(elements, layout) or ' has only empty objects'}")
+    # If the sample has no annotations, a later row with some is rejected, so that the user chooses
+    # what happens to them.
     if unwrap is None and layout.unwrap == "none":
         layout.rejects_annotations = not any(_has_annotations(each.text) for each in objects)
     layout.columns = list(columns)
@@ -224,6 +234,7 @@ def _find_shape(
     """Return the arrangement of the file's rows, and the first rows."""
     shape = Shape(has_lines=_has_lines(sample))
     elements: list[Element] = []
+    # A file that starts like a DynamoDB response is read as pages, unless its items disagree.
     if unwrap in (None, "dynamodb") and page_head(sample):
         elements = _sampled(path, encoding, Shape(has_pages=True))
         if unwrap == "dynamodb" or not elements or _are_dynamodb_items(_objects_in(elements)):
@@ -268,6 +279,7 @@ def _objects_in(elements: list[Element]) -> list[Element]:
 
 
 def _first_fault(elements: list[Element], layout: JsonLayout) -> str:
+    """Describe the first unreadable element as a suffix for an error message, or return ""."""
     for element in elements:
         if isinstance(fault := _content_of(element, layout), str):
             if len(elements) == 1 and fault == ROW_TOO_LARGE:
@@ -291,6 +303,7 @@ def _with_indent(shape: Shape, sample: bytes, elements: list[Element]) -> Shape:
     indents = Counter(indent_of(lines[number - 1]) for number in {*line_numbers})
     if not indents:
         return shape
+    # Try the most common indentation. `next_start` matches a line that starts an object there.
     ((indent, count),) = indents.most_common(1)
     indented = msgspec.structs.replace(shape, indent=indent)
     next_start = indented.next_start()
@@ -301,6 +314,10 @@ def _with_indent(shape: Shape, sample: bytes, elements: list[Element]) -> Shape:
 
 
 def _detect_annotations(objects: list[Element], guesses: list[str]) -> str:
+    """Return the database whose annotations to remove: "dynamodb", "mongodb" or "none".
+
+    A description of the guess is appended to ``guesses``.
+    """
     product = "none"
     if _are_dynamodb_items(objects):
         product = "dynamodb"
@@ -333,11 +350,14 @@ def _are_exported(objects: list[Element]) -> bool:
     first = members_of(objects[0].text)
     if not _has_exported_names(first):
         return False
+    # Other programs also write "key" and "value". Without a member that is typical of an export,
+    # the first row must at least decode as one.
     if not first.keys() & {"bucket", "expires_ms"}:
         saved = _content_of(objects[0], _AS_WRITTEN, is_exported=True)
         if not (isinstance(saved, Saved) and saved.key):
             return False
     fitting = sum(_has_exported_names(members_of(each.text)) for each in objects)
+    # If exactly half of the rows fit, a "bucket" in the first row decides.
     return 2 * fitting > len(objects) or ("bucket" in first and 2 * fitting == len(objects))
 
 

@@ -17,6 +17,10 @@ be stored as a row. It uses these rules:
 
 Memory use is bounded by `ROW_BYTES_MAX`. The running time is linear, because no byte is scanned
 more than `_DEPTH_PAST_NEXT_MAX` times.
+
+A *fault* is the reason why an element is invalid, or "". A *page* is one DynamoDB response, whose
+elements are in its member ``Items``. ``at`` is always an offset in the stream, and ``index`` a
+position in the buffer.
 """
 
 from __future__ import annotations
@@ -106,6 +110,8 @@ class Shape(msgspec.Struct, frozen=True):
             return re.compile(rb"(?=\n)")
         if self.indent is None:
             return None
+        # An element starts with "{" at exactly this indentation. The array ends with "]" at a
+        # smaller indentation or, if elements are not indented, at the end of the input.
         starts = rb"[ \t]{%d}%s(?=\{)" % (self.indent, _BEFORE_ELEMENT)
         ends = rb"[ \t]{0,%d}(?=\])" % (self.indent - 1) if self.indent else rb"(?=\]\s*+\Z)"
         return re.compile(rb"\n(?:%s|%s)" % (starts, ends))
@@ -144,6 +150,7 @@ def page_head(text: bytes) -> tuple[int, set[str]] | None:
 
 
 def _names_in(document: bytes) -> set[str] | None:
+    """Return the names of an object's non-null members, or None if it is not a valid object."""
     try:
         return {name for name, value in members_of(document).items() if bytes(value) != b"null"}
     except InvalidRequest:
@@ -185,6 +192,7 @@ class _Window:
         stream."""
         if self._is_at_end or (self._limit is not None and self.end >= self._limit):
             return False
+        # Keep the current row, which starts at the mark, unless it is too large to store anyway.
         is_row_too_large = at - self._mark > ROW_BYTES_MAX + _PAGE_HEAD_BYTES
         keep_from = at if is_row_too_large else self._mark
         self._drop(keep_from - _PEEK_BYTES)
@@ -204,6 +212,7 @@ class _Window:
             self._limit = None
 
     def _drop(self, before: int) -> None:
+        """Remove the bytes before the offset ``before`` from the buffer, counting their lines."""
         if (count := before - self.base) > 0:
             if before > self._counted:
                 self._line += self.data.count(b"\n", self._counted - self.base, count)
@@ -223,6 +232,7 @@ class _Window:
         index = at - self.base
         if index and self.data[index - 1] not in b" \t\r\n":
             return self.data[index - 1]
+        # Search backwards in steps of 64 bytes, to avoid copying the whole buffer.
         while index:
             start = max(0, index - 64)
             if text := self.data[start:index].rstrip(b" \t\r\n"):
@@ -296,6 +306,7 @@ class Splitter:
         """Yield the elements of a JSON Lines file from the offset ``start``, which must be 0 or the
         end of an earlier element."""
         window = self._window
+        # Read up to `start` instead of seeking, because the window has to count the lines.
         while window.end < start:
             window.mark(window.end)
             if not window.fill(window.end):
@@ -337,7 +348,12 @@ class Splitter:
 
     def elements(self) -> Iterator[Element]:
         """Yield the elements of a file that consists of arrays, DynamoDB response pages, or
-        consecutive objects."""
+        consecutive objects.
+
+        Each pass consumes one of these: the start of a page, a bracket of a list of rows, the end
+        of a page, or an element. A final element reports a file that is cut off or lacks further
+        pages.
+        """
         window, has_pages = self._window, self._shape.has_pages
         at = 0
         open_lists = 0
@@ -397,6 +413,7 @@ class Splitter:
         window = self._window
         excerpt = window.text(at, at + EXCERPT_BYTES)
         end, fault = self._scan(at, b"}")
+        # Always advance by at least one byte, so that the caller makes progress.
         if fault and end == at and window.byte(at) != _END:
             end += 1
         is_short = not fault and end - at <= _PAGE_HEAD_BYTES
@@ -409,10 +426,14 @@ class Splitter:
         return Element(end, line, excerpt[: end - at], fault), names or set()
 
     def _element_at(self, at: int, line: int, first: int) -> tuple[Element, bool]:
-        """Return the element at ``at``, and whether it includes the file's closing bracket."""
+        """Return the element at ``at``, and whether it includes the file's closing bracket.
+
+        ``first`` is the byte at ``at``. Only a broken element can include that bracket, because it
+        extends to the end of the file if no further element is found.
+        """
         window = self._window
         if first not in _CLOSERS and (end := window.match(_SCALAR, at)) is not None:
-            return Element(end, line, window.text(at, end)), False
+            return Element(end, line, window.text(at, end)), False  # A string, number or word.
         excerpt = window.text(at, at + EXCERPT_BYTES)
         end, fault = self._scan(at) if first in _CLOSERS else (at, _UNBALANCED)
         if not fault:
@@ -466,6 +487,7 @@ class Splitter:
                 if not is_closed:
                     return at, _UNBALANCED
             elif byte in _CLOSERS:
+                # An opening bracket is valid only where a value may start.
                 if stack and window.byte_before(at) not in _BEFORE_VALUE[stack[-1]]:
                     return at, _UNBALANCED
                 if len(stack) == _DEPTH_MAX:
@@ -494,6 +516,8 @@ class Splitter:
             if window.byte(follower) in (*b",:}]", _END):
                 return follower, True
             quote = at - window.base
+            # An inner quote is not plausible at the end of a line, or before so much whitespace
+            # that the quote has left the buffer.
             if quote < 0 or window.data.find(b"\n", quote, follower - window.base) >= 0:
                 return follower, False
             if window.byte_before(at) == ord("{"):
@@ -507,6 +531,7 @@ class Splitter:
         """Return the offset of the next object that is not inside another element."""
         window = self._window
         while (found := window.search(_OBJECT, at)) is not None:
+            # The match ends just after the opening brace.
             start = at = found - 1
             window.mark(start)
             if window.byte_before(start) in b'":[':  # It is nested, so skip it.
@@ -517,7 +542,11 @@ class Splitter:
 
     def _inner_list_end(self, start: int) -> int:
         """If the object at ``start`` is an item of a nested list, return the end of that list.
-        Otherwise, return ``start``."""
+        Otherwise, return ``start``.
+
+        This skips items up to the next "]". If the text after that bracket looks like the end of
+        the file's own list of rows, the object is a row and not a nested item.
+        """
         window, at = self._window, start
         ends_rows = _ENDS_ITEMS if self._shape.has_pages else _ENDS_ROWS
         with window.limited(start + ROW_BYTES_MAX // 2):

@@ -65,7 +65,7 @@ def unwrap_mongodb(document: bytes) -> bytes:
         plain += view[start : annotation.start()]
         plain += value
         start = annotation.end()
-    if not start:
+    if not start:  # Nothing was replaced. Callers detect that by getting the same object back.
         return document
     plain += view[start:]
     return bytes(plain)
@@ -74,6 +74,7 @@ def unwrap_mongodb(document: bytes) -> bytes:
 def _mongodb_value(annotation: dict[str, Any]) -> Raw | str:
     """Return the plain value inside a type annotation. Raises `ValueError` if the annotation must
     be kept."""
+    # In version 1, binary data is the only annotation with two members.
     match annotation:
         case {"$binary": str(data), "$type": str(subtype)} if len(annotation) == 2:
             return _binary(data, subtype)
@@ -164,6 +165,7 @@ def _attribute(annotated: Any) -> Any:
         case "L", list():
             return [_attribute(each) for each in value]
         case "SS" | "BS" | "NS", list():
+            # These are sets, whose first letter is the type of their members.
             return [_attribute({name[0]: each}) for each in value]
     raise ValueError(name)
 

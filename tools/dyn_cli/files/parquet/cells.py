@@ -5,6 +5,11 @@ installed, it drops fields with duplicate names, and one unusual cell fails a wh
 
 This module imports pyarrow, which is an optional dependency, so import it only when reading a
 Parquet file.
+
+A *converter* turns an Arrow array into a list of cells. It takes the array twice: ``array`` has
+old-style INT96 timestamps in nanoseconds, and ``coarse`` has them in milliseconds. Only both
+together give the exact time (see `Schema._unwrapped_ns`). For other types, the two are equal. A
+*leaf* is one physical column, of which a nested column has several.
 """
 
 from __future__ import annotations
@@ -107,6 +112,8 @@ class Schema:
         such index, or if the index is unnamed or does not match the number of rows."""
 
     def _add_index(self, metadata: Any) -> str | None:
+        """Add a column for a named pandas range index that matches the rows, and return its
+        name."""
         if self.index is None or self.index.name is None:
             return None
         groups = (metadata.row_group(at) for at in range(metadata.num_row_groups))
@@ -119,6 +126,8 @@ class Schema:
         return name
 
     def _fields(self, fields: list[Any], prefix: str) -> list[Column]:
+        """Return a `Column` for each Arrow field. ``prefix`` is the path of the enclosing
+        struct."""
         columns = []
         for field, name in zip(fields, _unique([each.name for each in fields]), strict=True):
             if name != field.name:
@@ -135,6 +144,7 @@ class Schema:
         name, metadata = _extension_of(field)
         if not name or name in _PLAIN_EXTENSIONS:
             return convert
+        # These extension types are stored as integers. Each function gives an integer its meaning.
         meanings: dict[str, Callable[[int], object] | None] = {
             "pandas.period": period_format(metadata),
             "arrow.bool8": bool,
@@ -167,6 +177,7 @@ class Schema:
         if kind.num_fields:  # Any kind of list.
             inner = self._field(kind.value_field, f"{path}[]")
             return lambda array, coarse: _lists(inner, array, coarse)
+        # The type is not nested, so it is the next physical column.
         leaf = self._leaves[self._leaf_count]
         if types.is_int64(kind):
             kind = self._durations.get(self._leaf_count, kind)
@@ -210,6 +221,8 @@ class Schema:
         return kind, None
 
     def _number(self, number: float, path: str) -> float | str | Flaw:
+        """Return a finite number unchanged. NaN and Infinity become text, or a `Flaw` with that
+        text."""
         if isfinite(number):
             return number
         sign = "-" if number < 0 else ""
@@ -223,6 +236,7 @@ class Schema:
         )
 
     def _timestamps(self, kind: Any, *, is_int96: bool) -> Callable[[Any, Any], list[Any]]:
+        """Return a converter that formats timestamps of the Arrow type ``kind`` as ISO 8601."""
         zone = iso_times.zone_named(kind.tz) if kind.tz else None
         unit_ns = _UNIT_NS[kind.unit]
 
@@ -245,10 +259,13 @@ class Schema:
         """
         if wrapped_ns is None:
             return None
+        # Each wrap shifts the nanoseconds by 2**64, so the readings' difference counts the wraps.
         difference_ns = coarse_ms * _UNIT_NS["ms"] - wrapped_ns
         wraps = (difference_ns + _WRAP // 2) // _WRAP  # Rounded to the nearest whole number.
         if self._has_negative_int96 and wraps == 1 and wrapped_ns < 0:
-            return wrapped_ns  # Here it is the reading in milliseconds that is wrong.
+            # Old versions of Arrow wrote times before 1970 with a negative time of day. For those,
+            # the reading in milliseconds is the wrong one.
+            return wrapped_ns
         return wrapped_ns + wraps * _WRAP
 
 
@@ -292,6 +309,7 @@ def _leaf_types(kind: Any) -> list[Any]:
 
 
 def _has_negative_int96(created_by: str) -> bool:
+    """Return whether the file's writer gave INT96 times before 1970 a negative time of day."""
     writer, _, version = created_by.partition(" version ")
     major = version.partition(".")[0]
     return writer.startswith("parquet-cpp") and not (
@@ -318,6 +336,7 @@ def _integer_type(kind: Any) -> Any:
 
 
 def _temporal(kind: Any, path: str) -> Callable[[int], str | Flaw]:
+    """Return a function that formats a stored date, duration or time of day as ISO 8601."""
     if types.is_date32(kind):
         return iso_times.date_text
     if types.is_date64(kind):
@@ -334,6 +353,7 @@ def _temporal(kind: Any, path: str) -> Callable[[int], str | Flaw]:
 
 
 def _half(bits: int) -> float:
+    """Decode a 16-bit float from its bits."""
     return float(struct.unpack("<e", bits.to_bytes(2, "little"))[0])
 
 
@@ -350,7 +370,8 @@ def _decoded(data: bytes, flaw: Callable[[], Flaw]) -> str | Flaw:
 def _look_up(convert: Callable[[Any, Any], list[Any]], array: Any) -> list[Any]:
     """Convert a dictionary-encoded array. Each entry that is in use is converted only once, so that
     repeated cells share memory."""
-    # Inside a null struct, the indices are arbitrary rather than null.
+    # With an empty dictionary, all cells are null. The indices cannot be used to show that, because
+    # inside a null struct they are arbitrary.
     if not len(array.dictionary):
         return [None] * len(array)
     used = array.indices.unique()
@@ -372,6 +393,7 @@ def _pairs(pair: Iterable[Callable[[Any, Any], list[Any]]], array: Any, coarse: 
 
 
 def _lists(convert: Callable[[Any, Any], list[Any]], array: Any, coarse: Any) -> list[Any]:
+    """Convert an array of lists: convert all their items at once, and then slice the result."""
     spans = _spans(array)
     first = spans[0][0] if spans else 0
     items = convert(_items(array, spans), _items(coarse, spans))
@@ -409,6 +431,7 @@ def _expanded_bytes(array: Any) -> int:
     entries = array.dictionary
     if not len(entries):
         return 0
+    # For other types of entries, multiply each entry's size by the number of its uses.
     if not (types.is_string(entries.type) or types.is_binary(entries.type)):
         used, counts = array.indices.drop_null().value_counts().flatten()
         pairs = zip(used.to_pylist(), counts.to_pylist(), strict=True)
@@ -434,7 +457,9 @@ def memory_bytes(array: Any) -> int:
         return own_bytes + COPIES * _expanded_bytes(array)
     if types.is_struct(kind):
         fields = (array.field(at) for at in range(kind.num_fields))
+        # A struct becomes a dict, which is larger than most objects.
         return 3 * own_bytes + sum(map(memory_bytes, fields))
+    # Any kind of list or map.
     if kind.num_fields:
         return own_bytes + memory_bytes(_items(array, _spans(array)))
     return own_bytes + COPIES * int(array.nbytes)

@@ -2,6 +2,10 @@
 
 A file consists of row groups, which are read independently. If a group is damaged, its remaining
 rows are rejected one by one, and reading continues with the next group.
+
+A *leaf* is one physical column, of which a nested column has several. The readers yield each row as
+a dict of cells, or as a string that says why the row is rejected. Parquet has no lines, so a row's
+number serves as both its line and the position at which an import resumes.
 """
 
 from __future__ import annotations
@@ -78,6 +82,11 @@ def _damage_errors() -> tuple[type[Exception], ...]:
 def _open(
     path: Path, int96_unit: str = "ns", metadata: Any = None, dictionaries: list[int] | None = None
 ) -> Any:
+    """Open a Parquet file for reading in bounded memory, with checksums verified.
+
+    ``int96_unit`` is the unit of old-style timestamps. ``metadata`` avoids parsing the footer
+    again. ``dictionaries`` are the leaves to read in dictionary encoding.
+    """
     return _pyarrow().parquet.ParquetFile(
         path,
         metadata=metadata,
@@ -195,7 +204,12 @@ class _Reader:
 
     def cells(self, begin: int) -> Iterator[tuple[int, dict[str, Any] | str]]:
         """Skip ``begin`` rows, and then yield each row's number together with either its cells or
-        the reason for rejecting it."""
+        the reason for rejecting it.
+
+        The row counts in a damaged file may be wrong, so each group's count is limited by the
+        file's total and by its columns' counts. Any contradiction is reported as one more rejected
+        row.
+        """
         metadata = self._file.metadata
         rows_before = 0
         claimed_total = 0
@@ -297,6 +311,8 @@ class _Reader:
         if len(parts) == 1:
             yield from parts[0]
             return
+        # Merging into this dict puts the cells in the file's order of columns. A string instead of
+        # cells can only mean that the row is too large.
         in_order = dict.fromkeys(column.name for column in self._columns.values())
         for one, other in zip(*parts, strict=False):
             if isinstance(one, str) or isinstance(other, str):
@@ -315,6 +331,7 @@ class _Reader:
 
         leaves = [leaf for column in columns for leaf in column.leaves]
         streams = [each.iter_batches(1, [index], leaves, use_threads=False) for each in readers]
+        # Take the next batch from each reader. With one reader, `coarse` is the same as `batch`.
         while batches := [each for stream in streams for each in islice(stream, 1)]:
             batch, coarse = batches[0], batches[-1]
             size_bytes = sum(map(memory_bytes, batch.columns))
@@ -328,6 +345,7 @@ class _Reader:
                 if first < len(batch):
                     yield from _converted(columns, batch, coarse)[first:]
                 continue
+            # The batch is too large to convert at once, so convert its rows one by one.
             for at in range(first, len(batch)):
                 row = batch.slice(at, 1)
                 if sum(map(memory_bytes, row.columns)) > COPIES * self._row_bytes_max:
@@ -340,6 +358,10 @@ class _Reader:
 
 
 def _converted(columns: list[Column], batch: Any, coarse: Any) -> list[dict[str, Any]]:
+    """Convert a batch to one dict of cells per row.
+
+    ``coarse`` is the same batch, read with INT96 timestamps in milliseconds.
+    """
     if not columns:  # Only the pandas index was selected.
         return [{} for _ in range(len(batch))]
     names = [column.name for column in columns]
@@ -353,6 +375,10 @@ def _detail(error: Exception) -> str:
 
 
 def _exported_row(number: int, cells: dict[str, Any]) -> SourceRow:
+    """Decode a row of a file that `export` wrote, or return a rejected row with the reason.
+
+    All its cells must be text or null, except that the key may be an integer.
+    """
     not_text = [name for name, cell in cells.items() if not isinstance(cell, str | None)]
     try:
         are_others_text = all(name == "key" for name in not_text)
@@ -376,10 +402,12 @@ def _row(number: int, cells: dict[str, Any], timestamp_key: str) -> SourceRow:
     try:
         document = _encode(cells)
     except TypeError:
+        # The row contains a `Flaw`, which marks a cell that JSON cannot represent.
         cells = _without_flaws(cells, flaws)
         document = _encode(cells)
     text = document[:_TEXT_BYTES_MAX]
     for flaw in flaws:
+        # A flaw without a value to store in its place rejects the whole row.
         if flaw.substitute is None:
             return SourceRow(number, number, text, flaw.reason)
     if timestamp_key and (moment := cells.get(timestamp_key)):
@@ -422,6 +450,7 @@ def write_rows(path: Path, rows: Iterable[Saved]) -> None:
 
 
 def _group(cells: Iterator[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
+    """Yield the next rows for one row group: up to 100,000 rows, or about `_GROUP_BYTES`."""
     size_bytes = 0
     for row in islice(cells, 100_000):
         yield row

@@ -103,6 +103,8 @@ def parts_of(
     safe, others = ColumnSet([], _DICTIONARY_BATCH_ROWS_MAX), ColumnSet([], _BATCH_ROWS_MAX)
     indexes_left = _INDEXES_MAX
     for position, column in columns.items():
+        # A plain column has one dictionary index per row. In a list column, a single batch may hold
+        # all values of the group.
         indexes_per_batch = sum(
             leaves[at].value_count if leaves[at].is_repeated else safe.batch_rows_max
             for at in column.leaves
@@ -112,4 +114,5 @@ def parts_of(
             indexes_left -= indexes_per_batch
         else:
             others.columns.append(position)
+    # Even without columns, return one set, so that the rows are still counted.
     return [part for part in (safe, others) if part.columns] or [others]

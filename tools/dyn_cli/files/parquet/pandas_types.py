@@ -85,7 +85,11 @@ def range_index(metadata: bytes) -> RangeIndex | None:
 
 def period_format(metadata: bytes) -> Callable[[int], str] | None:
     """Return a function that formats the cells of a ``pandas.period`` column, or None if the
-    frequency in ``metadata`` is not supported."""
+    frequency in ``metadata`` is not supported.
+
+    A cell counts the periods since 1970. The units are years (Y), quarters (Q), months (M), weeks
+    that end on the day ``anchor`` (W), business days (B), days (D), and units of time.
+    """
     try:
         frequency = _FREQUENCY.fullmatch(msgspec.json.decode(metadata, type=_Period).freq)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -98,6 +98,7 @@ class RedisLink:
         (hello,) = self.ask(("HELLO", 2))  # Unlike INFO, HELLO is open to every user.
         if not isinstance(hello, list):
             return False
+        # The reply is a flat list in which names and values alternate.
         names, values = hello[::2], hello[1::2]
         return (b"mode", b"cluster") in zip(names, values, strict=False)
 
@@ -139,10 +140,12 @@ class RedisLink:
             return ErrorReply(code, str(error))
 
     def _refusal(self, error: Exception) -> Refused:
+        """Close the connection, and return an error for the user that omits the password."""
         self.close()
         cause = error.__cause__ or error.__context__
         if isinstance(cause, OSError):
             return no_answer(self.address, cause)
         # A server that does not know AUTH echoes its arguments, including the password.
         text = str(error).partition(", with args beginning with")[0]
-        return Refused(f"{self.address}: {text.replace(self._password or chr(0), '…')}")
+        secret = self._password or "\0"  # An empty string would match between all characters.
+        return Refused(f"{self.address}: {text.replace(secret, '…')}")

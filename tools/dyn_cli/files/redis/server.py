@@ -122,6 +122,12 @@ class RedisServer:
     # --- clusters ---------------------------------------------------------------------------------
 
     def _connect_to_shards(self, options: dict[str, Any]) -> None:
+        """Connect to every node of the cluster that owns hash slots.
+
+        A shard that cannot be reached, or slots without an owner, do not stop the import. They are
+        added to ``_gaps``, which the import reports as rejected rows. ``_seed`` is the server in
+        the URL.
+        """
         nodes = _nodes_of(self._seed)
         if nodes is None:
             self._shards.append(_Shard(self._seed, None))
@@ -152,6 +158,7 @@ class RedisServer:
             self._gaps.append(SourceKey(self._seed.address.encode(), reason))
 
     def _shard(self, node: _Node, options: dict[str, Any]) -> _Shard:
+        """Connect to ``node``. Raises `Refused` if it does not answer, or another node does."""
         if node.is_myself:  # Reuse the URL: the announced address may be unreachable.
             return _Shard(self._seed, node)
         link = RedisLink(options)
@@ -163,6 +170,7 @@ class RedisServer:
         return _Shard(link, own)
 
     def _moved_slots(self) -> Iterator[SourceKey]:
+        """Yield one report if any shard's hash slots may have changed since the import started."""
         for link, before in self._shards:
             if before is None:
                 continue

@@ -82,6 +82,7 @@ class ValueReader:
                     yield from self._failed(name, kind)
                 elif kind in _COMMANDS:
                     keys.append(_Key(name, kind))
+                # The type "none" means that the key no longer exists.
                 elif kind != b"none":
                     shown = _NAMES.get(kind, kind.decode(errors="replace"))
                     yield SourceKey(name, f"a {shown}: there is no such type here")
@@ -91,6 +92,11 @@ class ValueReader:
             yield SourceKey(name, "its type kept changing while it was read")
 
     def _failed(self, name: bytes, error: ErrorReply) -> Iterator[SourceKey]:
+        """Handle an error reply for the key ``name``.
+
+        A problem of the whole server raises `Refused`. If the key's type has changed, the key is
+        queued for another attempt. For any other error, this yields the key with the reason.
+        """
         if error.code in _SERVER_ERRORS:
             raise Refused(f"{self._link.address}: {error.text}; run the command again later")
         if error.code == "WRONGTYPE":
@@ -103,6 +109,7 @@ class ValueReader:
             yield SourceKey(name, error.text[:200])
 
     def _in_batches(self, keys: list[_Key]) -> Iterator[SourceKey]:
+        """Yield the keys with their values, which are read in batches of up to `BATCH_BYTES`."""
         batch: list[_Key] = []
         batch_bytes = 0
         for key, size_bytes in zip(keys, self._sizes(keys), strict=True):
@@ -140,12 +147,15 @@ class ValueReader:
                 yield None
             elif isinstance(usage := next(usages), int):
                 size_bytes = usage + count * _MEMBER_BYTES
+                # The usage includes Redis's overhead for each member, which will not be stored.
                 is_too_large = usage > VALUE_BYTES_MAX + count * _MEMBER_BYTES
                 yield None if is_too_large else size_bytes
             else:
                 yield BATCH_BYTES
 
     def _values(self, keys: list[_Key]) -> Iterator[SourceKey]:
+        """Read the values and TTLs of ``keys`` in one pipeline, and yield the keys that still
+        exist."""
         commands: list[Command] = []
         for name, kind in keys:
             _, read_command = _COMMANDS[kind]
@@ -159,12 +169,17 @@ class ValueReader:
         for key, value, ttl_ms in read:
             if errors := [each for each in (value, ttl_ms) if isinstance(each, ErrorReply)]:
                 yield from self._failed(key.name, errors[0])
+            # A key that has disappeared reads as None (a string) or as [] (a set or hash).
             elif value not in (None, []) and ttl_ms != _GONE:
                 ttl_ms, loss = _ttl_ms(ttl_ms, field_ttls.get(key.name) or [])
                 expires_ms = 0 if ttl_ms == _NO_TTL else min(now_ms + ttl_ms, EXPIRES_MS_MAX)
                 yield _to_source_key(key, value, expires_ms, loss)
 
     def _field_ttls(self, hashes: dict[bytes, Any]) -> dict[bytes, list[int] | ErrorReply]:
+        """Return the TTLs of each hash's fields, or {} if the server does not support such TTLs.
+
+        ``hashes`` has the replies to HGETALL, in which names and values alternate.
+        """
         if not self._has_field_ttls:
             return {}
         fields = {
@@ -199,8 +214,9 @@ def _to_source_key(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceK
     CRDT map of registers."""
     try:
         if key.kind == b"string":
-            saved = SavedValue(value, 0, {})
+            saved = SavedValue(value, expires_ms=0, fields={})
         elif key.kind == b"set":
+            # The empty name stands for a set that is not a field of a map.
             saved = new_crdt_value(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
         else:
             raw_names, raw_values = value[::2], value[1::2]
@@ -216,6 +232,7 @@ def _to_source_key(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceK
             saved = new_crdt_value(Operation(values=registers), "map")
     except UNREADABLE_ROW as error:
         return SourceKey(key.name, str(error))
+    # Redis has no buckets, so the bucket's name is left empty.
     return SourceKey(
         key.name, ImportedKey("", key.name, [saved._replace(expires_ms=expires_ms)]), loss
     )

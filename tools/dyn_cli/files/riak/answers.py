@@ -111,6 +111,7 @@ def read_head(stream: BinaryIO) -> Head:
         raise ConnectionError("it closed the connection")
     if (status := _STATUS.fullmatch(line)) is None:
         raise BadResponse("the answer is not HTTP")
+    # Start with the status line's line break, so that an empty block of headers also ends.
     lines = bytearray(b"\r\n")
     while not lines.endswith(b"\r\n\r\n"):
         if len(lines) > HEAD_BYTES_MAX:
@@ -131,6 +132,7 @@ def _headers(block: bytes) -> Headers:
 
 def body_pieces(stream: BinaryIO, head: Head) -> Iterator[bytes]:
     """Yield the body in pieces of bounded size."""
+    # In chunked encoding, each chunk starts with its size, and a size of 0 ends the body.
     if head.get("transfer-encoding"):
         while True:
             if (chunk := _CHUNK.fullmatch(stream.readline(_PIECE_BYTES))) is None:
@@ -190,6 +192,7 @@ def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
             state = "next"
         elif (state, token) in _LISTING:
             if token == b"]":
+                # In the state "first", no key has followed the "[" yet, so this list is empty.
                 has_ended = state == "first"
             state = _LISTING[state, token]
         elif token == b'"error"' and next(tokens, b"") == b":":
@@ -262,6 +265,7 @@ def _multipart_siblings(head: Head, body: bytes) -> list[RiakSibling]:
         blank = body.find(b"\r\n\r\n", start - 2, stop)
         if blank < 0:
             raise BadResponse("the headers of a sibling do not end")
+        # Limit the size of all parts' headers together. The 4 bytes are the blank line.
         head_bytes += blank - start + len(delimiter) + 4
         if head_bytes > HEAD_BYTES_MAX:
             raise BadResponse(f"the headers have more than {HEAD_BYTES_MAX} bytes")
@@ -308,9 +312,11 @@ def _fields(headers: Headers, *, has_line_per_term: bool) -> tuple[dict[str, byt
             losses.append(f"the header {name[:80]} is not valid here and is left out")
             continue
         if name != "content-type":
+            # Remove the placeholder "a/b" again.
             del converted[fields.CONTENT_TYPE]
         metadata |= converted
         is_index = has_line_per_term and name.startswith(_INDEX)
+        # Each line was one index term. Check that splitting the joined text gives as many terms.
         if is_index and len(header_texts(name, joined.encode("latin-1"))) != len(texts):
             losses.append(f"a term of {name[:80]} is empty, or is split at a comma")
     return metadata, losses

@@ -81,6 +81,7 @@ class RiakLink:
         return head, body
 
     def _get(self, request: bytes, bytes_max: int, timeout_s: float) -> tuple[Head, bytes]:
+        """Send a request on an idle connection or a new one, and read the whole response."""
         while True:
             try:
                 connection, is_new = self._idle.pop(), False

@@ -3,6 +3,9 @@
 A bucket's keys are fetched page by page from the built-in secondary index ``$bucket``. Bitcask,
 Riak's default backend, has no secondary indexes. In that case the keys come from a single streamed
 listing, which can take many minutes.
+
+A position for resuming names a bucket and a *stage*: its keys are being read from the index
+(`_INDEX`) or from a listing (`_LISTING`), or the bucket is complete (`_DONE`).
 """
 
 from __future__ import annotations
@@ -190,6 +193,11 @@ class RiakServer:
         return [bucket]
 
     def _all_buckets(self) -> list[_Bucket]:
+        """List the buckets of the standard bucket types, and select the one in ``--bucket``, if
+        any.
+
+        Raises `Refused` if Riak has several buckets, and none of them has that name.
+        """
         types = sorted((DEFAULT_TYPE, *DATA_TYPES))
         found = [_Bucket(each, name) for each in types for name in sorted(self._names(each))]
         if self._bucket is None:
@@ -256,6 +264,7 @@ class RiakServer:
                 self._list(bucket, saved)
             else:
                 return
+        # A position in the index means nothing in a listing, which then starts from its first key.
         after = after if stage == _LISTING else ""
         if listing in saved.errors:
             # Report this before the keys, so that it has already been counted if a run resumes
@@ -266,6 +275,11 @@ class RiakServer:
             yield keys, bucket.position(_LISTING, keys[-1])
 
     def _index_pages(self, bucket: _Bucket, after: str) -> Iterator[tuple[list[str], str]]:
+        """Yield pages of keys from the ``$bucket`` index, each with the position after it.
+
+        ``after`` is Riak's continuation token. It is empty before the first page and after the
+        last.
+        """
         while True:
             query = {"max_results": PAGE_KEYS} | ({"continuation": after} if after else {})
             page = self._decoded(self._index(bucket, query), _IndexPage)
@@ -289,6 +303,7 @@ class RiakServer:
                 try:
                     yield from future.result()
                 except TooLarge:
+                    # Read a large object again in this thread, so that only one is in memory.
                     yield from self._read_key(bucket, key, bytes_max=ANSWER_BYTES_MAX)
 
     def _read_key(self, bucket: _Bucket, key: bytes, *, bytes_max: int) -> list[SourceKey]:
@@ -315,6 +330,7 @@ class RiakServer:
         return [] if unescaped == key else self._read_key(bucket, unescaped, bytes_max=bytes_max)
 
     def _fetch(self, path: str, query: dict[str, Any], bytes_max: int) -> tuple[Head, bytes]:
+        """Get a key's object. If it is missing without a tombstone, ask again for any replica."""
         answer = self._link.get(f"{path}?{urlencode(query)}".rstrip("?"), bytes_max)
         head, _ = answer
         if head.status == 404 and not head.get("x-riak-deleted"):
@@ -326,6 +342,11 @@ class RiakServer:
     def _with_data_type(
         self, bucket: _Bucket, key: bytes, kind: str, bytes_max: int
     ) -> tuple[list[SavedValue], str]:
+        """Read a counter, set or map. Return its value in a list, and a description of any lost
+        part.
+
+        The list is empty if the key does not exist.
+        """
         answer = self._fetch(bucket.path("datatypes", key), {"include_context": "false"}, bytes_max)
         head, body = answer
         if head.status == 404:
@@ -337,11 +358,17 @@ class RiakServer:
             raise BadResponse(f"a {name} of more than {_DATA_TYPE_BYTES_MAX} bytes")
         value = self._decoded(answer, _DataType).value
         saved = msgspec.convert({name: value}, Saved)
-        return values_of(saved, None), loss_of(saved)
+        return values_of(saved, codec=None), loss_of(saved)
 
     def _siblings(
         self, bucket: _Bucket, key: bytes, bytes_max: int
     ) -> tuple[list[SavedValue], str]:
+        """Read a plain object. Return its values, and a description of anything that may be lost.
+
+        The list is empty if the key does not exist. Status 300 means that the key has several
+        values. Old-style counters are stored as such values, and are fetched from their own
+        resource.
+        """
         head, body = self._fetch(bucket.path("keys", key), {}, bytes_max)
         if head.status == 404:
             return [], ""
@@ -357,7 +384,7 @@ class RiakServer:
         is_whole = head.is_framed or head.status == 300
         if len(values) < len(with_counters):  # Riak merges all counter siblings into one number.
             answer = self._link.get(bucket.path("counters", key), bytes_max)
-            values += values_of(Saved(counter=self._decoded(answer, int)), None)
+            values += values_of(Saved(counter=self._decoded(answer, int)), codec=None)
             is_whole &= answer[0].is_framed
         if len(values) > SIBLINGS_MAX:
             raise BadResponse(f"it has more than {SIBLINGS_MAX} siblings")
