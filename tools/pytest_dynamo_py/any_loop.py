@@ -66,11 +66,14 @@ class _AnyLoopRequests(AsyncioRequests):
         return _ThreadSafeWakeup(asyncio.get_running_loop())
 
     async def _at_home(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` in the loop that owns the connection, and await its result from any loop."""
         if asyncio.get_running_loop() is self._loop:
             return await work
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
     def _check_loop(self) -> None:
+        """Raise an error after a fork or outside asyncio. Unlike the base class, accept any
+        loop."""
         if self._process != process_id():
             raise opened_before_fork()
         try:
@@ -84,7 +87,11 @@ class _AnyLoopRequests(AsyncioRequests):
 
 @contextmanager
 def any_loop_requests(node: MemoryNode) -> Iterator[AsyncioRequests]:
-    """Connect to ``node`` for the duration of the block."""
+    """Connect to ``node`` for the duration of the block.
+
+    The connection lives in the home loop, which runs in a new thread. On exit, the cleanups run in
+    reverse order: close the connection, stop the loop, join the thread, and close the loop.
+    """
 
     async def look_up(address: str) -> Sequence[Endpoint]:
         return [node.endpoint]

@@ -88,6 +88,7 @@ class _LogReporter:
 
     @pytest.hookimpl(hookwrapper=True)
     def pytest_runtest_makereport(self) -> Generator[None, Any, None]:
+        """Wrap pytest's hook. The ``yield`` lets pytest build the report, and receives it."""
         report = (yield).get_result()
         if report.failed:
             for node in self._cluster.nodes:
