@@ -3,6 +3,9 @@
 One transaction takes the items from the stock and creates the order. The cart is in an ordinary
 bucket, so that it stays writable during a network split, and is emptied afterwards. If that fails,
 nothing is ordered twice, because each order records the additions that have been ordered so far.
+
+Each addition to a cart has a unique tag. A cart's ``seen`` holds the tags that it knows, including
+those of removed items. Merging with a cart that has seen a tag but lacks its item removes the item.
 """
 
 from __future__ import annotations
@@ -80,6 +83,7 @@ class Checkout:
         try:
             order = await self._store.transaction(place)
         except UnreadableValue:
+            # Release 0.4 kept the stock in counters, which a transaction cannot read.
             for item in cart.contents():
                 await self._convert_counter(item)
             order = await self._store.transaction(place)
@@ -101,12 +105,16 @@ class Checkout:
         return order
 
     async def _next_order(self, customer: str, cart: Cart, tx: Transaction) -> Order:
-        """Return an order with the first free number, for the items that no earlier order has."""
+        """Return an order with the first free number, for the items that no earlier order has.
+
+        Merging ``cart`` with an earlier order's `Order.emptied_cart` removes that order's items.
+        """
         number = 1
         for latest in await self.orders(customer, limit=1):
             cart = cart.merge(latest.emptied_cart())
             number = latest.number + 1
-        # A scan is not part of the transaction. This read makes concurrent checkouts conflict.
+        # The scan in `orders` is not part of the transaction, so it may be outdated. Reading the
+        # next order's key here finds newer orders, and makes concurrent checkouts conflict.
         while newer := await tx.read(self._orders, _key(customer, number)):
             cart = cart.merge(newer.emptied_cart())
             number += 1

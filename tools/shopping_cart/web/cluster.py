@@ -68,6 +68,8 @@ class Cluster:
             raise Failed("the nodes have ended")
 
     async def _is_ready(self) -> bool:
+        """Return whether all nodes are up, agree, own part of the ring, and have copied its
+        data."""
         self.check()
         try:
             async with dynamo_py.connect(self.nodes[0].client) as store:

@@ -59,6 +59,7 @@ async def _serve(port: int | None) -> None:
 
 
 async def _listen(port: int | None) -> Listening:
+    """Listen on ``port``. If it is None, try `PORTS` ports from `PORT`, and then any free port."""
     transport = real_environment().transport
     if port is not None:
         try:
@@ -69,7 +70,7 @@ async def _listen(port: int | None) -> Listening:
         try:
             return await transport.listen(f"127.0.0.1:{each}")
         except WrongState:
-            continue
+            continue  # The port is in use.
     return await transport.listen("127.0.0.1:0")
 
 
@@ -92,6 +93,8 @@ async def _serve_pages(
     """Serve the page until cancelled. Raises `Failed` if the nodes stop running."""
     routes, environment = Routes(), real_environment()
     WebPages(demonstration).add_to(routes)
+    # Apply a node's own checks of Host and Origin. `is_writable` concerns only other machines, so
+    # this machine can still send changes.
     guard = Guard(is_writable=lambda: False, names=lambda: (), is_read_only=lambda: False)
     server = HttpServer(
         routes,

@@ -143,6 +143,7 @@ class Demonstration:
         """Reconnect the network and restore the initial cart. Raises `DynamoError` on failure."""
         self.join()
         with trio.move_on_after(CONVERGE_S):  # A device can only remove items that it can see.
+            # The step is "meet" until both sides have both versions of the cart.
             while (await self.state()).step == "meet":  # noqa: ASYNC110 - polling.
                 await trio.sleep(POLL_S)
         await self._shoppers["phone"].reset()
@@ -150,6 +151,7 @@ class Demonstration:
         self._notices.clear()
 
     async def _record_change(self, device: str) -> None:
+        """Advance the story, and remember that ``device`` wrote the cart's current value."""
         self._story.change(device)
         self._notices.clear()
         if len(self._authors) >= AUTHORS_MAX:

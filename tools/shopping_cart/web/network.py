@@ -90,6 +90,10 @@ async def _hello_of(caller: trio.SocketStream) -> tuple[bytes, str]:
 
 
 async def _connect(caller: trio.SocketStream, hello: bytes, node: DemoNode) -> None:
+    """Connect to ``node``, send it ``hello``, and copy bytes both ways until either end closes.
+
+    ``hello`` is the start of the handshake, which the relay has already read from ``caller``.
+    """
     host, port = split_address(node.peer)
     callee = await trio.open_tcp_stream(host, port)
     async with callee, trio.open_nursery() as nursery:

@@ -66,6 +66,7 @@ async def read_view(shoppers: Iterable[Shopper], authors: Mapping[bytes, str]) -
             for sibling in siblings:
                 items = carts.decode_cart(sibling.value).contents()
                 author = authors.get(sibling.value, "")
+                # A dot is the unique id of a write, so it identifies a version across all nodes.
                 view.versions[sibling.dot] = Version(sibling.dot, author, items)
             copies_by_node[node.name] = CartCopy(
                 node=node.name,

@@ -44,9 +44,11 @@ class GuidedStory:
 
     def next_step(self, now_s: float, *, versions: int, are_equal: bool) -> Step:
         """Return the next step, given the number of versions and whether all replicas match."""
+        # `_joined_s` is set from reconnecting the network until the replicas match.
         if self._joined_s is not None and are_equal:
             self.met_after_s, self._joined_s = now_s - self._joined_s, None
         if self._is_cut:
+            # Reconnecting is the next step only once both devices have changed the cart.
             return "join" if len(self._changed) > 1 else "change"
         if self._joined_s is not None and self._changed:
             return "meet"

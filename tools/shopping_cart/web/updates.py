@@ -43,6 +43,7 @@ class Updates:
     async def events(self) -> AsyncIterator[bytes]:
         """Yield one page's events. The first event makes a page catch up after it reconnects."""
         while True:
+            # Take the event first, so that a change during the `yield` is not missed.
             changed = self._changed
             yield b"data: changed\n\n"
             while not changed.is_set():
