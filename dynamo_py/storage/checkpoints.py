@@ -18,6 +18,9 @@ because moving the whole backlog without pauses would slow down all requests for
 
 Each step syncs twice. If those syncs alone take longer than 8 ms, steps that are sized by time
 move hardly any rows. That is why steps that fall behind grow, however long they take.
+
+A *run* (many sorted records) and an *erasure* (the removal of a key range) bypass the commit log,
+and go straight into the tables. The tables have a write-ahead log of their own.
 """
 
 from __future__ import annotations
@@ -150,6 +153,7 @@ class Checkpoints:
                 self._on_failure(error)
 
     async def _checkpoint(self) -> None:
+        """Run the steps of one checkpoint, and pause between them as the module's table says."""
         sequence = self._engine.sequence
         while True:
             started = trio.current_time()
@@ -162,6 +166,7 @@ class Checkpoints:
             if self._engine.log_bytes >= self._target_bytes:
                 self._resume.set()
             previous_sequence, sequence = sequence, self._engine.sequence
+            # The engine's sequence number counts commits, so it stays the same while idle.
             is_idle = sequence == previous_sequence
             factor = IDLE_PAUSE_FACTOR if is_idle else PAUSE_FACTOR
             with trio.move_on_after(took_s * factor):

@@ -21,6 +21,9 @@ Invariants:
 - Once ``node.json`` has a cluster id, neither the cluster id nor the node id changes.
 - The engine of a directory never changes.
 - A file that could not be read is never overwritten, except for ``peers.json``.
+
+*Named fields* are metadata that is stored with a value, such as its content type. *Intents* and
+*marks* are the entries that an unfinished transaction leaves in records.
 """
 
 from __future__ import annotations
@@ -284,7 +287,9 @@ class DataDirectory:
         while fnmatch.filter(names, _aside_name(store, time_s) + "*"):
             time_s += 1  # Never overwrite a kept store.
         aside = _aside_name(store, time_s)
+        # This empty file says that the store may have writes which no other node has.
         replace_file(self.path / (aside + _UNCHECKED), b"", files=self._files)
+        # The temporary name lets `resume_setting_aside` recognize an interrupted move.
         self._rename_existing({store: aside + _MOVING})
         self._finish_move(aside)
         return self.path / aside
@@ -299,6 +304,7 @@ class DataDirectory:
         self._rename_existing({aside + _MOVING: aside})  # Last, because it needs its logs.
 
     def _rename_existing(self, new_names: dict[str, str]) -> None:
+        """Rename the files that exist among the keys of ``new_names``, and sync the directory."""
         try:
             for name in sorted(new_names.keys() & self._names()):
                 self._files.rename(self.path / name, self.path / new_names[name])
@@ -359,7 +365,11 @@ def _left_behind(names: list[str], aside: str) -> dict[str, str]:
 
 
 def link_moving_store(moving: Path, directory: Path) -> Path:
-    """Link a moving store's files into a directory under their final names. Return the main one."""
+    """Link a moving store's files into a directory under their final names. Return the main one.
+
+    A store is *moving* if `DataDirectory.set_store_aside` was interrupted, so that only some of its
+    files have been renamed. ``moving`` is its main file.
+    """
     names, aside = SYSTEM_FILES.names(moving.parent), moving.name.removesuffix(_MOVING)
     moved = {name: name for name in names if name.startswith(aside)}
     for name, final in (moved | _left_behind(names, aside) | {moving.name: aside}).items():
@@ -392,6 +402,7 @@ def prepare_directory(directory: Path, files: Files = SYSTEM_FILES) -> None:
 
 
 def _create_directory(directory: Path, files: Files) -> None:
+    """Create a directory and its missing parents durably. Raises `StorageError`."""
     try:
         missing = [each for each in (directory, *directory.parents) if not files.is_directory(each)]
         if directory in missing:
@@ -410,6 +421,7 @@ def _create_directory(directory: Path, files: Files) -> None:
 
 
 def _refuse_foreign_files(directory: Path, files: Files) -> None:
+    """Raise `WrongState` if a directory has no ``node.json``, but has a store or other files."""
     try:
         names = set(files.names(directory))
     except OSError as error:

@@ -135,6 +135,7 @@ class DiskHealth:
         # A failed fsync is permanent, even if a checkpoint later fails for another reason.
         if not isinstance(self.refusal, SyncFailed):
             self.refusal = without_frames(error)
+        # Deletes are accepted only on a full disk, and only until its reserve is used up.
         self._takes_deletes = self.is_full and self._engine.disk_space() is not DiskSpace.NOTHING
         self._refused_at = self._now()
 
@@ -163,6 +164,8 @@ class DiskHealth:
             isinstance(self.refusal, DiskFull)
             and self._engine.disk_space(4 * PROBE_BYTES) is not DiskSpace.ALL
         ):
+            # The disk is still too full. A checkpoint may release the space of deleted values, and
+            # refusing again schedules the next probe.
             self._start_checkpoint()
             self.refuse(self.refusal)
             return
@@ -171,6 +174,7 @@ class DiskHealth:
         except StorageError as error:
             self.refuse(error)
         else:
+            # This is None, and so accepts writes, unless `freeze` is in effect.
             self.refusal = self._frozen
             log.info("disk takes writes again")
 
@@ -188,6 +192,8 @@ def last_data_batch(store: _NumberedRows) -> int:
     Derived state is current if it was stored with this number. Test writes do not count, because
     they take numbers but lack the rows of `Committer.number_batches`.
     """
+    # Each test write stores its own batch number, and the number of the last batch with data. A
+    # missing row fails to unpack, and means that there has been no test write.
     try:
         probe_batch, data_batch = _PROBED_NUMBERS.unpack(store.get(*_PROBED) or b"")
     except (Damaged, StorageError, struct.error):
@@ -196,7 +202,10 @@ def last_data_batch(store: _NumberedRows) -> int:
 
 
 def _write_and_remove(engine: Engine, data_batch: int) -> None:
-    """Write a test row to the log and the tables, then remove it. Raises like `Engine.apply`."""
+    """Write a test row to the log and the tables, then remove it. Raises like `Engine.apply`.
+
+    Both batches also store ``data_batch``, for `last_data_batch`.
+    """
 
     def apply(change: RowChange) -> None:
         numbers = _PROBED_NUMBERS.pack(engine.sequence + 1, data_batch)

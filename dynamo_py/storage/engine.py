@@ -117,6 +117,7 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
             return self
         if self.is_reversed:
             return KeyRange(self.low, min(self.high, last), True)
+        # Appending a zero byte gives the smallest key that is greater than ``last``.
         return KeyRange(max(self.low, last + b"\0"), self.high)
 
     def until(self, last: bytes | None) -> KeyRange:
@@ -128,6 +129,7 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
             return self
         if self.is_reversed:
             return KeyRange(max(self.low, last), self.high, True)
+        # The upper bound is exclusive, so use the smallest key that is greater than ``last``.
         return KeyRange(self.low, min(self.high, last + b"\0"))
 
 

@@ -215,6 +215,8 @@ def open_storage(
         try:
             engine = open_store()
         except DamagedStore as error:
+            # The node may start empty only if other nodes can refill it. Stored peers count only
+            # while no earlier store has been kept.
             may_replace = opens_malformed and not directory.kept_store()
             other_seeds = set(config.seeds) - {config.peer_listen}
             if not (may_replace or other_seeds):

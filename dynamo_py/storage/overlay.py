@@ -54,6 +54,7 @@ def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
     is_short = len(page.rows) <= limit and not page.damaged_keys
     if is_short and sum(map(len, map(itemgetter(1), page.rows))) < SCAN_BYTES_MAX:
         return page
+    # List each key with its size, to find the last key that fits.
     sizes = [(key, len(value)) for key, value in page.rows]
     if page.damaged_keys:
         # Resuming from a key outside the page would skip rows, or repeat this page forever.

@@ -8,6 +8,9 @@ The oldest batch may be *in flight*, which means that it is being written to dis
 go into the newest batch. A submission is never split between batches, so it stays atomic. Reads
 search the batches directly, so dropping a batch removes all of its changes from view, whether or
 not it was committed.
+
+A *run* (sorted changes to many records) and an *erasure* (the removal of a key range) bypass the
+commit log, and each has a batch of its own. The next batch carries their *receipt*.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ class PendingBatch:
 
 @dataclass(slots=True)
 class BatchCounts:
-    """The numbers of batches that have entered and left the queue."""
+    """The numbers of batches that have entered (``queued``) and left (``dropped``) the queue."""
 
     queued: int = 0
     dropped: int = 0
@@ -144,7 +147,8 @@ class PendingChanges:
         """Add the batch that gets the receipt of the latest run or erasure."""
         run = self.counts.submitted
         self.add((), on_commit, durable=False)
-        # A crash can keep the run and lose its receipt, so derived rows must stay with the run.
+        # Keep pointing at the run's batch, so that rows derived from the run are committed with it.
+        # A crash can keep the run and lose the receipt's batch.
         self.counts.submitted = run
 
     @property
@@ -223,6 +227,7 @@ class PendingChanges:
         """Return the newest pending change to each row in a key range. O(pending changes)."""
         rows: dict[bytes, bytes | None] = {}
         for batch in self._batches:
+            # An erasure also removes the rows that earlier batches have stored.
             if erasure := batch.erasure:
                 rows |= {key: None for key in rows if erasure.covers(space, partition, key)}
             rows |= {

@@ -13,6 +13,9 @@ Invariants:
   (`RowCache.reserved`). At most one read of a record is in flight.
 - A waiter depends only on reads and on earlier waiters, so each waiter is called exactly once.
 - The callers bound the number of waiters, and each read belongs to a waiter.
+
+A read is *cold* if it may have to wait for the disk. A *waiter* is a deferred call. It *claims*
+records, so that later calls for those records wait until it has run.
 """
 
 from __future__ import annotations
@@ -165,6 +168,7 @@ class Prefetcher:
         cold = self.cold_among(unclaimed)
         waiter = LoadWaiter(call, records if keeps_order else cold)
         for other in earlier:
+            # A waiter that has already been called needs no waiting.
             if other in self._waiters:
                 other.followers.append(waiter)
                 waiter.awaited += 1
@@ -211,6 +215,7 @@ class Prefetcher:
             except ColdRead as cold:
                 records, pages = cold.records, cold.pages
             await self._load(records, pages)
+        # Prefetching is off, or the attempts are used up. This call may wait for the disk.
         return step()
 
     def attempt(self, call: Callable[[], T], loaded: set[KeyAddress | PageRead]) -> T:
@@ -239,19 +244,23 @@ class Prefetcher:
     def _start(
         self, waiter: LoadWaiter, records: Sequence[KeyAddress], page: PageRead | None
     ) -> None:
+        """Start a thread that reads ``records`` or ``page``, and make ``waiter`` wait for it."""
         assert self._reads is not None
         read = _ThreadRead(self._rows.engine, self._reads, records, page)
         fill = self._rows.reserve(records)
         if self._reads.start(read.run, partial(self._end, waiter, read, fill)):
             waiter.awaited += 1
         else:
+            # No read was started, so only end the reservations in the cache.
             fill({})
 
     def _end(
         self, waiter: LoadWaiter, read: _ThreadRead, fill: Callable[[FoundRecords], None]
     ) -> None:
+        """Cache the result of a thread's read, and call the waiters that are now ready."""
         fill(read.found)
         self.count += len(read.records) or 1
+        # A read that reached the disk restarts the countdown to the end of prefetching.
         if read.page is None:
             records_left = max(0, self._records_left - len(read.records))
             self._records_left = WARM_RECORDS if read.was_cold else records_left
@@ -268,6 +277,7 @@ class Prefetcher:
         self.is_active = bool(self._records_left or self._pages_left or self._waiters)
 
     def _release(self, waiter: LoadWaiter) -> None:
+        """Remove a waiter and its claims, and run its call."""
         del self._waiters[waiter]
         for address in waiter.claimed:
             if self.claims.get(address) is waiter:
@@ -304,6 +314,7 @@ class _ThreadRead:
         self.was_cold = False
 
     def run(self) -> None:
+        """Do the read, and note whether it has reached the disk. This runs in a thread."""
         with suppress(Exception):  # The ordinary read meets the same problem, and reports it.
             blocks = self._reads.blocks_read()
             if self.page is None:

@@ -120,6 +120,8 @@ def _held_by_mapping(descriptor: int) -> int | None:
 def _can_hold_by_mapping(directory: Path) -> bool:
     """Test with an unnamed temporary file whether a mapping can hold a lock in ``directory``."""
     with ExitStack() as cleanup:
+        # Open the same file twice. After the first is locked, mapped and closed, locking the second
+        # fails only if the mapping has kept the lock.
         try:
             first = os.open(directory, os.O_RDWR | os.O_TMPFILE, 0o600)
             cleanup.callback(os.close, first)

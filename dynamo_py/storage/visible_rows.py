@@ -64,7 +64,8 @@ class VisibleRows(ABC):
             try:
                 value = self.engine.get(space, partition, key)
             except (Damaged, DamagedStore) as error:
-                self.prefetch.loaded = None  # See `_report_damage`.
+                # End any `Prefetcher.attempt`, so that it cannot interrupt the damage handling.
+                self.prefetch.loaded = None
                 raise Damaged(error.message) from None
             self.prefetch.note_read(is_page=False)
             if value is not None:
@@ -80,6 +81,7 @@ class VisibleRows(ABC):
             found |= self._pending.records_among(addresses)
         if len(found) < len(addresses):
             missing = [each for each in addresses if each not in found] if found else addresses
+            # Within `Prefetcher.attempt`, this raises `ColdRead` instead of waiting for the disk.
             if self.prefetch.loaded is not None:
                 self.prefetch.require(missing, ())
             try:
@@ -124,6 +126,7 @@ class VisibleRows(ABC):
         If a row is damaged on disk but still cached, it is written again, and is not reported as
         damaged.
         """
+        # Within `Prefetcher.attempt`, this raises `ColdRead` instead of waiting for the disk.
         if self.prefetch.loaded is not None:
             self.prefetch.require((), (PageRead(space, partition, within.after(start), limit),))
         try:

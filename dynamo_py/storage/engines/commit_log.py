@@ -22,6 +22,9 @@ new file length.
 `CommitLog.append` does not sync. It returns the file descriptor, which the caller must sync in a
 thread or through io_uring. Calls must not overlap, except that `CommitLog.drop_full` may run
 concurrently with any other call.
+
+A *run* is a set of rows that bypasses the log, and goes straight into the tables. The log only
+marks its start, and has a *receipt* once the tables have the run on disk.
 """
 
 from __future__ import annotations
@@ -133,6 +136,7 @@ class _Segment:
         try:
             _write(self.file, parts, self.size_bytes)
             if end > self.length_bytes:
+                # The file has had to grow. After a small record, preallocate for the next ones.
                 ahead_bytes = AHEAD_BYTES if record_bytes < ZEROS_PER_BATCH else 0
                 self._write_zeros(end, end + ahead_bytes)
                 self.length_bytes = end + ahead_bytes
@@ -173,7 +177,8 @@ class _Segment:
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-            # Only the cause is `DamagedStore`, so that a passing error sets no store aside.
+            # A read error may be temporary. Raising `DamagedStore` itself would make the node set
+            # its store aside, so it is only the cause of the error.
             raise StorageError(
                 f"{self.path} could not be read ({error.strerror}): check its disk. If the error"
                 f" stays, copy the intact rows with `dyn-cli salvage {self.path.parent} NEW_DIR`"
@@ -186,7 +191,8 @@ class _Segment:
         """
         content = self._read()
         record = _record_at(content, 0)
-        at = last = 0
+        at = 0  # The offset after the last valid record.
+        last = 0  # The batch number of that record.
         while True:
             follows_damage = record is None
             if follows_damage:
@@ -197,6 +203,7 @@ class _Segment:
             self.size_bytes = at
             yield LoggedBatch(last, _decode(payload), follows_damage)
             record = _record_at(content, at)
+            # Batch numbers only increase, so treat any other record as damage.
             if record is not None and record.sequence <= last:
                 record = None
 
@@ -219,6 +226,7 @@ def _record_at(content: bytes, at: int) -> _Record | None:
     if start > len(content):
         return None
     sequence, length = _NUMBERS.unpack_from(content, at)
+    # Batches are numbered from 1, so a 0 comes from the preallocated zeros.
     if not sequence or start + length > len(content):
         return None
     payload = memoryview(content)[start : start + length]
@@ -318,6 +326,7 @@ class CommitLog:
                 for batch in segment.batches(after):
                     if batch.sequence <= after:
                         continue  # This batch is already in the tables.
+                    # ``after`` follows the yielded batches, so this finds a gap in the numbers.
                     if batch.sequence > after + 1:
                         if after + 1 in first_sequences:
                             break  # An earlier recovery stopped here, and reused the numbers.
@@ -352,6 +361,7 @@ class CommitLog:
             if segment not in needed:
                 segment.empty()
                 self._spare.append(segment)
+        # If an earlier process failed to sync them, the batches may be only in the page cache.
         for segment in needed:
             rewrite(segment.path, segment.size_bytes)
         self._found = needed
@@ -375,13 +385,18 @@ class CommitLog:
             self._spare.pop(0).path.unlink(missing_ok=True)
 
     def _check_receipt(self, batch: LoggedBatch, closed_at: int) -> None:
-        """Report a loss if ``batch`` is the receipt of a run that the tables do not have."""
+        """Report a loss if ``batch`` is the receipt of a run that the tables do not have.
+
+        The tables store each run's number as ``closed_at`` before the receipt is logged. If
+        ``closed_at`` is lower, the tables are therefore older than the run.
+        """
         run = batch.sequence - 1
         if run > closed_at and RUN_RECEIPT in batch.changes[:1]:
             self.has_lost_run = True
             self._report_lost(self._store, run - 1, run)
 
     def _report_lost(self, path: Path, after: int, last: int) -> None:
+        """Count and log the loss of the batches numbered from ``after`` + 1 to ``last``."""
         self.lost_batches += last - after
         if self.complete_until is None:
             self.complete_until = after
@@ -516,6 +531,7 @@ class CommitLog:
             raise self._translated(error) from error
 
     def _translated(self, error: OSError) -> StorageError:
+        """Convert an error of the operating system into a `StorageError` that says what to do."""
         log = self._path("*")
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             return DiskFull(f"no room left to write {log}: free some space on its disk")

@@ -12,6 +12,10 @@ When a memtable becomes full, so do its log segments. They are dropped once all 
 the tables. Only the records of a moving partition bypass the log (`LoggedEngine.apply_run`).
 
 This module knows nothing about event loops. See `dynamo_py.storage.engine` for the threading rules.
+
+Such records are called a *run*. The log has only a marker at its start, and a *receipt* once the
+tables have the run on disk. An *erasure* removes a key range in the same way. The tables also store
+a *mark* (``closed_at``), which is the number of a batch that is certainly on disk.
 """
 
 from __future__ import annotations
@@ -122,6 +126,7 @@ class LoggedEngine:
         """Read the batches that an earlier process has left in the log into the full memtable."""
         for batch in self._log.recover(self._sequence, self._tables.closed_at):
             self._make_visible(batch.changes, self._hint_growth(batch.changes))
+            # If the last of these markers is a start, that run still needs its receipt.
             if batch.changes[:1] in ([RUN_START], [RUN_RECEIPT]):
                 self.lacks_receipt = batch.changes[0] == RUN_START
         if self._log.complete_until is not None:
@@ -135,7 +140,9 @@ class LoggedEngine:
                 self._move_all()
 
     def _recover_from_loss(self) -> None:
-        # A power failure may leave gaps among unsynced batches, even on an intact disk.
+        """Record that the log has lost batches, and move the remaining ones into the tables."""
+        # Report the loss only if the batches had been synced. A power failure may leave gaps among
+        # unsynced batches, even on an intact disk.
         was_synced = self._log.has_lost_run or self._sequence < self._tables.closed_at
         if self._durability == "commit" or was_synced:
             self._tables.note_lost_batches(self._log.lost_batches)
@@ -169,6 +176,7 @@ class LoggedEngine:
         # The log's rows need the same space again in the tables, and so does the next segment.
         if free_bytes >= reserve_bytes + 2 * self._log.size_bytes + more_bytes:
             return DiskSpace.ALL
+        # Deletes may use three quarters of the reserve.
         return DiskSpace.DELETES if free_bytes >= reserve_bytes // 4 else DiskSpace.NOTHING
 
     @property
@@ -181,6 +189,7 @@ class LoggedEngine:
 
     @property
     def log_bytes(self) -> int:
+        """The log's size, minus the share that the running checkpoint has already moved."""
         if not self._moved_rows:
             return self._log.size_bytes
         moved = self._moved_rows / self._full_rows
@@ -200,6 +209,7 @@ class LoggedEngine:
     def get_records(
         self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
     ) -> FoundRecords:
+        """See `Engine.get_records`. The memtables take precedence over the tables."""
         found = self._recent.records_among(addresses)  # In the same order as `_newer`.
         if (full := self._full).batches:
             found = full.records_among(addresses) | found
@@ -221,6 +231,7 @@ class LoggedEngine:
         self._tables.warm(space, partition, keys, limit)
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
+        """See `Engine.stored_among`. A key in a memtable counts even if its row was removed."""
         recent = self._recent.rows_of(space, partition)  # In the same order as `_newer`.
         full = self._full.rows_of(space, partition)
         newer = (recent.keys() & keys) | (full.keys() & keys)
@@ -237,6 +248,7 @@ class LoggedEngine:
         limit: int,
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
+        """See `Engine.scan`. The tables' page is overlaid with each memtable, the newest last."""
         remaining = within.after(start)
         with self._visibility_lock:
             page = self._tables.scan(space, partition, start, limit, within)
@@ -257,9 +269,11 @@ class LoggedEngine:
             stored = chain(
                 self._recent.stored(space), self._full.stored(space), self._tables.keys(space)
             )
+            # The space is empty if a memtable has removed (None) every row that was stored.
             return all(self._newer(space, *row) is None for row in stored)
 
     def stats(self) -> EngineStats:
+        """See `Engine.stats`. The effect of the logged rows is estimated from a sample."""
         newer, weights = self._newer_changes()
         try:
             return replace(self._tables.stats_after(newer, weights), hints=self._hints)
@@ -284,6 +298,7 @@ class LoggedEngine:
                 older = self._full.sample(space, step)
                 weights[space] = rows / max(1, len(newer) + len(older))
                 sampled += newer
+                # Skip the changes in the full memtable that the recent memtable has replaced.
                 sampled += [
                     change
                     for change in older
@@ -349,9 +364,11 @@ class LoggedEngine:
         assert isinstance(self._tables, SqliteTables)
         assert isinstance(self.scrub, TableScrub)
         part = erasure.space, erasure.partition
+        # Rows in the log would reappear in the erased range, so log their removal too.
         logged = [RowChange(*part, key, None) for key in self._logged_in(erasure)]
         with self._checkpoint_lock:
             self._begin_run([*others, *logged])
+            # The scrub cannot follow an erasure row by row, so it starts this partition again.
             self.scrub.restart(StorePart(*part))
             self._tables.erase(erasure)
 
@@ -364,6 +381,8 @@ class LoggedEngine:
                 logged.update(newer.next_rows(*part, erasure.keys, sys.maxsize).rows)
             moved = self._full.moved_within(*part, erasure.keys)
         keys = [key for key, value in logged.items() if value is not None]
+        # Rows that a running checkpoint has moved have left the memtable, but a restart would
+        # replay them from the log. Only their range is known, so list it from the tables.
         start: bytes | None = b""
         while moved and start is not None:
             page = self._tables.scan(*part, start, STEP_ROWS, moved)
@@ -386,7 +405,8 @@ class LoggedEngine:
         It does not matter whether those runs succeeded, failed or were interrupted by a crash. The
         batch takes a new number, which no snapshot from the middle of a run can have.
         """
-        self.sync()  # The mark must not be ahead of the log.
+        # `mark_closed` claims that this batch is on disk, so sync the log first.
+        self.sync()
         with self._checkpoint_lock:
             self._tables.mark_closed(self._sequence)
             self._tables.sync()
@@ -435,6 +455,7 @@ class LoggedEngine:
         return self._log.append(self._sequence + 1, batch), hint_growth
 
     def _make_visible(self, batch: Sequence[RowChange], hint_growth: tuple[int, int]) -> None:
+        """Add a logged batch to the recent memtable, and count the batch and its hints."""
         hints, hint_bytes = hint_growth
         with self._visibility_lock:
             self._recent.put(batch)
@@ -473,6 +494,7 @@ class LoggedEngine:
     # --- checkpoints: any thread ------------------------------------------------------------
 
     def checkpoint(self, rows: int = STEP_ROWS) -> bool:
+        """See `Engine.checkpoint`. After the rows have been moved, steps may compact the file."""
         with self._checkpoint_lock:
             if self._is_compacting and self._log.size_bytes < COMPACTING_LOG_BYTES_MAX:
                 self._compact(rows)
@@ -482,7 +504,8 @@ class LoggedEngine:
                     return False
                 self._begin_checkpoint()
             if not self._moved_rows and self._durability != "commit":
-                # Otherwise, a power failure could leave a record without the rows derived from it.
+                # Sync the log before the first row moves. Steps move rows in table order, so a
+                # power failure could otherwise keep a record and lose its index entries.
                 self._log.sync_full()
             if not self._step:  # Otherwise, the previous step failed and is retried.
                 self._step = _next_step(self._to_move, rows)
@@ -546,7 +569,8 @@ class LoggedEngine:
 
     def close(self) -> None:
         """Close the files. Rows in the log are moved to the tables after the engine is reopened."""
-        with suppress(StorageError):  # The mark is a lower bound, so an older mark stays true.
+        # A failure is harmless, because the previous mark is still a valid lower bound.
+        with suppress(StorageError):
             self.sync()
             self._tables.mark_closed(self._sequence)
         self._log.close()

@@ -110,6 +110,7 @@ class MemoryEngine:
         return RowPage(tuple(found), next_start=found[-1][0] if found and is_cut else None)
 
     def occupied(self, space: Space) -> set[int]:
+        """See `Engine.occupied`. Each step jumps to the first row of the next partition."""
         found: set[int] = set()
         with self._lock:
             rows = self._rows[space]
@@ -139,6 +140,7 @@ class MemoryEngine:
             self._sequence += 1
 
     def _replace(self, change: RowChange) -> None:
+        """Store or remove one row, and update the size of its space."""
         rows = self._rows[change.space]
         address = (change.partition, change.key)
         former = rows.pop(address, None)

@@ -95,6 +95,8 @@ class Memtable:
 
         That includes moved rows, because a restart reads them from the commit log again.
         """
+        # `drop_moved` remembers only the first and last moved key, so all keys between them count.
+        # The default is a range that contains no key.
         first, last = self._moved.get((space, partition), (b"", b""))
         moved = keys[bisect_left(keys, first) : bisect_right(keys, last)]
         return (self.rows_of(space, partition).keys() & keys).union(moved)
@@ -121,8 +123,11 @@ class Memtable:
             in_order = self._in_order[address] = SortedList()
         # A dictionary preserves insertion order, so the new keys are at its end.
         in_order.update(islice(reversed(rows), len(rows) - len(in_order)))
-        found = in_order.irange(keys.low, keys.high, (True, False), keys.is_reversed)
+        found = in_order.irange(
+            keys.low, keys.high, inclusive=(True, False), reverse=keys.is_reversed
+        )
         wanted = list(islice(found, limit))
+        # If the limit was reached, the result is complete only up to its last key.
         end = wanted[-1] if len(wanted) == limit else None
         return Newer({key: rows[key] for key in wanted}, end)
 

@@ -3,6 +3,9 @@
 Such a row would report a loss in a partition that may not even exist, and its real partition would
 no longer be scrubbed. The sums are replaced only if the rows prove that nothing is lost: the grand
 totals are unchanged, and every row of each corrected partition passes its checksum.
+
+A row of ``sums`` has a space and a partition (together its *key*), the number of rows in that
+partition, the sum of their checksums, and the time and result of the last scrub.
 """
 
 from __future__ import annotations
@@ -38,12 +41,14 @@ class SumRenumbering:
         """Correct wrong keys, which reads all rows. The caller must hold the checkpoint lock."""
         stored = reader.execute(_SUMS).fetchall()
         keys = [row[:2] for row in stored]
+        # The table starts with two rows that describe no partition, and that are kept as is.
         if keys != self._checked_keys and keys[:2] == _FIRST_KEYS:
             with suppress(sqlite3.DatabaseError):  # A scrub attributes a bad page to its partition.
                 self._correct(reader, first_rows=stored[:2], sums=stored[2:])
         self._checked_keys = keys
 
     def _correct(self, reader: sqlite3.Connection, first_rows: list[Row], sums: list[Row]) -> None:
+        """Replace the table ``sums`` if its keys are implausible and can safely be corrected."""
         if _are_plausible(reader, sums):
             return
         if corrected := _corrected(reader, sums):
@@ -85,6 +90,7 @@ def _corrected(reader: sqlite3.Connection, sums: Sequence[Row]) -> list[Row]:
         found = reader.execute(ROWS_AFTER[space], (partition, b""))
         if sum(is_intact_row(space, row) for row in found) != rows:
             return []
+    # A corrected partition gets zeros for its last scrub, as if it had never had one.
     return [unchanged.get(row, (*row, 0, 0)) for row in counted]
 
 

@@ -183,6 +183,7 @@ class TableScrub:
         found = {WHOLE: PartState(0, 0, Integrity.INTACT)}
         with suppress(DamagedStore), self._reading() as reader:  # Scrubbing `WHOLE` reports this.
             # The plus makes SQLite test each row, instead of relying on the order of damaged keys.
+            # The bit operations force a damaged column into a valid number.
             for space, partition, rows, scrubbed_ms, verdict in reader.execute(
                 "SELECT space, partition, coalesce(rows | 0, 0), coalesce(scrubbed_ms | 0, 0),"
                 " coalesce(verdict & 3, 0) FROM sums WHERE +space IN (1, 2, 3)"
@@ -248,6 +249,7 @@ class TableScrub:
         previous_key = scan.last_key
         for row in reader.execute(ROWS_AFTER[space], (part.partition, scan.last_key)):
             partition, key, value, _, stored_sum = row
+            # The query is ordered, so only damage can return a row out of place.
             if partition != part.partition or type(key) is not bytes or key <= previous_key:
                 return self._misplaced(part)
             previous_key = key
@@ -259,7 +261,8 @@ class TableScrub:
                     scan.bad_rows += 1
                 if type(value) is bytes:
                     if space is Space.RECORDS and has_flipped_key(space, row):
-                        # Keep evidence, because a write of the wrong key would replace this row.
+                        # A write to the wrong key would replace this row and hide the loss. So add
+                        # 1 to the stored sum of checksums, which then keeps differing.
                         with suppress(StorageError):
                             self._tables.execute([(adding(1), (*part, 0, 1))])
                         return self._misplaced(part)
@@ -287,21 +290,26 @@ class TableScrub:
         rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
         self._surplus.pop(scan.part, None)
         if scan.excess and (scan.rows, scan.checksums) == (rows, checksums + scan.excess):
-            # Only checksums are damaged. Replacing their rows will subtract them from the sum.
+            # The difference is exactly the error in the bad rows' checksums, so no row is missing.
+            # Add it to the stored sum, because replacing those rows will subtract their damaged
+            # checksums.
             with suppress(StorageError):  # A part with bad rows is soon scrubbed again.
                 self._tables.execute([(adding(1), (*scan.part, 0, scan.excess))])
             checksums = scan.checksums
-        # The damage of a bad row may be in its checksum.
+        # With bad rows, a different sum proves nothing, because their checksums may be damaged.
         if scan.rows == rows and (scan.checksums == checksums or scan.bad_rows):
             return Integrity.BAD_ROWS if scan.bad_rows else Integrity.INTACT
         self._surplus[scan.part] = scan.rows - rows, scan.checksums - checksums
         return Integrity.DIFFERS
 
     def _whole(self, reader: sqlite3.Connection) -> Integrity:
+        """Return the verdict about damage that belongs to no single part."""
         check_schema(reader, self._path, SCHEMA | SUMS_SCHEMA)
         if damage_marker(self._path).exists():
             return Integrity.MALFORMED
-        # The totals are older than the sums, so they also reveal a loss under an earlier release.
+        # Compare each space's row count in ``totals`` with ``sums``. Earlier releases maintain only
+        # ``totals``, so this also reveals their losses. The second test finds lost batches of the
+        # commit log, which the row of `WHOLE` counts.
         (differs,) = reader.execute(
             "SELECT EXISTS (SELECT * FROM totals WHERE space > 0 AND rows IS NOT"
             " (SELECT coalesce(sum(rows), 0) FROM sums WHERE sums.space = totals.space))"
@@ -345,7 +353,11 @@ class TableScrub:
                 self._tables.checkpoint()
 
     def accept(self, part: StorePart) -> None:
-        """Make the sums match a part that `Integrity.DIFFERS`, whose rows are being replaced."""
+        """Make the sums match a part that `Integrity.DIFFERS`, whose rows are being replaced.
+
+        For `WHOLE`, this takes the row counts of ``totals`` from the sums, and resets the number of
+        lost batches.
+        """
         statements: list[tuple[str, Sequence[object]]] = []
         with self._lock:
             if part == WHOLE:

@@ -19,6 +19,10 @@ more than `INLINE_BYTES_MAX` bytes is stored in a separate table, and its row re
 Each row has a CRC-32 of its space, partition, key and value. This misses one damaged row in four
 billion, and costs a third of a microsecond. The 64-bit digests in the standard library cost three
 times as much, while holding the GIL.
+
+A *miss* is a lookup that finds no row. A damaged key can cause a false miss, so a miss is
+*verified* by checking the rows on both sides of the key. The table ``totals`` has the number and
+size of the rows in each space, and ``sums`` has each partition's row count and sum of checksums.
 """
 
 from __future__ import annotations
@@ -379,6 +383,7 @@ class SqliteTables:
             return _checked_value(space, partition, key, row)
         if is_for_write or space is not Space.RECORDS:
             return None
+        # Verify the miss if no other replica would correct it, or if damage is known here.
         if self.is_only_replica or partition in self.suspect_partitions:
             verified = self._verified  # A concurrent checkpoint replaces this set.
             is_known = (partition, key) in verified and not self.suspect_partitions
@@ -399,6 +404,7 @@ class SqliteTables:
         size_max = math.inf if is_suspect else NEIGHBOUR_BYTES_MAX
         # Early releases of Python 3.12 warn about numbered parameters, so each side gets its own.
         rows = self._reader.rows(_NEIGHBOURS[space], (size_max, partition, key) * 2)
+        # The query sets this flag if it visits a row whose partition or key has the wrong type.
         if self._reader.met_stray.is_set():
             self._reader.met_stray.clear()
             raise marked_damage(self._path, "a row has no key")
@@ -426,6 +432,7 @@ class SqliteTables:
         self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
     ) -> FoundRecords:
         """Return several records, with one query per `READ_ROWS_MAX`. See `Engine.get_records`."""
+        # Omit the partitions with known damage. The caller then uses `get`, which verifies misses.
         if suspects := self.suspect_partitions:
             addresses = [each for each in addresses if each[0] not in suspects]
         trusts_misses = is_for_write or not self.is_only_replica
@@ -442,6 +449,7 @@ class SqliteTables:
         while addresses and size_bytes < SCAN_BYTES_MAX:
             wanted, addresses = addresses[:READ_ROWS_MAX], addresses[READ_ROWS_MAX:]
             rows = self._reader.rows(_select_records(len(wanted)), [*chain(*wanted)])
+            # Start with None for "no record". A damaged or very large record is then omitted.
             found.update(dict.fromkeys(wanted))
             for index, value, stored_checksum in rows:
                 partition, key = address = wanted[index]
@@ -490,6 +498,7 @@ class SqliteTables:
         padding = [keys[-1]] * (padded_count - len(keys))
         marks = ",".join("?" * padded_count)
         query = f"SELECT key, 0 FROM {TABLES[space]} WHERE partition = ? AND key IN ({marks})"
+        # The last column is always 0, so the total never ends the query early.
         found = self._reader.rows_up_to(query, (partition, *keys, *padding), total_max=1)
         return {key for key, _ in found}
 
@@ -510,7 +519,8 @@ class SqliteTables:
         if page.damaged_keys:
             page = self._scan_with_damage(space, partition, remaining, remaining, limit)
         elif _starts_before(page, remaining):
-            # SQLite tests only the end of a range, and an outdated page has intact rows.
+            # SQLite trusts its search for the start of a range. An intact row before that start
+            # therefore means that the B-tree is damaged, for example by an outdated page.
             raise DamagedStore(f"{self._path} is damaged: its rows are out of order")
         if page.next_start is None:
             page, misplaced_keys = self._past_false_end(space, partition, remaining, limit, page)
@@ -541,6 +551,7 @@ class SqliteTables:
         return page, []
 
     def _read_page(self, space: Space, partition: int, remaining: KeyRange, limit: int) -> RowPage:
+        """Read up to ``limit`` rows of a range, and verify their checksums."""
         asked = partition, remaining.low, remaining.high, limit
         # The cheaper query does not add up the sizes, so the limit alone must bound the page.
         suits_small_scan = SMALL_PAGE_ROWS_MIN <= limit < SCAN_BYTES_MAX // INLINE_BYTES_MAX
@@ -561,6 +572,7 @@ class SqliteTables:
         self, space: Space, partition: int, remaining: KeyRange, page: RowPage
     ) -> list[bytes]:
         """Return the damaged keys that may have made a page start too late or end too early."""
+        # Check where the scan has started and, on its last page, just after the last row.
         ends = [remaining.high if remaining.is_reversed else remaining.low]
         if page.rows and page.next_start is None:
             last_key, _ = page.rows[-1]
@@ -591,6 +603,7 @@ class SqliteTables:
         while page.next_start in page.damaged_keys:
             total_max = sum(row[-1] for row in stored) + 1
             longer = self._reader.rows_up_to(query, (*bounds, len(stored) + 1), total_max=total_max)
+            # The damaged key is a safe place to resume if it sorts between its two neighbours.
             keys = [row[0] for row in longer[-3:]]
             if keys == sorted(keys, reverse=remaining.is_reversed):
                 break
@@ -609,6 +622,7 @@ class SqliteTables:
         query = "SELECT partition FROM sums WHERE space = ? AND rows"
         found = {each for (each,) in self._reader.rows(query, (int(space),)) if type(each) is int}
         if frozenset(found) != self._occupied.get(space):
+            # The list has changed. Check that no row lies between two of the listed partitions.
             query = f"SELECT 1 FROM {TABLES[space]} WHERE partition > ? AND partition < ? LIMIT 1"
             neighbours = pairwise([-(2**32), *sorted(found), 2**32])
             gaps = [(low, high) for low, high in neighbours if high > low + 1]
@@ -624,6 +638,7 @@ class SqliteTables:
 
     def keys(self, space: Space) -> Iterator[tuple[int, bytes]]:
         """Yield the partition and key of each row, last first. Each page uses a new snapshot."""
+        # Start above all partitions. The query's last column is 1, so its total counts rows.
         last: tuple[int, bytes] = (2**32, b"")
         while True:
             page = self._reader.rows_up_to(
@@ -655,6 +670,7 @@ class SqliteTables:
             if total is None or not (type(total[0]) is type(total[1]) is int):
                 raise marked_damage(self._path, "one of its totals is lost")
             totals[space] = total
+        # The remaining results are the sizes of the values that the changes replace.
         held_bytes = [row[0] if row else None for row in found[len(Space) :]]
         return estimated_stats(totals, changes, held_bytes, weights)
 
@@ -667,6 +683,7 @@ class SqliteTables:
         return self._known
 
     def _read_totals(self) -> _Totals:
+        """Read the table ``totals``. Raises `DamagedStore` if its content is impossible."""
         found = self._reader.rows_up_to("SELECT space, rows, bytes, 0 FROM totals", (), total_max=1)
         rows = {space: count for space, count, _, _ in found}
         if set(rows) != {BATCHES, *Space}:
@@ -676,7 +693,8 @@ class SqliteTables:
         if rows[BATCHES] < 0:
             raise DamagedStore(f"{self._path} is damaged: its number of batches is negative")
         sizes = {space: size for space, _, size, _ in found}
-        sequence = rows.pop(BATCHES) // 2  # See `_write_mark`.
+        # The `BATCHES` row holds twice the batch number (see `_write_mark`), and ``closed_at``.
+        sequence = rows.pop(BATCHES) // 2
         closed_at = sizes.pop(BATCHES)
         return _Totals(sequence, closed_at, rows, sizes)
 
@@ -693,6 +711,7 @@ class SqliteTables:
             with self._transaction():
                 begin_large_table(self._writer)
             self._has_large_table = self.has_large_to_move = True
+        # Use the cheapest method that suits the changes. `_apply_as_range` writes if it succeeds.
         if longest > LARGE_BYTES:
             with self._transaction():
                 for change in changes:
@@ -715,6 +734,7 @@ class SqliteTables:
         self._invalidate()
 
     def _apply_as_range(self, changes: Sequence[RowChange]) -> bool:
+        """Try the fast path for changes that fill or empty a key range. Return whether it fit."""
         if len(changes) < BULK_MIN or changes[0].partition != changes[-1].partition:
             return False
         with self._transaction():
@@ -754,6 +774,7 @@ class SqliteTables:
                     stored += (partition, key, value, sum_)
                     checksums += sum_
                     size_bytes += len(key) + len(value)
+            # Add this partition's new rows to its change of the sums.
             if len(stored) > first:
                 count, total = sums.get(partition, (0, 0))
                 sums[partition] = count + (len(stored) - first) // 4, total + checksums
@@ -790,6 +811,7 @@ class SqliteTables:
             query = " UNION ALL ".join([_ANY_BETWEEN[space]] * (len(ranges) // 3))
             if self._writer.execute(query + " LIMIT 1", ranges).fetchone() is None:
                 return []
+        # The columns are the fields of `_Replaced`. An integer value is the id of a large value.
         found = self._writer.execute(
             f"SELECT column1, count(*), total({STORED_CHECKSUM}),"
             " total(length(key) + length(value)), max(typeof(value) = 'integer')"
@@ -800,6 +822,10 @@ class SqliteTables:
         return [_Replaced(*map(int, row)) for row in found.fetchall()]
 
     def _store(self, changes: Sequence[RowChange]) -> None:
+        """Apply changes with one insert into the view ``changes``, whose triggers do the work.
+
+        The first column of each change selects its trigger (see `_triggers`).
+        """
         parameters: list[object] = []
         inline_bytes_max = INLINE_BYTES_MAX if self._has_large_table else math.inf
         for change in changes:
@@ -857,12 +883,14 @@ class SqliteTables:
                     budget -= 10 * (1 + size_bytes // ROW_BYTES)
                 if budget <= 0:
                     break
+            # The negated space number selects the trigger that stores a value as a large value.
             for row in large:
                 self._writer.execute(
                     f"INSERT INTO changes SELECT -{Space.RECORDS.value}, partition, key, value,"
                     " checksum FROM records WHERE partition = ? AND key = ?",
                     row,
                 )
+            # If some budget is left, the scan has reached the last record.
             if budget > 0:
                 self._writer.execute(f"DROP TABLE {MOVED_TABLE}")
             else:
@@ -908,6 +936,10 @@ class SqliteTables:
         self._is_known = False
 
     def _write_mark(self, sequence: int | None) -> None:
+        """Store the batch number ``sequence``, or rewrite the stored number if it is None.
+
+        The `BATCHES` row of ``totals`` holds twice that number, so its lowest bit is free.
+        """
         number = "rows / 2" if sequence is None else str(sequence)
         with self._transaction():
             # Flip the lowest bit each time, because SQLite syncs nothing if nothing has changed.
@@ -1064,7 +1096,9 @@ def is_intact_row(space: Space, row: Row) -> bool:
 def has_flipped_key(space: Space, row: Row) -> bool:
     """Return whether a row would pass its checksum if one bit of its key were flipped."""
     partition, key, value, stored_checksum, _ = row
-    # A CRC is affine in its start value, so 33 passes over the value serve all candidates.
+    # The checksum is the CRC of the value, started from the CRC of the key. Each bit of that start
+    # flips a fixed set of result bits (its *effect*). So 33 passes over the value serve all
+    # candidate keys, instead of one pass for each.
     base = crc32(value)
     effects = [crc32(value, 1 << bit) ^ base for bit in range(32)]
     number = int.from_bytes(key)

@@ -98,6 +98,7 @@ def open_writer(path: Path, *, opens_malformed: bool) -> sqlite3.Connection:
         )
     _check_header(path)
     try:
+        # If an earlier process failed to sync SQLite's log, it may be only in the page cache.
         with suppress(FileNotFoundError):  # There is no log after a clean shutdown.
             rewrite(path.with_name(f"{path.name}-wal"))
     except OSError as error:
@@ -144,6 +145,7 @@ def open_reader(path: Path) -> sqlite3.Connection:
 
 
 def _connect(path: Path, *, mode: str, statements_cached: int) -> sqlite3.Connection:
+    """Open a connection in SQLite's URI ``mode``. Raises `DamagedStore` for a damaged schema."""
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode={mode}",
         uri=True,
@@ -161,6 +163,10 @@ def _connect(path: Path, *, mode: str, statements_cached: int) -> sqlite3.Connec
 
 
 def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> None:
+    """Check the file, configure the writer, and create or upgrade the tables.
+
+    With ``opens_malformed``, a file that fails SQLite's integrity check is opened anyway.
+    """
     is_new = _is_new(writer, path)
     check_schema(writer, path, SCHEMA)
     if is_new:
@@ -227,6 +233,7 @@ def _is_new(writer: sqlite3.Connection, path: Path) -> bool:
     is_ours = tables >= set(TABLES.values())
     has_our_id = application_id == APPLICATION_ID
     is_plausible_version = 0 <= version < 256
+    # A file with only our id or only our tables is more likely damaged than foreign.
     if has_our_id != is_ours or (is_ours and not is_plausible_version):
         raise DamagedStore(f"{path} is damaged: its header does not fit its tables")
     if not is_ours:
@@ -240,6 +247,7 @@ def _is_new(writer: sqlite3.Connection, path: Path) -> bool:
 
 
 def _create_tables(writer: sqlite3.Connection) -> None:
+    """Create the tables of a new file and set its format, in one transaction."""
     writer.execute("BEGIN IMMEDIATE")
     for table in TABLES.values():
         writer.execute(SCHEMA[table])
@@ -317,6 +325,7 @@ def translated_in_use(error: sqlite3.Error | MemoryError, path: Path) -> Storage
 
 
 def _is_damage(error: sqlite3.Error) -> bool:
+    """Return whether a SQLite error means that the file is corrupt."""
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code == sqlite3.SQLITE_ERROR:  # A damaged schema can be valid SQL with other names.
         return any(

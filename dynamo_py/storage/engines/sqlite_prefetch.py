@@ -30,7 +30,11 @@ READ_WAIT_S = 1.0
 
 @cache
 def _records_query(count: int) -> str:
-    """Return a query for "index checksum hex" of each record, or for the id of a larger value."""
+    """Return a query for "index checksum hex" of each record, or for the id of a larger value.
+
+    The result is one comma-separated text. The index is the record's position among the ``count``
+    pairs of partition and key, and the value is in hexadecimal.
+    """
     pairs = ",".join(f"({index},?,?)" for index in range(count))
     head = "column1 || ' ' || CAST(checksum AS INTEGER) || ' ' ||"
     return f"""
@@ -49,7 +53,11 @@ def _records_query(count: int) -> str:
 
 @cache
 def _page_query(space: Space, is_reversed: bool) -> str:
-    """Return a query that visits the rows of a page, and lists the ids of its larger values."""
+    """Return a query that visits the rows of a page, and lists the ids of its larger values.
+
+    The query's purpose is to load pages from disk. It reads the other separately stored values
+    itself, with a ``substr`` whose result it discards.
+    """
     return f"""
         SELECT group_concat((
             SELECT CASE WHEN length(value) > {VALUE_BYTES_MAX} THEN id
@@ -79,6 +87,7 @@ class ReaderPool:
         with self._connection() as connection:
             parameters = list(chain.from_iterable(addresses))
             for row in _listed(connection, _records_query(len(addresses)), parameters):
+                # See `_records_query`: a row has three words, or only the id of a large value.
                 match row.split(b" "):
                     case index, checksum, digits:
                         value = bytes.fromhex(digits.decode())
@@ -109,6 +118,7 @@ class ReaderPool:
 
     @contextmanager
     def _connection(self) -> Iterator[sqlite3.Connection]:
+        """Lend an idle or new connection for one read, which `wait_for_reads` can wait for."""
         try:
             connection = self._idle.pop()
         except IndexError:

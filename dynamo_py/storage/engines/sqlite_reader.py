@@ -138,6 +138,7 @@ class SnapshotReader:
 
     @contextmanager
     def _snapshot(self) -> Iterator[None]:
+        """Run the block with the lock, on a snapshot that includes all commits so far."""
         with self._lock:
             try:
                 if not self._is_current:

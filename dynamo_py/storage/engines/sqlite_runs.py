@@ -1,6 +1,9 @@
 """Inserts or deletes a whole range of small rows in the SQLite tables, without a lookup per row.
 
 This is the fastest path of `SqliteTables.apply`. It fits the runs of a partition that is moving.
+
+A *run* is a sorted series of many records. Each function also updates the table ``sums``, with each
+partition's row count and sum of checksums, and the table ``totals``.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ def _fill_empty(
     try:
         _insert(writer, space, partition, (keys, values, checksums))
     except sqlite3.IntegrityError:  # A damaged key has hidden a row from both searches.
+        # Undo the rows inserted so far, and leave the caller an open transaction.
         writer.execute("ROLLBACK")
         writer.execute("BEGIN")
         return False
@@ -95,6 +99,7 @@ def _remove_all(
         f" -sum(length(key) + length(value)) FROM (SELECT * {within} LIMIT ?)",
         (*bounds, len(keys) + 1),
     ).fetchone()
+    # Build the same value from ``keys``, so that one comparison checks all of them.
     lengths = (b",%d" * len(keys) % tuple(map(len, keys)))[1:]
     if has_large or listed != lengths + b"".join(keys):
         return False
@@ -106,7 +111,10 @@ def _remove_all(
 def last_erased(
     reader: SnapshotReader, rest: Erasure, limit: int, inline_bytes_max: int
 ) -> bytes | None:
-    """Return the key at which a range reaches ``limit`` rows or much data, if it does."""
+    """Return the last key that one step of the erasure ``rest`` removes, or None for all keys.
+
+    A step ends after ``limit`` rows, or earlier if its large values reach `SCAN_BYTES_MAX`.
+    """
     within = _ERASED.format(table=TABLES[rest.space])
     keys = rest.keys
     found = reader.rows(
@@ -142,6 +150,7 @@ def erase_range(writer: sqlite3.Connection, erasure: Erasure) -> bool:
         f" count(*) FILTER (WHERE typeof(value) = 'integer') {within}",
         bounds,
     ).fetchone()
+    # These rows hold only ids, so measure and delete their values in the other table.
     if large_rows:
         sizes = f"SELECT total(length(key)) + total({_SIZE}) {within}"
         (size_bytes,) = writer.execute(sizes, bounds).fetchone()
@@ -149,12 +158,14 @@ def erase_range(writer: sqlite3.Connection, erasure: Erasure) -> bool:
         writer.execute(f"DELETE FROM {LARGE_TABLE} WHERE id IN ({ids})", bounds)
     if rows:
         _count(writer, (space, partition), -rows, -int(checksums), -int(size_bytes))
+    # Only damage can make the deletion find a different number of rows than the count did.
     return bool(writer.execute(f"DELETE {within}", bounds).rowcount == rows)
 
 
 def _count(
     writer: sqlite3.Connection, part: tuple[Space, int], rows: int, checksums: int, size_bytes: int
 ) -> None:
+    """Add to the sums of a (space, partition), and to the totals of its space."""
     writer.execute(adding(1), (*part, rows, checksums))
     writer.execute(
         "UPDATE totals SET rows = rows + ?, bytes = bytes + ? WHERE space = ?",
@@ -168,6 +179,7 @@ def _insert(
     partition: int,
     columns: tuple[list[bytes], list[bytes], list[int]],
 ) -> None:
+    """Insert rows, given as columns of keys, values and checksums, in few statements."""
     keys, values, checksums = columns
     cells: list[object] = [None] * (3 * len(keys))
     # The sqlite3 module searches for an adapter for each `bytes`, but not for a `bytearray`.

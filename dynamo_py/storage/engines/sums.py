@@ -80,6 +80,7 @@ def prepare_sums(writer: sqlite3.Connection) -> None:
     for name, definition in SUMS_SCHEMA.items():
         if name not in stored_schema(writer):
             writer.execute(definition)
+    # This row counts the writes of earlier releases, which do not update the sums.
     are_current = writer.execute(f"SELECT rows = 0 FROM sums WHERE {_FOREIGN}").fetchone() == (1,)
     if are_current:
         _correct_batch_number(writer)
@@ -95,17 +96,21 @@ def prepare_sums(writer: sqlite3.Connection) -> None:
 
 
 def _compute_sums(writer: sqlite3.Connection) -> None:
+    """Recompute the sums of all partitions from their rows."""
     writer.execute(f"DELETE FROM sums WHERE space != {NO_SPACE}")
     for space, table in TABLES.items():
         writer.execute(
             f"{_INSERT} SELECT {space.value}, partition, count(*), sum({STORED_CHECKSUM})"
             f" FROM {table} WHERE partition NOT NULL GROUP BY partition {_OR_ADD}"
         )
+    # Adding zeros creates the two rows that describe no partition, unless they exist.
     writer.execute(adding(2), (NO_SPACE, FOREIGN_WRITES, 0, 0, NO_SPACE, LOST_BATCHES, 0, 0))
 
 
 def _correct_batch_number(writer: sqlite3.Connection) -> None:
     """Make the `BATCHES` row agree with its copy in ``sums``, if that copy passes its check."""
+    # The copy is the batch number plus 1, and ``scrubbed_ms`` holds its negation. The `BATCHES` row
+    # holds twice the batch number.
     is_checked = "checksums > 0 AND checksums = -scrubbed_ms"
     stored = f"(SELECT checksums - 1 FROM sums WHERE {_FOREIGN} AND {is_checked})"
     writer.execute(

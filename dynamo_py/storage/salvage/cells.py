@@ -1,4 +1,8 @@
-"""Decodes the rows in the cells of SQLite's B-tree pages, which may contain arbitrary bytes."""
+"""Decodes the rows in the cells of SQLite's B-tree pages, which may contain arbitrary bytes.
+
+A *cell* holds one row. A page starts with a header and a *list* of the offsets of its cells. See
+https://www.sqlite.org/fileformat2.html.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +68,7 @@ def rows_of(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
         cells = [Cell(number, at + child_bytes, has_row_id=kind == TABLE_LEAF) for at in offsets]
         rows = [(cell, columns) for cell in cells if (columns := read_row(file, page, cell))]
         yield from rows
+        # If all cells could be decoded, the assumed type was right, so try no other.
         if len(rows) == len(cells):
             return
 
@@ -78,9 +83,11 @@ def _with_whole_list(page: bytes) -> bytes:
         return page
     child_bytes = _PAGE_NUMBER_BYTES if page[0] == INDEX_INTERIOR else 0
     cells_start = int.from_bytes(page[_CELLS_START])
+    # Subtract the size of each listed cell from the space in use, until none is left.
     unlisted_bytes = len(page) - cells_start - _free_bytes(page)
     offsets: set[int] = set()
     with suppress(_Unreadable):
+        # The list follows the header, which has 8 bytes, or 12 on an interior page.
         for at in range(8 + child_bytes, cells_start, 2):
             offset = int.from_bytes(page[at : at + 2])
             if unlisted_bytes <= 0 or offset < cells_start or offset in offsets:
@@ -103,6 +110,7 @@ def _free_bytes(page: bytes) -> int:
 
 
 def _cell_end(page: bytes, at: int) -> int:
+    """Return the offset after the cell whose size field is at offset ``at``."""
     size_bytes, at = _varint(page, at)
     has_row_id = page[0] == TABLE_LEAF
     if has_row_id:
@@ -124,6 +132,7 @@ def search_rows(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column
     """Like `rows_of`, but ignore the page's list. This finds the remains of old rows too."""
     page = file.read(number)
     for header in _ROW_HEADER.finditer(page):
+        # The cell starts with its size, whose length is unknown, so try each possible start.
         for offset in range(max(0, header.start() - _SIZE_BYTES_MAX), header.start()):
             cell = Cell(number, offset, has_row_id=False)
             if columns := read_row(file, page, cell):
@@ -142,6 +151,7 @@ def read_row(file: PageFile, page: bytes, cell: Cell) -> list[Column]:
     except _Unreadable:
         return []
     if cell.has_row_id:
+        # SQLite stores NULL in the column that is an alias of the row id.
         return [row_id, *columns[1:]] if columns[:1] == [None] else []
     return columns
 

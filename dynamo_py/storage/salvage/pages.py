@@ -81,6 +81,7 @@ class PageFile:
         return self._files[-1]
 
     def _read_header(self, file: int) -> None:
+        """Determine the page size and the number of pages, although the header may be damaged."""
         header = read_sectors(file, 0, 32)
         size_bytes = os.fstat(file).st_size
         stated_page_bytes = int.from_bytes(header[_PAGE_SIZE])
@@ -104,6 +105,7 @@ class PageFile:
         for at in range(_WAL_HEADER.size, os.fstat(file).st_size, frame_bytes):
             frame = read_sectors(file, at, frame_bytes)
             number, count, frame_salt, *stored_sums = _FRAME_HEADER.unpack_from(frame)
+            # Each checksum continues the previous one. A frame of an earlier log has another salt.
             sums = _log_checksum(order, frame[:8] + frame[_FRAME_HEADER.size :], sums)
             if (frame_salt, stored_sums) != (salt, sums):
                 return
@@ -127,6 +129,7 @@ class PageFile:
 
 
 def _log_checksum(order: str, data: bytes, sums: list[int]) -> list[int]:
+    """Continue the two running ``sums`` of SQLite's write-ahead log over ``data``."""
     first, second = sums
     for left, right in iter_unpack(f"{order}2I", data):
         first = (first + left + second) & 0xFFFFFFFF
@@ -157,6 +160,7 @@ def pages_in_use(file: PageFile) -> list[int]:
     for number in _listed_free(file):
         doubts[number] += 1
 
+    # Follow the child pointers of the trusted pages. A root needs no parent.
     has_parent = bytearray(kind == _ROOT for kind in page_types)
     parents = [number for number in numbers if not doubts[number]]
     while parents:
@@ -185,11 +189,14 @@ def _mapped_types(file: PageFile, maps: Iterable[int]) -> bytearray:
 
 def _map_pages(file: PageFile) -> dict[int, None]:
     """Return the pages of the pointer map, in order. Only a file that can shrink has such a map."""
+    # The map would start on page 2. The header or that page may be damaged, so either sign of a map
+    # is enough.
     first = file.read(2)
     is_announced = any(file.read(1)[_LARGEST_ROOT]) and first[0] not in (INDEX_INTERIOR, INDEX_LEAF)
     looks_like_map = first.startswith(bytes([_ROOT, 0, 0, 0, 0]))
     if not (is_announced or looks_like_map):
         return {}
+    # Map pages recur at a fixed distance, but SQLite skips the page that it uses for locks.
     lock_page = _LOCK_OFFSET // file.page_bytes + 1
     numbers = range(2, file.count, file.page_bytes // _MAP_ENTRY_BYTES + 1)
     return dict.fromkeys(number + 1 if number == lock_page else number for number in numbers)
@@ -210,6 +217,7 @@ def _listed_free(file: PageFile) -> set[int]:
 
 
 def _children(file: PageFile, number: int) -> list[int]:
+    """Return the page numbers to which an interior B-tree page points, and none for other pages."""
     page = file.read(number)
     if page[0] not in (INDEX_INTERIOR, TABLE_INTERIOR):
         return []

@@ -1,4 +1,8 @@
-"""Copies the intact rows of a damaged RocksDB store into a new RocksDB store."""
+"""Copies the intact rows of a damaged RocksDB store into a new RocksDB store.
+
+A row is *doubtful* if a damaged block may have held a newer version. Doubtful records are copied
+only with ``copies_unlisted``, and other doubtful rows never are.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,8 @@ def copy_rocksdb_rows(
     """Like `copy_rows`. The unlisted records are those that a damaged block may have replaced."""
     with ExitStack() as stack:
         source = DamagedTables(lambda: _clone(damaged, new.parent, stack), stack)
+        # The head has the batch numbers, and the sums have each partition's totals. Either is None
+        # if it is lost.
         head, sums = source.head(), source.sums()
         expected = {} if sums is None else {space: _total(sums, space) for space in Space}
         total = sum(each.rows for each in expected.values())
@@ -68,6 +74,7 @@ def _clone(store: Path, parent: Path, stack: ExitStack) -> Path:
     clone.mkdir()
     for file in store.iterdir() if store.exists() else ():
         if file.suffix == ".sst":
+            # Fail now if the file cannot be opened.
             file.open("rb").close()  # A rebuild would take a lack of permission for damage.
             (clone / file.name).symlink_to(file.absolute())
         elif file.suffix == ".log" or file.name.startswith(("CURRENT", "MANIFEST")):

@@ -7,6 +7,10 @@
 
 A row's checksum includes its space, so it also identifies the row's table. No step needs the schema
 or a path from the root of a B-tree.
+
+The *totals* and the *sums* are the store's own records of its rows: their number and size per
+space, and their number and checksums per partition. A record is *unlisted* if only a search finds
+it.
 """
 
 from __future__ import annotations
@@ -122,7 +126,8 @@ class _Copier:
                 self._search_page(number)
         copied = {space: RowCount(*self._tables.total(space)) for space in Space}
         expected = {space: self._totals[space] for space in Space if space in self._totals}
-        # The totals cannot tell a lost record from the remains of an old one with the same size.
+        # The totals decide only if there are no sums. They prove nothing about an unlisted record,
+        # which may be the remains of an old version with the same size.
         match_totals = copied == expected and not self._unlisted
         differs = self._has_two_versions or not self._match_sums(match_totals)
         batches, lost_batches = self._replay_log(damaged, new)
@@ -147,6 +152,7 @@ class _Copier:
         return recorded == self._tables.sums()
 
     def _copy_pages(self, on_progress: Callable[[float], None]) -> None:
+        """Copy the intact rows of all pages in use, and note the pages that may hide more rows."""
         for number in pages_in_use(self._file):
             cells = dict(rows_of(self._file, number))
             rows = (self._examine(cell, columns) for cell, columns in cells.items())
@@ -156,7 +162,10 @@ class _Copier:
             on_progress(number / self._file.count)
 
     def _search_page(self, number: int) -> None:
-        """Copy only records, because old metadata, such as a former ring, is worse than none."""
+        """Search a page for records that it no longer lists, and copy those that are still missing.
+
+        Only records are copied, because old metadata, such as a former ring, is worse than none.
+        """
         versions: defaultdict[tuple[int, bytes], list[bytes]] = defaultdict(list)
         for _, columns in search_rows(self._file, number):
             match columns:
@@ -220,6 +229,10 @@ class _Copier:
         self._write(changes)
 
     def _combined(self, row: RowChange) -> RowChange:
+        """Return the change for a row that has been copied before, perhaps in another version.
+
+        Two versions of a record are merged. For any other row, the first version stays.
+        """
         held = self._tables.get(row.space, row.partition, row.key)
         assert held is not None
         assert row.value is not None
@@ -237,7 +250,11 @@ class _Copier:
                 self._tables.checkpoint()
 
     def _replay_log(self, damaged: Path, new: Path) -> tuple[int, int]:
-        """Return the numbers of applied and of lost batches."""
+        """Apply the commit log to the new tables. Return the numbers of applied and lost batches.
+
+        Recovery needs the last batch in the tables, and the last batch known to have been on disk
+        (``closed_at``). Both the totals and the sums have a copy of each number.
+        """
         stored = None
         closed_marks = []
         if BATCHES in self._totals:
@@ -273,6 +290,7 @@ def replay_log(
     with closing(CommitLog(new, is_synced=False)) as log:
         sequence = max(stored or 0, log.first_sequence() - 1)
         batches = 0
+        # The batches between the tables' last and the log's first are lost.
         skipped = 0 if stored is None else sequence - stored
         for batch in log.recover(sequence, closed_at):
             write(list(last_changes(batch.changes).values()))

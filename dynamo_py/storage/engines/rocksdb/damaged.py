@@ -38,6 +38,7 @@ class DamagedTables:
             self._database = self._rebuilt
             return
         self.head()  # The sums of another format cannot be decoded.
+        # If the sums are unreadable or outdated, they stay None, which means unknown.
         with suppress(DamagedStore):
             sums = tables.stored_sums(self._database)
             if tables.lacks_file(self._database, sums):
@@ -62,6 +63,7 @@ class DamagedTables:
     def rows(self) -> Iterator[tuple[RowChange, bool]]:
         """Yield each row whose checksum is valid, and whether it is doubtful."""
         for stored_key, row, is_doubtful in self._stored_rows():
+            # None is a deleted row, and an empty row only marks the start of a partition.
             if not row:
                 continue
             part = tables.part_at(stored_key)
@@ -77,6 +79,7 @@ class DamagedTables:
     def _stored_rows(self) -> Iterator[tuple[bytes, bytes | None, bool]]:
         """Yield each stored key, its row, and whether the row is doubtful."""
         start = b""
+        # All rows sort before `LARGE`, where the pieces of the large values begin.
         while start < tables.LARGE:
             with suppress(DamagedStore):
                 for key, row in self._database.rows_until_damage(KeyRange(start, tables.LARGE)):
@@ -104,6 +107,8 @@ class DamagedTables:
             return key > start and (not error or self._seek_error(key) != error)
 
         error = self._seek_error(start)
+        # ``last`` is a growing prefix of the last failing key. Each round finds the first next byte
+        # that leads beyond the gap, and appends the byte before it.
         last = b""
         for _ in range(KEY_BYTES_MAX):
             byte = bisect_left(range(256), True, key=partial(is_beyond, last))

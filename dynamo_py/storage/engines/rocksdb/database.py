@@ -56,6 +56,7 @@ _SYNCED = Struct(">qq")
 
 
 def _options(cache: rocksdict.Cache) -> rocksdict.Options:
+    """Return the settings of the database, which keeps all its blocks in ``cache``."""
     blocks = rocksdict.BlockBasedOptions()
     blocks.set_format_version(5)  # A newer rocksdict must not change the disk format.
     blocks.set_block_cache(cache)
@@ -227,6 +228,7 @@ class RocksDatabase:
             advance = cursor.prev if keys.is_reversed else cursor.next
             try:
                 if keys.is_reversed:
+                    # The upper bound makes this the last key of the range.
                     cursor.seek_to_last()
                 else:
                     cursor.seek(low)
@@ -264,10 +266,14 @@ class RocksDatabase:
             last = rows[0][0]
 
     def read_ahead(self, keys: KeyRange) -> None:
-        """Load the files in which a range starts into the page cache, without holding the GIL."""
+        """Load the files in which a range starts into the page cache, without holding the GIL.
+
+        This does nothing if a recent call has already loaded the files with the first key.
+        """
         first = keys.high if keys.is_reversed else keys.low
         if any(first in each for each in tuple(self._read_ahead)):
             return
+        # Narrow the range to the keys that all loaded files cover, and remember it as loaded.
         low, high = keys.low, keys.high
         with self._translating():
             files = self._db.live_files()
@@ -291,7 +297,11 @@ class RocksDatabase:
 
     @contextmanager
     def written(self, rows: Mapping[bytes, bytes | None], lock: threading.Lock) -> Iterator[None]:
-        """Store or remove rows atomically, and then run the block, both while holding ``lock``."""
+        """Store or remove rows atomically, and then run the block, both while holding ``lock``.
+
+        RocksDB rejects a write while its compactions are behind (a *stall*), so the write is
+        retried for about a minute. Waiting inside RocksDB would hold the GIL.
+        """
         if self._must_reopen:
             with lock:
                 self._reopen()
@@ -321,6 +331,7 @@ class RocksDatabase:
         with self._translating():
             self._db.flush_wal(True)
         number = self._db.latest_sequence_number()
+        # Record the last synced write. A failure is harmless, because it is only a lower bound.
         with suppress(OSError):
             file = os.open(self._synced_path, os.O_WRONLY | os.O_CREAT, 0o600)
             try:
@@ -366,7 +377,11 @@ class RocksDatabase:
             raise self._translated(error, is_open=is_open) from error
 
     def _translated(self, error: Exception, *, is_open: bool = True) -> StorageError:
-        """Classify an error by its text, because rocksdict raises only plain exceptions."""
+        """Classify an error by its text, because rocksdict raises only plain exceptions.
+
+        If ``is_open`` is set and the database is writable, damage also creates the marker file,
+        which makes the next start verify all rows.
+        """
         path, text = self.path, explanation(error) or str(error)
         if "No space left" in text or "quota exceeded" in text:
             return DiskFull(f"no room left to write {path}: free some space on its disk")

@@ -2,6 +2,9 @@
 
 RocksDB verifies each block that it reads, so damage on the disk always makes a part `MALFORMED`,
 and never hides a row. The rows' checksums and the sums reveal damage from before a block was built.
+
+A *part* is the rows of one partition in one space, and `WHOLE` stands for the whole store. A part's
+*sums* are its stored number of rows and the total of their checksums.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ class RocksScrub:
             }
 
     def step(self, parts: Iterable[StorePart], rows: int) -> list[Integrity]:
+        """Verify about ``rows`` small rows, and return the verdicts of the finished parts."""
         verdicts: list[Integrity] = []
         self._left = rows
         with self._lock:
@@ -80,6 +84,7 @@ class RocksScrub:
         position = self._position
         space, partition = Space(part.space), part.partition
         average_row_bytes = max(0, sums.size_bytes) // max(1, sums.rows)
+        # The step's budget (`_left`) counts small rows, so a large row costs several.
         row_weight = 1 + average_row_bytes // ROW_BYTES
         keys = ALL_KEYS.after(position.last_key)
         limit = max(1, self._left // row_weight)
@@ -92,12 +97,14 @@ class RocksScrub:
         position.rows += rows
         position.checksums += checksums
         for key in page.damaged_keys:
+            # A damaged row does no harm if the commit log has a newer version.
             if not tables.is_replaced((space, partition, key)):
                 position.bad_rows += 1
         if page.next_start is not None:
             position.last_key = page.next_start
             return None
 
+        # The whole part has been read, so compare it with its sums.
         self._surplus.pop(part, None)
         surplus = position.rows - sums.rows, position.checksums - sums.checksums
         if surplus != (0, 0):
@@ -106,6 +113,7 @@ class RocksScrub:
         return Integrity.BAD_ROWS if position.bad_rows else Integrity.INTACT
 
     def _whole(self) -> Integrity:
+        """Return the verdict about damage that belongs to no single part."""
         self._tables.verify_sums()
         if damage_marker(self._tables.database.path).exists():
             return Integrity.MALFORMED
@@ -134,6 +142,7 @@ class RocksScrub:
         """Do nothing, like `distrust_misses`."""
 
     def record(self, verdicts: Sequence[tuple[StorePart, Integrity]], now_ms: int) -> None:
+        """Store the time and the result of each scrub, if the disk allows it."""
         with self._lock, suppress(StorageError):
             self._tables.store_sums(
                 {

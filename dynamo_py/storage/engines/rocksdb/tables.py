@@ -11,6 +11,9 @@
 A space takes one byte, and a partition eight, offset so that negative partitions come first. The
 CRC-32 is the same as in SQLite. To keep the sums exact, a write looks up the rows that it replaces.
 Large values have their own keys, so that this lookup never reads them.
+
+A *part* is the rows of one partition in one space. Its *sums* are the number of those rows, their
+size, and the total of their checksums.
 """
 
 from __future__ import annotations
@@ -196,6 +199,7 @@ class RocksTables:
     # --- reading ----------------------------------------------------------------------------------
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
+        """See `Engine.get`."""
         with self._lock:
             if (row := self.database.get(_prefix(space, partition) + key)) is None:
                 return None
@@ -215,6 +219,7 @@ class RocksTables:
         return value if checksum(space, partition, key, value) == stored_sum else None
 
     def get_records(self, addresses: Sequence[KeyAddress], *, is_for_write: bool) -> FoundRecords:
+        """See `Engine.get_records`. Damaged rows are omitted, as are all after the size limit."""
         found: FoundRecords = {}
         space, size_bytes = Space.RECORDS, 0
         for address in addresses:
@@ -228,6 +233,7 @@ class RocksTables:
         return found
 
     def fetch_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes]:
+        """See `Engine.fetch_records`. Only small, intact values are returned."""
         keys = [_prefix(Space.RECORDS, partition) + key for partition, key in addresses]
         found = {}
         for address, key, row in zip(addresses, keys, self.database.get_many(keys), strict=True):
@@ -312,9 +318,12 @@ class RocksTables:
     # --- writing ----------------------------------------------------------------------------------
 
     def apply(self, changes: Sequence[RowChange]) -> None:
+        """Apply changes atomically, and update the sums of their parts in the same write."""
         changes = list(last_changes(changes).values())
         keys = [_prefix(each.space, each.partition) + each.key for each in changes]
+        # One iterator serves all groups below, and each group consumes its own share.
         replaced = zip(keys, self.database.get_concurrently(keys), strict=True)
+        # The keys to write to RocksDB. The value None deletes a key.
         written: dict[bytes, bytes | None] = {}
         sums: dict[StorePart, PartSums] = {}
         for (space, partition), its_changes in groupby(changes, _part_of):
@@ -354,6 +363,7 @@ class RocksTables:
         self._write({}, sums)
 
     def _write(self, rows: dict[bytes, bytes | None], sums: Mapping[StorePart, PartSums]) -> None:
+        """Write ``rows`` together with the new ``sums`` of some parts, and the new `TOTAL`."""
         total = self._checksums
         for part, its_sums in sums.items():
             total += its_sums.checksums - self.sums.get(part, PartSums()).checksums
@@ -363,6 +373,7 @@ class RocksTables:
             self._count(sums)
 
     def _count(self, sums: Mapping[StorePart, PartSums]) -> None:
+        """Replace the sums of some parts in memory, and update the totals derived from them."""
         for part, new in sums.items():
             old = self.sums.get(part, PartSums())
             self.sums[part] = new
