@@ -89,6 +89,7 @@ class BucketMeter:
                     growth[bucket] += added
                 except KeyError:
                     _add(growth, bucket, added)
+            # Update the size only if the count has passed this key. Otherwise, it will read it.
             counted = partitions.get(change.partition)
             if counted is not None and (counted.cursor is None or key <= counted.cursor):
                 try:
@@ -97,7 +98,10 @@ class BucketMeter:
                     _add(counted.sizes, bucket, added)
 
     def note_run(self, run: RecordRun, sign: int) -> None:
-        """Update the sizes, after a run was added (1) or removed (-1)."""
+        """Update the sizes, after a run was added (1) or removed (-1).
+
+        A run is a sorted series of records of one partition.
+        """
         counted = self._partitions.get(run.partition)
         for bucket, part in buckets_in(run.keys):
             size_bytes = run.size_bytes(part)
@@ -105,6 +109,7 @@ class BucketMeter:
                 _add(self._growth, bucket, sign * size_bytes)
             if counted is not None:
                 if counted.cursor is not None:
+                    # The count is still in progress, so include only the keys that it has passed.
                     end = bisect_right(run.keys, counted.cursor, part.start, part.stop)
                     size_bytes = run.size_bytes(slice(part.start, end))
                 _add(counted.sizes, bucket, sign * size_bytes)
@@ -148,7 +153,10 @@ class BucketMeter:
             self._periods.append((now_s, self._growth))
 
     def sample(self, held: Collection[int]) -> bool:
-        """Do one step of sampling the partitions ``held``, and return whether more are needed."""
+        """Do one step of sampling the partitions ``held``, and return whether more are needed.
+
+        A partition's cursor is None once it is fully counted.
+        """
         uncounted = (each for each in sorted(held) if self._cursor(each) is not None)
         rows_end = self._sampled_rows + STEP_ROWS
         bytes_end = self._sampled_bytes + STEP_BYTES
@@ -168,6 +176,7 @@ class BucketMeter:
         return True
 
     def _sample_page(self, partition: int) -> None:
+        """Count the next page of a partition, and charge it to the sample's limits."""
         start = self._cursor(partition) or b""
         try:
             page = self._store.scan(Space.RECORDS, partition, start, STEP_ROWS)
@@ -189,6 +198,7 @@ class BucketMeter:
             sizes.update(self._partitions[partition].sizes)
         for _, period in self._periods:
             growth.update(period)
+        # Extrapolate from the counted partitions to all partitions.
         scale = len(held) / max(1, len(counted))
         growth_since_s, _ = self._periods[0]
         growth_ms = max(0, int((now_s - growth_since_s) * 1000))

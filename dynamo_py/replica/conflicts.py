@@ -86,6 +86,7 @@ class SiblingWarnings:
         if key not in self._warned_ms and len(self._warned_ms) >= WARNED_KEYS_MAX:
             self._drop_before(now_ms - WARNING_INTERVAL_MS)
         warned_ms = self._warned_ms.get(key)
+        # Stay silent if too many keys, or this key, have been logged within the interval.
         if warned_ms is None and len(self._warned_ms) >= WARNED_KEYS_MAX:
             return
         if warned_ms is not None and warned_ms <= now_ms < warned_ms + WARNING_INTERVAL_MS:

@@ -1,6 +1,9 @@
 """Pure functions that apply a change to a key that holds a CRDT: a counter, a set or a map.
 
 The types themselves are defined in `dynamo_py.causality.data_types`.
+
+An *actor* is a replica that changes a CRDT, and the CRDT's state has one *part* for each actor.
+``held`` is always the record that this node has stored for the key.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ def changed(
                 f"this key holds {found}, not a {data_type}: use another key, or delete it first"
             )
     state = current_state(held, data_type, now_ms)
+    # The change must be later than this actor's previous change, even if the clock is behind.
     seen = state.seen(actor)
     if is_alone:
         unfolded = state
@@ -75,7 +79,8 @@ def changed(
     now = later(timestamp, seen)
     operation = decode_change(change)
     value = encode_state(state.changed(operation, actor, now))
-    # A merge can exceed the limit, so a change that only removes must always be possible.
+    # A merge can exceed the limit, so a change that only removes must always be possible. Such a
+    # change has no ``names``, which are the fields that it creates or updates.
     if len(value) > STATE_BYTES_MAX and operation.names:
         raise InvalidRequest(
             f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"

@@ -3,6 +3,9 @@
 An ordinary deletion needs each record to update the state that is derived from it. If the whole
 replica is going, most of that state can be discarded instead (docs/design/ownership-transfer.md).
 Index entries and Paxos state cannot, so the caller first deletes the buckets that have them.
+
+The *due index* lists the keys that tombstone collection has to visit. It keeps the *due entries* of
+partition ``p`` in the partition ``FIRST_PARTITION - p`` of `Space.META`.
 """
 
 from __future__ import annotations
@@ -64,9 +67,11 @@ class Eraser:
         Raises `NodeUnavailable` if a record changes meanwhile. Store errors propagate. In each
         case, the remaining records are intact, and have their due entries.
         """
+        # Any change to a record removes the partition from this set, which stops the erasure.
         self._replica.unchanged.add(partition)
         # The due entries go last, so that each remaining record keeps its entry after a crash.
         parts = [(Space.RECORDS, partition)]
+        # Until the due index has been discovered after a start, any partition may have entries.
         if partition in self._due.queues or not self._due.is_discovered:
             parts.append((Space.META, FIRST_PARTITION - partition))
         try:
@@ -85,7 +90,10 @@ class Eraser:
     async def _erase_range(
         self, partition: int, space: Space, stored_in: int, start: bytes
     ) -> bytes | None:
-        """Delete the next rows after ``start``, and return the start of the rest, if any."""
+        """Delete the next rows after ``start``, and return the start of the rest, if any.
+
+        ``stored_in`` is the store's partition for the records or the due entries of ``partition``.
+        """
         assert partition in self._replica.unchanged, "an erasure stops if a record has changed"
         if space is Space.RECORDS and not start:
             self._forget_conflicts(partition)

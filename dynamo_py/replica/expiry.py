@@ -53,6 +53,7 @@ def with_overlap_at(held: Record, at_ms: int) -> Record:
     """
     alive = {each.dot for each in held.values(at_ms)}
     siblings = tuple(
+        # Such a value is alive for readers, although its own expiry time has passed.
         with_expiry(each, at_ms + 1, max(each.expiry_stamp, EXTENSION_STAMP))
         if each.dot in alive and not each.is_value_at(at_ms)
         else each
@@ -87,6 +88,7 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
         reason = "the key has no value"
     else:
         return
+    # Empty the values for the error, but keep tombstones (None) distinguishable.
     outline = tuple(
         replace(each, value=None if each.value is None else b"") for each in held.siblings
     )
@@ -125,12 +127,14 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
         return new if is_latest else with_dormant_stamp(new)
     if not (held.siblings or new.expires_ms):
         return with_expiry(new, new.expires_ms, FIRST_STAMP)
+    # The CRDT keeps its expiry time if a live version has the same type and expiry time.
     stamps = [
         _stamp_to_inherit(each)
         for each in held.values(now_ms)
         if each.expires_ms == new.expires_ms and data_type_of(each) == data_type
     ]
-    if original_timestamp_of(new.write_id):  # The backup knows of no `expire`.
+    # A restored value that has had no `expire` must not inherit the stamp of one.
+    if original_timestamp_of(new.write_id):
         stamps = [each for each in stamps if not each.is_change]
     if stamps:
         return with_expiry(new, new.expires_ms, max(stamps))

@@ -25,6 +25,7 @@ class GroupMarker:
             self.is_set = store.get(*_ADDRESS) is not None
             is_outdated = self.is_set and not is_current(store)
         except (Damaged, StorageError):
+            # An unreadable marker must be removed, and `clear` removes only a marker that is set.
             self.is_set = is_outdated = True
         if is_outdated:
             self.clear()

@@ -56,6 +56,7 @@ class LeaseAges:
         if writes == earlier_writes:
             return
         self._timed.pop(key, None)
+        # Without any value, the lock has been released and needs no entry.
         if writes:
             now_s = self._monotonic()
             claim = _claim_in(after)

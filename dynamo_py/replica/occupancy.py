@@ -34,7 +34,10 @@ class Occupancy:
         return len(self.seen) >= TRACKED_BUCKETS_MAX
 
     def candidates(self, prefix: bytes) -> int:
-        """Return the partitions that may have a key with ``prefix``. The set can be infinite."""
+        """Return a bitmap of the partitions that may have a key with ``prefix``.
+
+        The bitmap may be negative, which means that it includes all higher partitions.
+        """
         name, is_one_bucket, _ = prefix.partition(SEPARATOR)
         if is_one_bucket:
             return self.seen.get(name, 0) | self._unknown.get(name, self.untracked)
@@ -80,6 +83,7 @@ class Occupancy:
         self.explored.clear()
 
     def _track(self, bucket: bytes) -> None:
+        """Give a bucket its own bitmaps. At the limit, the oldest bucket joins the shared one."""
         if bucket not in self.seen:
             self.seen[bucket] = 0
             self._unknown[bucket] = self.untracked

@@ -103,6 +103,7 @@ def count_keys(
         start = page.next_start
         if start is None:
             break
+        # One live key proves that a bucket exists, so skip the rest of that bucket.
         if asked.names_only and (bucket := start.partition(SEPARATOR)[0]) in counts:
             start = bucket + AFTER_BUCKET
     found = [

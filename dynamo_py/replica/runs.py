@@ -68,7 +68,10 @@ class RecordRun(NamedTuple):
         return [RecordChange(self.partition, key, record, None, None) for key, record in rows]
 
     def group_starts(self) -> Iterator[bytes]:
-        """Yield a key of each group of a sorted bucket."""
+        """Yield a key of each group of a sorted bucket.
+
+        In a sorted bucket, the keys with the same text before their first ``/`` form a group.
+        """
         for bucket, part in buckets_in(self.keys):
             if not is_sorted(bucket):
                 continue
@@ -92,6 +95,7 @@ def buckets_in(keys: Sequence[bytes]) -> Iterator[tuple[bytes, slice]]:
     first = 0
     while first < len(keys):
         bucket = keys[first].partition(SEPARATOR)[0]
+        # A NUL follows the bucket's name in each key, so this bound is above all of its keys.
         end = bisect_left(keys, bucket + b"\1", first + 1)
         yield bucket, slice(first, end)
         first = end
@@ -136,6 +140,7 @@ def split_run(
     is_ascending = all(map(lt, [b"", *keys], keys))
     if not is_ascending:
         return None, rows
+    # For each row, whether it joins the run.
     chosen = [False] * len(rows)
     decoded: list[RecordChange] = []
     for bucket, part in buckets_in(keys):
@@ -161,6 +166,7 @@ def split_run(
 
 def rows_per_page(previous: Rows) -> int:
     """Return the number of records to read next, if they are like the ``previous`` ones."""
+    # Estimate from at most 16 records how many fit into a run.
     stride = 1 + len(previous) // 16
     sample = [record for _, record in previous[::stride]]
     fitting = RUN_BYTES_MAX * len(sample) // (1 + sum(map(len, sample)))

@@ -93,6 +93,8 @@ class PartitionSnapshot:
             return page
         if within.is_reversed:
             keys.reverse()
+        # A before-image of None hides a record that did not exist yet. If there are more images
+        # than the limit, the page must end at the last one that is used.
         images = {key: self._images[key] for key in keys[:limit]}
         end = keys[limit - 1] if len(keys) > limit else None
         return cut(overlaid(page, Newer(images, end), remaining), limit, remaining)

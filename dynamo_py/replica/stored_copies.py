@@ -1,4 +1,8 @@
-"""A node's stored data: its records and hints on disk, and the state derived from them."""
+"""A node's stored data: its records and hints on disk, and the state derived from them.
+
+The derived state includes the Merkle trees, the secondary index, the change log, the snapshots of
+consistent cuts, and the *due index* of the keys that tombstone collection has to visit.
+"""
 
 from __future__ import annotations
 
@@ -203,6 +207,7 @@ class StoredCopies:
         if has_lost_batches:
             self.saved_trees.roll_back()
         else:
+            # Distrust the partitions in which an update of the derived state was interrupted.
             self._updates.give_up()
             self.saved_trees.rebuild_doubtful(self._updates.partitions)
             if self._updates.partitions:
@@ -229,6 +234,7 @@ class StoredCopies:
         return rows
 
     def _on_changes(self, changes: Sequence[RecordChange]) -> None:
+        """Update the derived state in memory, after the store has accepted ``changes``."""
         if self.snapshots.by_cut:
             self.snapshots.keep_replaced(changes)
         self.trees.note_changes(changes)
@@ -238,9 +244,11 @@ class StoredCopies:
         for change in changes:
             if is_sorted(change.key) and change.after is not None:
                 self.on_sorted(change.partition, change.key)
+        # The update that `_derive` has started is complete.
         self._updates.latest = ()
 
     def _on_run(self, run: RecordRun, sign: int) -> None:
+        """Like `_on_changes`, for a run of records that is added (1) or removed (-1)."""
         self.trees.note_run(run.partition, run.keys, run.records, sign)
         if run.collectable:
             self.due.count_accepted()
@@ -252,6 +260,7 @@ class StoredCopies:
                 self.change_log.add(run.changes(sign))
             for key in run.group_starts():
                 self.on_sorted(run.partition, key)
+        # If `_derive` has started an update for this run, that update is complete.
         if self._updates.latest is run.collectable:
             self._updates.latest = ()
 
@@ -287,6 +296,7 @@ class StoredCopies:
             return True
         if not (self._storage.has_transactions and is_strong(key)):
             return False
+        # A step that only finishes a transaction adds no value that is not already stored.
         stored = self.replica.record_or_none(change.partition, key)
         return stored is not None and adds_no_value(decode_record(stored), record)
 

@@ -36,6 +36,7 @@ class LogClock:
     def now(self) -> int:
         """Return a timestamp that is higher than all that were returned or observed."""
         self._last = max(self._last + 1, self._hybrid_now())
+        # The first timestamp after a restart ends the node's downtime.
         if self.stopped_at:
             stopped_at, self.stopped_at = self.stopped_at, 0
             self._on_downtime(stopped_at, self._last)

@@ -95,6 +95,7 @@ class EntryStore:
 
         That is the case if a row is damaged, or if the newest row is not from batch ``sequence``.
         """
+        # The rows for the next commit. None deletes a row.
         self._queued: dict[bytes, bytes | None] = {}
         self._journal: deque[_Journaled] = deque()
         self._journal_bytes = self._slot = 0
@@ -105,6 +106,7 @@ class EntryStore:
         self.oldest_ms: float = 0
         """A lower bound on the `PackedRow.stored_ms` of each partition's first row."""
         stored = dict(rows.scan_rows(self._store, with_prefix(JOURNAL), LOADED_ROWS))
+        # A damaged row has no value, so it is missing from this list.
         found = [(rows.decode_journal(value), key, value) for key, value in stored.items() if value]
         found.sort(key=lambda each: each[0].sequence)
         newest = found[-1][0] if found else JournalRow(0, 0, 0, 0, [])
@@ -148,6 +150,7 @@ class EntryStore:
         timestamp, unpacked = self._clock.now(), self._unpacked
         for partition, key in addresses:
             unpacked[partition].append((timestamp, key))
+            # Reinsert the partition, so that the dictionary stays in time order.
             added_at.pop(partition, None)
             added_at[partition] = timestamp
         self._unjournaled.append((timestamp, addresses))
@@ -162,6 +165,7 @@ class EntryStore:
             self._pack_oldest()
         submissions, self._unjournaled = self._unjournaled, []
         row = JournalRow(sequence, self._clock.floor, self.trimmed, self.packed_bytes, submissions)
+        # A batch without entries only overwrites one fixed row. Any other takes the next slot.
         key, value = JOURNAL, rows.encode(row)
         if submissions:
             key = rows.numbered_key(JOURNAL, self._slot)
@@ -198,6 +202,7 @@ class EntryStore:
         now_ms = self._wall_ms()
         for part in rows.in_rows(entries):
             last, _ = part[-1]
+            # `changed_since` must also cover entries that have not come through `add`.
             if last > self._added_at.get(partition, 0):
                 self._others_until = max(self._others_until, last)
             row = PackedRow(min(now_ms, milliseconds(last)), part)
@@ -246,6 +251,7 @@ class EntryStore:
                 # It counts as being as old as the next intact row.
                 damaged_key = damaged_key or key
                 continue
+            # Return a preceding damaged row instead, with this row's age and an unknown size of 0.
             size_bytes = 0 if damaged_key else len(value) + rows.ROW_OVERHEAD_BYTES
             stored_ms = self._packer.unpack(value).stored_ms
             return StoredRow(rows.last_in(key), damaged_key or key, size_bytes, stored_ms)
@@ -257,6 +263,7 @@ class EntryStore:
     def delete_damaged(self, partitions: Iterable[int]) -> None:
         """Delete the damaged rows that could expire new cursors. All logs must start again."""
         for partition in partitions:
+            # This lookup adds the partition's newest row to `_damaged` if it is damaged.
             with suppress(StorageError):  # Readers get the same error.
                 self._last_packed(partition)
             for key in self._damaged.get(partition, ()):
@@ -287,7 +294,7 @@ class EntryStore:
         return self._last_packed(partition) <= since
 
     def changed_since(self, since: int) -> int:
-        """Return a bitmap, possibly infinite, of the partitions that may have later entries."""
+        """Return a bitmap of the partitions that may have entries after ``since``. -1 means all."""
         if since < self._others_until:
             return -1
         added_at = self._added_at
@@ -317,6 +324,7 @@ class EntryStore:
             if last >= until or weight >= limit:
                 until = min(last, until)
                 break
+        # Report damage only if a damaged row may have had entries after ``since``.
         lost = max(self._damaged.get(partition, {}).values(), default=0)
         return LogPage(found, until, lost if lost > since else 0)
 
@@ -328,7 +336,10 @@ class EntryStore:
         return [PageRead(Space.META, rows.CHANGES, within, 4 * READ_ROWS)]
 
     def _parts(self, partition: int, since: int) -> Iterator[tuple[int, list[Entry]]]:
-        """Yield runs of entries in time order, each with its last timestamp. Records damage."""
+        """Yield the entries after ``since`` in chunks, each with its last timestamp, in time order.
+
+        The first chunk may also have earlier entries. Damaged rows are noted in `_damaged`.
+        """
         if not self.is_in_memory(partition, since):
             within = rows.packed_range(partition).after(rows.packed_key(partition, since))
             for key, value in rows.scan_rows(self._store, within, READ_ROWS):
@@ -347,7 +358,8 @@ class EntryStore:
             within = replace(rows.packed_range(partition), is_reversed=True)
             # Without any row, the empty key gives the time 0. A damaged row has the value None.
             key, value = next(rows.scan_rows(self._store, within, 1), (b"", b""))
-            # No row has been packed since `load`, because `pack` fills the cache.
+            # A damaged key has no reliable time. The time of `load` is a safe bound, because `pack`
+            # would have filled the cache if it had stored a row since.
             last = self._loaded_at if value is None else rows.last_in(key)
             self._packed_until[partition] = last
             if value is None:

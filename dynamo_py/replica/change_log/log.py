@@ -11,6 +11,9 @@ node in that time, so it is a *gap* (`Coverage.gaps`).
 Each batch stores its number in the log. If a release without a log has written in between, the
 numbers differ at the next start, and the logs of all partitions start again. See
 docs/design/change-feed.md.
+
+A *downtime* is a period in which the log's node was not running. A *promise* guarantees to a reader
+that all later entries get higher timestamps, and the clock's *floor* includes all promises.
 """
 
 from __future__ import annotations
@@ -81,6 +84,7 @@ class ChangeLog:
     def reload(self) -> None:
         """Recover from a failed commit, which may have lost any of the log's latest rows."""
         is_complete = self.entries.load(sequence=None)
+        # Store all state again from memory, including the removal of logs that have stopped.
         self.entries.queue(DOWNTIMES, rows.encode(self._downtimes))
         if self.restores:
             self.entries.queue(RESTORES, rows.encode(self.restores))
@@ -94,6 +98,7 @@ class ChangeLog:
         self.entries.delete_damaged(sorted(self.coverage))
         for partition, coverage in sorted(self.coverage.items()):
             now = self.clock.now()
+            # Keep only a gap that is still open, because readers do not use that log yet.
             left_at = rows.left_at(coverage.gaps)
             self.cover(partition, Coverage(now, gaps=rows.as_gaps([(left_at, OPEN)], now)))
 
@@ -120,6 +125,7 @@ class ChangeLog:
                 self._stored_floor = max(self._stored_floor, floor)
             on_commit(error)
 
+        # This row only causes a batch, to which the store adds the pending rows.
         self._store.submit((_UNUSED_ROW,), on_stored, durable=True)
 
     async def wait_flushed(self) -> None:
@@ -152,7 +158,10 @@ class ChangeLog:
         return later[:INHERITED_DOWNTIMES_MAX]
 
     def steady_since(self, time: int) -> int:
-        """Return a bitmap of the logs whose `Coverage.last_event` is before ``time``."""
+        """Return a bitmap of the logs whose `Coverage.last_event` is before ``time``.
+
+        These logs have not started, moved, or had a downtime or a gap since then.
+        """
         if self._events is None:
             events = sorted((each.last_event, at) for at, each in self.coverage.items())
             self._events = bitmap_of(self.coverage), events
@@ -165,7 +174,10 @@ class ChangeLog:
         return max(coverage.start, self.entries.trimmed)
 
     def downtimes_of(self, coverage: Coverage) -> tuple[tuple[int, int], ...]:
-        """Return the longest periods in which a partition's log had no running owner."""
+        """Return the longest periods in which a partition's log had no running owner.
+
+        They are the downtimes of earlier owners, and this node's since it has had the log.
+        """
         self.clock.now()  # This ends the latest downtime.
         owned_since = max(coverage.start, coverage.taken_over)
         own = [(start, end) for start, end in self._downtimes if start >= owned_since]
@@ -193,9 +205,11 @@ class ChangeLog:
         if coverage is not None and self.may_have_readers:
             downtimes = self.downtimes_of(coverage)
             now = self.clock.now()
+            # Readers stop asking this node, so a gap opens now.
             gaps = rows.as_gaps([*coverage.gaps, (now, OPEN)], self.start_of(coverage))
             self.cover(partition, Coverage(coverage.start, now, downtimes, gaps))
         else:
+            # No reader can rely on this log, so there is nothing to hand over.
             self.stop(partition)
 
     def adopt(self, partition: int) -> None:
@@ -239,6 +253,7 @@ class ChangeLog:
         else:
             self.coverage[partition] = coverage
             self._ever_logged.add(partition)
+            # A log that has moved may have had readers on its previous node.
             self.may_have_readers |= bool(coverage.taken_over)
         self._stored_floor = 0  # The next reader relies on this row, so it has to cause a commit.
         for key, value in rows.coverage_rows(partition, coverage).items():

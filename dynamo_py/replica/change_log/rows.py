@@ -169,6 +169,7 @@ def in_rows(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
     """Split entries in time order into rows, keeping entries with the same timestamp together."""
     first = 0
     while first < len(entries):
+        # Long keys weigh more than one entry, so halve the count until the row is light enough.
         count = PACKED_ENTRIES
         while count > 1 and weight_of(entries[first : first + count]) > PACKED_ENTRIES:
             count //= 2
@@ -225,6 +226,7 @@ def load_coverage(store: RowStore, page_rows: int) -> dict[int, Coverage]:
         # A partition without gaps has no second row. A damaged row has the value None.
         whole = with_gaps.get(GAPS + key[1:], value)
         if value and whole:
+            # The first three fields of a `Coverage` are everything except its gaps.
             plain, coverage = decode_coverage(value), decode_coverage(whole)
             # They differ if release 0.4 has replaced the log since the gaps were stored.
             found[number_in(key)] = coverage if coverage[:3] == plain[:3] else plain

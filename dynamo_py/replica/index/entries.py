@@ -12,6 +12,9 @@ string with the *kind* of each term:
     n   number                    x   bytes
     t   other text                d   literal term of a text that holds a number; D is parsed
     u   time (CBOR)               s   literal term of a text that holds a time; S is parsed
+
+A *term* is a value encoded as bytes that sort like the value. A *column* holds all elements of one
+field, which has several if it is a list.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def shaped_heads(columns: Columns, *, is_json: bool) -> Iterator[tuple[str, byte
         for kind, term in _terms(first, is_json):
             yield kind, entry_of(term, b"")
         return
+    # A later field without a term counts as missing, so that the record still has entries.
     later = [list(_terms(column, is_json)) or [("0", MISSING)] for column in others]
     for combination in product(_terms(first, is_json), *later):
         kinds, terms = zip(*combination, strict=True)
@@ -70,6 +74,7 @@ def _terms(column: Collection[object], is_json: bool) -> Iterator[tuple[str, byt
         if parsed is None:
             yield chr(term[0]), term
         else:
+            # The literal term has the lower-case kind, and the parsed term the upper-case kind.
             kind = kind_of(parsed, term)
             yield kind.lower(), term
             yield kind, term_of(parsed) or b""
@@ -99,6 +104,7 @@ def stored_bound(terms: Iterable[bytes]) -> list[bytes]:
     kept = []
     for term in terms:
         kept.append(term[:TERM_BYTES_MAX])
+        # After a truncated term, the later terms no longer determine the order.
         if len(term) >= TERM_BYTES_MAX:
             break
     return kept

@@ -71,6 +71,8 @@ def fields_named(codec: str, names: tuple[str, ...]) -> IndexedFields:
     """Return the fields ``names`` of values that are written with ``codec``."""
     if codec == "cbor":
         return IndexedFields(codec, names, partial(_as_object, _load_cbor))
+    # Collect every top-level name that an index can mean: the whole name, each field of a compound,
+    # and the first step of each path.
     parts = [part for name in names for part in fields_of(name)]
     firsts = [path[0] for part in parts for path in paths_of(part)]
     top_level = dict.fromkeys((*names, *parts, *firsts))
@@ -129,6 +131,7 @@ def indexed_values(fields: IndexedFields, record: Record) -> Sequence[Sibling]:
         or not any(map(valid_times_in, siblings))
     ):
         return siblings
+    # Merge the values at the start (time 0), and at each time at which a sibling expires.
     moments_ms = sorted({0, *(each.expires_ms for each in record.values(0))})[-MERGED_VALUES_MAX:]
     merges = (merged_by_field(visible_values(record, at_ms, False)) for at_ms in moments_ms)
     return [*siblings, *(each for merge in merges for each in merge if each not in siblings)]
@@ -149,6 +152,7 @@ def indexed_columns(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
             paths = tuple(_path_in(document, field) for field in fields_of(name))
             for columns in _columns(document, paths):
                 yield name, columns
+    # HTTP index headers are stored next to the value, as named fields of the sibling.
     if type(sibling) is SiblingWithFields:
         for name, content in sibling.fields:
             if name.startswith(HEADER_INDEX):
@@ -174,9 +178,11 @@ def _columns(start: object, paths: tuple[tuple[str, ...], ...]) -> Iterator[Colu
     if not shared:
         yield [_at(start, path) for path in paths]
         return
+    # The inner paths continue below the shared prefix, and the outer paths are all others.
     inside = [path[: len(shared)] == shared for path in paths]
     inner_paths = tuple(path[len(shared) :] for path in compress(paths, inside))
     outer_paths = tuple(path for path, is_in in zip(paths, inside, strict=True) if not is_in)
+    # Without any element, use None, so that the inner fields count as missing.
     elements = _at(start, shared) or (None,)
     inners: Iterator[Columns] = (
         columns for element in elements for columns in _columns(element, inner_paths)

@@ -32,6 +32,7 @@ class FilteredSearch(EntrySearch):
         read = lru_cache(1)(fields_named(fields.codec, names).read)  # Decodes each value once.
         for name, conditions in asked.where:
             own = IndexedFields(fields.codec, (name,), read)
+            # A filter without conditions asks for values that lack the field.
             if conditions:
                 query = Find(asked.bucket, name, b"", b"", conditions=conditions)
                 self._required.append(EntrySearch(own, query))

@@ -147,10 +147,12 @@ class Index:
             # Always write the marker. It may be missing if a field was added to the index, and the
             # background build has not reached this record yet.
             old.discard(marker)
+        # A compound index (with "+") also has entries for the merge by field of the siblings.
         may_be_merged = before and before[:1] == WITH_FIELDS and "+" in properties.indexed
         if before and may_be_merged and len(decode_outline(before).siblings) > 1:
             old.clear()  # Release 0.4 may have stored it, without the entries of its merged value.
         changes += [RowChange(Space.META, ENTRIES, entry, b"") for entry in new - old]
+        # With the first entries, the store must also start to track the state of the index.
         if changes and not self.parts.is_stored:
             changes.append(self.parts.row())
         return changes
@@ -205,6 +207,7 @@ class Index:
         prefix = marker_of(bucket)
         page = self._scan(b"", OVERSIZED_KEYS_MAX, with_prefix(prefix))
         found = Oversized([], [], is_complete=page.next_start is None)
+        # If the list is incomplete, the coordinator scans all partitions anyway, so read nothing.
         remaining_bytes = OVERSIZED_BYTES_MAX if found.is_complete else 0
         for marker in page.keys_in(with_prefix(prefix)):
             key = bucket + marker[len(prefix) :]
@@ -228,7 +231,8 @@ class Index:
         page = EntryPage([], None)
         steps_left = SEARCH_STEPS_MAX
         shapes = filter(search.selection.has_shape, self._stored_shapes(asked))
-        # The literal terms come last, because the page's end limits how many of them are skipped.
+        # The shape "" stands for the single literal terms. They come last, because the page's end
+        # then limits how many unwanted entries their scan has to skip.
         for shape in (*shapes, ""):
             page = _merged(page, self._stored(asked, search.selection, shape, page.end), asked)
         for key, record in unindexed:
@@ -267,7 +271,11 @@ class Index:
                 yield shape
 
     def _distinct(self, prefix: bytes, start_of: Callable[[bytes], bytes]) -> Iterator[bytes]:
-        """Yield each distinct start of the rows after ``prefix``, with one seek for each start."""
+        """Yield each distinct start of the rows after ``prefix``, with one seek for each start.
+
+        ``start_of`` takes a row without the prefix, and returns its leading bytes that count as its
+        start. The next seek skips all other rows with that start.
+        """
         within = with_prefix(prefix)
         while True:
             page = self._scan(b"", 1, within)
@@ -289,6 +297,8 @@ class Index:
         if wanted.low >= wanted.high:
             return EntryPage([], None)
         within = KeyRange(prefix + wanted.low, prefix + wanted.high, asked.reverse)
+        # A JSON text that holds a time also has a parsed entry in the second layout. Skip its
+        # literal entry, unless the query selects the literal kind "s".
         skips_times = not shape and selection.is_json and "s" not in selection.kinds[0]
         start: bytes | None = b""
         # Recently deleted rows yield empty pages. Skip those here, because each page that is
@@ -344,6 +354,7 @@ def _merged(one: EntryPage, other: EntryPage, asked: GetEntries) -> EntryPage:
     found = {entry for entry in (*one.entries, *other.entries) if entry in covered}
     entries = sorted(found, reverse=asked.reverse)
     size_bytes = 0
+    # Cut only before the last entry, because a page that keeps them all also keeps its end.
     for count, entry in enumerate(entries[:-1], 1):
         size_bytes += len(entry)
         if count >= _limit(asked) or size_bytes >= PAGE_BYTES_MAX:

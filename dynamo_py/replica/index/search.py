@@ -2,6 +2,10 @@
 
 A replica uses this for records that have no stored entries, and the coordinator uses it to check
 each result. A record may hold very long lists, so the search never computes all of its entries.
+
+A *term* is a value encoded as sortable bytes, and a *head* is an entry's terms without its key. A
+*column* holds the elements of one field. A *kind* is a letter for the type of a term, and a *shape*
+has one kind per field. A query's *reading* says how it compares a field, such as by time.
 """
 
 from __future__ import annotations
@@ -93,7 +97,9 @@ class EntrySelection:
             raise InvalidRequest(f"find: a reading must be one of {', '.join(_KINDS)}")
         self.is_json = fields.codec != "cbor" and asked.field in fields.names
         self.kinds = [_KINDS[each.reading] for each in self.conditions]
+        # A field without a condition matches any value, but only once: by its parsed term.
         self.kinds += [_KINDS["parsed"]] * (FIELDS_MAX - len(self.kinds))
+        # An empty bound is open, so the bounds of the later fields cannot narrow the range.
         self.lows = list(takewhile(bool, (self._term(each.low) for each in self.conditions)))
         self.highs = list(takewhile(bool, (self._term(each.high) for each in self.conditions)))
         self.exact = _range(self.lows, self.highs, asked.reverse)
@@ -217,6 +223,7 @@ class EntrySearch:
             if within.is_reversed:
                 wanted.reverse()
             if resumed_key is not None:
+                # Find the first value whose entry follows the previous page.
                 passed = bisect_left(
                     wanted, True, key=lambda v: _head(v) + resumed_key in self.left
                 )
@@ -262,6 +269,7 @@ class EntrySearch:
             for start, end in pairwise(edges):
                 if start < end:
                     term = _term(values[end - 1 if self._asked.reverse else start])
+                    # This number differs for terms below, at, between and above the bounds.
                     group = bisect_left(bounds, term) + bisect_right(bounds, term)
                     best[group] = self._first((term, best.get(group, term)), 1)[0]
         # Only the first field of a compound index must be present.
@@ -269,7 +277,10 @@ class EntrySearch:
         return [MISSING] if is_missing and "0" in selection.kinds[at] else list(best.values())
 
     def _sorted_runs(self, column: Collection[object], at: int) -> Iterator[list[Any] | None]:
-        """Yield the selected elements of a column as sorted lists, and None if a pause is due."""
+        """Yield the selected elements of a column as sorted lists, and None if a pause is due.
+
+        ``at`` is the position of the column's field in the index. Each list has one type.
+        """
         kinds = self.selection.kinds[at]
         elements = iter(column)
         is_parsing = self.selection.is_json and ("D" in kinds or "S" in kinds)

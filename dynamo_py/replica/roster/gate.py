@@ -2,6 +2,10 @@
 
 The gate also numbers the *challenges* with which the node rejects delayed records. These are rules
 N1 and N5 of docs/design/neighbourhoods.md.
+
+A node *enters* a partition to become *admitted* to it. A sender repeats the latest challenge that
+it knows as its *echo*, and an outdated echo shows that its records may be delayed. A node's
+*listing* names the partitions of which it may have records.
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ def decode_mask(data: bytes) -> Mask:
     for first, last in _RANGE.iter_unpack(data):
         if first > last:
             raise ProtocolError("a range of partitions ends before it starts")
+        # Set the bits from ``first`` up to and including ``last``.
         mask |= (2 << last) - (1 << first)
     return mask
 

@@ -4,6 +4,10 @@ A node must never have part of another node's roster, because a sponsor's withdr
 known without the listing that it vouched for. So a delta names its *base*, and applies only to a
 roster that includes that base. Digests name the rosters, so a restart of either node can make a
 delta unusable, but never wrong.
+
+A *roster* has one *listing* per node, which names the partitions of which that node may have
+records. A *sponsor* is a node that admits another node to a partition, and a *withdrawal* removes
+partitions from a node's own listing.
 """
 
 from __future__ import annotations
@@ -102,6 +106,7 @@ class Roster:
         """Apply the result of `news`."""
         self._step += 1
         for listing in news:
+            # The digest is the XOR of all listings. Popping moves the node to the end of the order.
             if (held := self.listings.pop(listing.node, None)) is not None:
                 self.digest ^= _digest_of(held)
             self.digest ^= _digest_of(listing)

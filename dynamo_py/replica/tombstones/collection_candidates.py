@@ -9,6 +9,9 @@ Three kinds of data in a record are needed only while older writes may still arr
 The rounds of `dynamo_py.purging` decide whether older writes may still arrive. Elapsed time alone
 never decides that. All functions here are pure. A trimmed record has the same values as before, and
 its version vector still covers their dots.
+
+A *lane* is a series of writes by one client. A record's ``retired`` holds the ids of retried
+writes, and the last write of each lane, so that late retries are recognized.
 """
 
 from __future__ import annotations
@@ -64,10 +67,12 @@ def _remembered_ids(record: Record) -> tuple[bytes, ...]:
 def is_trimmable(record: Record) -> bool:
     """Return whether `trimmed` would remove anything from ``record``."""
     vector, siblings = record.vector, record.siblings
+    # Each entry has its own actor, so some actor has written none of the siblings.
     if len(vector.entries) > len(siblings):
         return True
     if record.retired and record.retired != _remembered_ids(record):
         return True
+    # The first two fields of a dot are its actor.
     live = [sibling.dot[:2] for sibling in siblings]
     return any(dot[:2] not in live for dot in (*vector.entries, *vector.cloud))
 

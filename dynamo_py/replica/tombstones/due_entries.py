@@ -60,6 +60,8 @@ def entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
         purged = (_expiring(ends_ms, only.timestamp) + key,) if ends_ms else ()
         if actors == 1 and not (vector.cloud or retired):
             return purged
+        # Several actors, or a lane among the retired ids, make the record trimmable. The other
+        # tests exclude overgrown records, restored values and unfinished transactions.
         if (
             (actors > 1 or (retired and has_lane(retired[0])))
             and actors <= 1 + UNNEEDED_MAX
@@ -75,6 +77,7 @@ def all_entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
     """Return the entries of any record."""
     if record.retired and is_unfinished(record):
         return (UNFINISHED + key,)
+    # This is None if a value never expires, 0 if all are deleted, and otherwise an expiry time.
     gone_ms = gone_from_ms(record)
     if gone_ms is None:
         purged: tuple[bytes, ...] = ()
@@ -88,7 +91,10 @@ def all_entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
 
 
 def _expiring(expires_ms: int, timestamp: int) -> bytes:
-    """Return the start of the entry of a value that was written at ``timestamp``."""
+    """Return the start of the entry of a value that was written at ``timestamp``.
+
+    The expiry time is rounded up by setting its low bits, by at most 1/32 of the lifetime.
+    """
     lifetime_ms = expires_ms - milliseconds(timestamp)
     if lifetime_ms >= _LONG_LIFETIME_MS:
         expires_ms |= ROUNDING_MS_MAX

@@ -7,6 +7,8 @@ since the inspection.
 
 Each collector has `WATCHES_MAX` watches, so memory use is bounded by the number of members.
 This module knows nothing about the ring, other nodes or connections.
+
+The *collector* is the node that runs a collection. A *watch* is the set of keys of one inspection.
 """
 
 from __future__ import annotations
@@ -135,6 +137,11 @@ class Inspections:
     def _state(
         self, watch: _Watch, partition: int, key: bytes, primary_of: Container[int]
     ) -> KeyState:
+        """Return a key's digest, whether it has no live value, and any obstacle to collecting it.
+
+        These are the three fields of `KeyState`. The digest is 0 without a readable record or with
+        an obstacle.
+        """
         try:
             copy = self._read_committed(Space.RECORDS, partition, key)
             pending = self._store.get(Space.RECORDS, partition, key)
@@ -188,6 +195,7 @@ class Inspections:
             self._remove_watch(slot)
 
     def _remove_watch(self, slot: tuple[bytes, int]) -> None:
+        """Stop the watch in ``slot``, which is a collector's id and the number of its watch."""
         before = self._watches.pop(slot, None)
         if before is None:
             return

@@ -21,6 +21,7 @@ def assert_may_remove(
     requested = set(rows)
     for change in changes:
         held = change.before or b""
+        # A row has the key, the digest of the inspected record, and whether to purge it.
         row = (change.key, digest_of(change.key, held), change.after is None)
         assert row in requested, "P8: the record has changed since its inspection"
         before = decode_outline(held)

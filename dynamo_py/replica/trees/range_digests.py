@@ -90,6 +90,8 @@ class RangeDigests:
         A long range is reread in pages, with a cut after each. The next cut removes a boundary
         that only marked such progress.
         """
+        # Remove any earlier boundary at this key. Then split the range around the key: its first
+        # part has ``digest``, and XOR leaves the digest of the rest.
         self.join(key)
         start = self.start_of(key)
         at = bisect_left(self.ends, key)
@@ -113,6 +115,7 @@ class RangeDigests:
         start, end = span
         first = bisect_right(self.ends, start)
         stop = len(self.ends) if end is None else bisect_left(self.ends, end)
+        # Each part gets this many ranges, so every ``step``-th boundary within the span is a bound.
         step = (stop - first) // SPAN_PARTS + 1
         return [start, *self.ends[first + step - 1 : stop : step], end]
 
@@ -120,6 +123,8 @@ class RangeDigests:
         """Return the running digest at each of the ascending ``bounds``. O(ranges between them).
 
         It is None at a bound that is no boundary here, and 0 at the first bound that is.
+
+        The running digest is the XOR of the digests of all ranges since that first boundary.
         """
         found: list[int | None] = []
         reached = None  # The number of ranges up to the previous bound that is a boundary.
@@ -164,12 +169,12 @@ def differing_spans(
     The parts on both sides of a bound that either replica lacks are compared as a single part.
     """
     # The XOR of the two running digests changes across a part exactly if that part differs.
-    gaps = [None if a is None or b is None else a ^ b for a, b in zip(mine, theirs, strict=True)]
-    kept = [at for at, gap in enumerate(gaps) if gap is not None or at in (0, len(gaps) - 1)]
+    xors = [None if a is None or b is None else a ^ b for a, b in zip(mine, theirs, strict=True)]
+    kept = [at for at, each in enumerate(xors) if each is not None or at in (0, len(xors) - 1)]
     return [
         (bounds[first] or b"", bounds[last])
         for first, last in pairwise(kept)
-        if gaps[first] is None or gaps[first] != gaps[last]
+        if xors[first] is None or xors[first] != xors[last]
     ]
 
 
@@ -199,6 +204,7 @@ def differing_ranges(
     Also returns the last key that both lists cover, or None if both reach the end of the partition.
     """
     common = {end for end, _ in mine} & {end for end, _ in theirs}
+    # Without a common boundary, nothing can be compared, so all remaining keys may differ.
     if not common:
         return [(start, None)], None
     found: list[KeysAfter] = []

@@ -2,6 +2,9 @@
 
 After its scan, a tree changes only through edits. An image of the tree and all later edits
 therefore give the current tree (`dynamo_py.replica.trees.saved_trees`).
+
+A *range* is a series of consecutive keys with one digest. It ends at a *boundary*, which is a key
+whose leaf number is a multiple of `RANGE_KEYS`.
 """
 
 from __future__ import annotations
@@ -98,7 +101,11 @@ class ReplicaTree:
         """The total size of the keys and records."""
 
     def change(self, kind: int, key: bytes, digest: int, grown_bytes: int) -> None:
-        """Apply an edit of the kind `ADDED`, `REPLACED` or `REMOVED`."""
+        """Apply an edit of the kind `ADDED`, `REPLACED` or `REMOVED`.
+
+        ``digest`` is the XOR of the old and the new record's digests. ``kind`` is also the change
+        in the number of keys.
+        """
         # Every replica runs this for every put, so it inlines `leaf_of` and `ends_range`.
         hashes, ranges = self.hashes, self.ranges
         leaf = hash_pair(key)[1] % LEAVES
@@ -117,6 +124,7 @@ class ReplicaTree:
         ranges.digests[bisect_left(ranges.ends, key)] ^= digest
 
     def _change_boundary(self, kind: int, key: bytes) -> None:
+        """Add or remove a range boundary, and count it for its group if the bucket is sorted."""
         if kind == ADDED:
             self.ranges.split(key)
         else:
@@ -161,6 +169,7 @@ class ReplicaTree:
             self.keys += kind * (stop - first)
             first = stop
             if boundary:
+                # The general method handles a boundary. Its size is added below, with all others.
                 boundary_key, boundary_digest = boundary
                 self.change(kind, boundary_key, boundary_digest, 0)
                 first += 1

@@ -117,6 +117,7 @@ class TreeJournal:
         while unwritten and unwritten[0][0] <= position:
             head.edits += unwritten.popleft()[1]
         self._last_written = head.edits
+        # The head is full, so move its edits into a new numbered row.
         if len(head.edits) > HEAD_EDITS_MAX:
             value = _encode(head.edits)
             rows.append(RowChange(Space.META, TREES, _key(head.end), value))
@@ -159,6 +160,7 @@ class TreeJournal:
         while start is not None:
             page = self._store.scan(Space.META, TREES, start, READ_ROWS, self.keys)
             values += (value for _, value in page.rows)
+            # Stop at a damaged row. The check below then finds that rows are missing.
             start = None if page.damaged_keys else page.next_start
         if len(values) != len(self.numbers) or sum(map(self._count, values)) != head.checksums:
             raise Damaged("rows of the journal are missing or outdated")

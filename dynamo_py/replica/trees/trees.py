@@ -19,6 +19,8 @@ range digests (`dynamo_py.replica.trees.range_digests`) add a third of a byte pe
 
 Invariant: a built tree matches the records that are visible in the store, including pending
 changes.
+
+An *edit* describes one change to a tree, and is stored if the tree has been saved to disk.
 """
 
 from __future__ import annotations
@@ -99,6 +101,7 @@ class Trees:
         for change in changes:
             partition, key, old, new = change.partition, change.key, change.before, change.after
             tree = trees.get(partition)
+            # Skip a key that the building scan has yet to reach. A finished scan has no cursor.
             if tree is None or not (tree.cursor is None or key <= tree.cursor):
                 continue
             if tree.damaged and key in tree.damaged:
@@ -114,6 +117,7 @@ class Trees:
                 continue  # A damaged record was removed, which the tree does not include.
             if unhashed or (new is not None and len(new) >= LARGE_VALUE_BYTES):
                 old, new = self._defer_large(partition, key, old, new)
+            # One XOR removes the old record's digest from the tree, and adds the new one.
             digest = 0
             if old is not None:
                 digest = change.before_digest or digest_of(key, old)
@@ -140,6 +144,7 @@ class Trees:
         rows = zip(keys, records, strict=True)
         if self.is_built(partition):
             tree.change_run(sign, keys, records)
+        # The tree is incomplete or omits damaged records, so each key needs the usual checks.
         elif sign == ADDED:
             self.note_changes(RecordChange(partition, key, None, new, None) for key, new in rows)
         else:
@@ -171,6 +176,7 @@ class Trees:
         has_more = self._unhashed[partition, key].step()
         if not has_more:
             digest = self._unhashed.pop((partition, key)).digest()
+            # The key and its size were counted when it was stored. Only the digest is missing.
             self.by_partition[partition].change(REPLACED, key, digest, 0)
             self._report(partition, REPLACED, key, digest)
             self._report(partition, RESOLVED, key)
@@ -291,6 +297,7 @@ class Trees:
         try:
             page = self._store.scan(Space.RECORDS, partition, tree.cursor, PAGE_ROWS)
         except DamagedStore:  # Trying again would keep the other trees from being built.
+            # End the scan with an impossible damaged key, so that the tree never counts as built.
             page = RowPage((), damaged_keys=(ABOVE_ALL,))
         before_bytes = tree.size_bytes
         tree.change_all(ADDED, page.rows)
@@ -303,6 +310,7 @@ class Trees:
         if page.damaged_keys:
             tree.damaged.update(page.damaged_keys)
             self._on_damage(partition)
+        # For the cost, each KiB counts as a row if the records are large.
         read_kib = (tree.size_bytes - before_bytes) // 1024
         rows = max(len(page.rows), read_kib)
         return min(1, (rows + PAGE_COST_ROWS) / PAGE_ROWS)
@@ -316,7 +324,11 @@ class Trees:
         return tree.ranges.start_of(end), end
 
     def read_range(self, partition: int) -> bool:
-        """Reread one page before a new range boundary. Return whether there was such a boundary."""
+        """Reread one page before a new range boundary. Return whether there was such a boundary.
+
+        A new boundary splits a key range, and the digest of the first part has to be computed from
+        its records (see `dynamo_py.replica.trees.range_digests`).
+        """
         if (uncut := self.next_uncut(partition)) is None:
             return False
         start, end = uncut
@@ -326,6 +338,7 @@ class Trees:
         for key, record in page.rows:
             if key not in tree.damaged:
                 digest ^= digest_of(key, record)
+        # If the page ends before the boundary, cut there. The next call continues from that key.
         if page.next_start is not None and start < page.next_start < end:
             end = page.next_start
         tree.ranges.cut(end, digest)
@@ -375,6 +388,7 @@ class Trees:
         unbalance it either. Takes O(n), where n is the number of groups with at least a few hundred
         keys.
         """
+        # One key in `RANGE_KEYS` is a range boundary, so the boundaries are a sample of the keys.
         boundaries_min = LARGE_GROUP_KEYS // RANGE_KEYS
         found = (
             (group, boundaries * RANGE_KEYS)
