@@ -86,6 +86,7 @@ def last_of_lanes(attempts: Iterable[bytes], other_ids: Iterable[bytes]) -> list
     ``other_ids`` are the ids of other known writes. A client continues a lane only after a write
     that needed a single attempt, so only the last write of each lane has to be remembered.
     """
+    # Later items overwrite earlier ones, which leaves the highest write id of each lane.
     by_id = {attempt[TIMESTAMP_BYTES:]: attempt for attempt in sorted(attempts)}
     last = {write_id[:LANE_BYTES]: write_id for write_id in sorted((*by_id, *other_ids))}
     return [by_id[write_id] for write_id in last.values() if write_id in by_id]
@@ -106,6 +107,7 @@ def without_earlier_of_lane(entries: tuple[bytes, ...], write_id: bytes) -> tupl
     lane, joined = write_id[:LANE_BYTES], b"".join(entries)
     at = joined.find(lane) - TIMESTAMP_BYTES  # Much faster than checking each entry.
     attempt = joined[at : at + _LANE_ATTEMPT_BYTES] if at >= 0 else b""
+    # The search may have matched other bytes by chance, so confirm that this is an entry.
     if not (has_lane(attempt) and attempt in entries and is_continued(attempt, (), write_id)):
         return entries
     index = entries.index(attempt)

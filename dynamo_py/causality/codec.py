@@ -79,6 +79,7 @@ def encode_record(record: Record) -> bytes:
             large_sibling = sibling
     if large_sibling is None:
         return format_number + _encode(record)
+    # Encode everything around the large value separately, so that the encoder does not copy it.
     with_value = partial(_with_value, record, large_sibling)
     segments = encode_in_segments(_encode, with_value, large_sibling.value or b"")
     # Join the format number in the same step, so that the large value is copied only once.
@@ -120,10 +121,12 @@ def decode_outline(data: bytes) -> Record:
 
 
 def _decode_with_fields(data: bytes) -> Record:
+    """Decode a record of format 3. Raises `ProtocolError` unless its encoding is canonical."""
     try:
         found = _records_with_fields.decode(memoryview(data)[1:])
     except UNREADABLE as error:
         raise ProtocolError(f"not a record: {error}") from None
+    # This turns each sibling without fields back into a plain `Sibling`.
     siblings = tuple(with_fields(s, dict(s.fields)) for s in found.siblings)
     record = Record(found.vector, siblings, found.retired, found.superseded)
     if encode_record(record) != data:

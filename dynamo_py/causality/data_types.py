@@ -125,6 +125,7 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         if self == other:
             return self
         seen = self.seen, other.seen
+        # A member's entry is only its time, so `int` serves as the function that extracts it.
         members = {
             name: _merge_entries(self.members.get(name, {}), other.members.get(name, {}), int, seen)
             for name in self.members | other.members
@@ -157,6 +158,7 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
                     for member, time in members[name].items()
                     if member not in added and (member not in removed or time > until)
                 }
+        # Setting a flag replaces its entry, but unsetting it is a removal.
         unset = [name for name, is_set in change.flags.items() if not is_set]
         return ActorEntries(
             self.seen,
@@ -241,7 +243,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         if seen is None:
             return self.parts[actor].seen
         if actor < 0 and actor not in seen:
-            # The client read the state before `folded` combined several parts into this part.
+            # A negative id is a part into which `folded` has combined other parts. The client read
+            # the state before that, so use its latest time among the vanished parts.
             return max((time for each, time in seen.items() if each not in self.parts), default=0)
         return seen.get(actor, 0)
 
@@ -283,6 +286,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
     def _check_types(self, names: set[str]) -> None:
         """Raise `WrongState` if one of these fields, or a map around it, has several types."""
+        # A standalone counter or set has only the empty name, and needs only this quick check.
         if names <= {""}:
             parts = self.parts.values()
             used_types = {kind for part in parts for kind, fields in part.by_type if fields}
@@ -319,6 +323,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         """Return this state without the items that its merge with other states has removed.
 
         An item that another actor has only added or assigned again keeps this state's entry.
+
+        ``merged`` is the result of that merge.
         """
         others = merged.parts.values()
         values = {name for part in others for name in part.values}
@@ -407,6 +413,7 @@ def _merge_entries(
         key: entry for key, entry in mine.items() if key in theirs or time_of(entry) > their_seen
     }
     for key, entry in theirs.items():
+        # Take their entry if it is newer than mine or, if I have none, than all that I have seen.
         known_until = time_of(mine[key]) if key in mine else my_seen
         if time_of(entry) > known_until:
             joined[key] = entry
@@ -421,7 +428,11 @@ def _surviving_entries(
     replaced: Collection[str] = (),
     removed: Collection[str] = (),
 ) -> dict[str, TimedEntry]:
-    """Return the entries in one actor's ``fields`` that survive ``change``."""
+    """Return the entries in one actor's ``fields`` that survive ``change``.
+
+    An entry in ``replaced`` never survives. An entry that is ``removed`` or dropped survives only
+    if it is later than ``until``, because the client has then not seen it.
+    """
     if not (fields and (change.dropped or replaced or removed)):
         return dict(fields)
     return {

@@ -2,6 +2,9 @@
 
 The version that a client has read may be gone by the time of its put. Its context therefore carries
 the baseline: `WITH_BASELINE`, followed by MessagePack of the ordinary context and the `Baseline`.
+
+A *baseline* has the time of the last change to each field of a JSON object, and a hash (*digest*)
+of each field's content.
 """
 
 from __future__ import annotations
@@ -108,7 +111,10 @@ def _digest_of(content: object) -> bytes:
 def baseline_of(
     record: Record, merged: Sequence[Sibling], digests: Callable[[bytes], Digests | None]
 ) -> Baseline | None:
-    """Return the baseline for the result of `merged_by_field`, or None if that is no object."""
+    """Return the baseline for the result of `merged_by_field`, or None if that is no object.
+
+    ``merged`` is that result for the values of ``record``. ``digests`` hashes a value's fields.
+    """
     if not merged:  # The fields of a deleted or expired value count as removed.
         return Baseline(all_changed_at(later(0, record.timestamp())), {})
     value = merged[0].value or b""
@@ -154,6 +160,7 @@ def change_of(before: Baseline, digests: Digests | None, data: bytes) -> FieldCh
     if digests is None or (members := members_of(data)) is None:
         return None
     present = set(map(field_id, members))
+    # The symmetric difference has the fields that were added, removed or given new content.
     changed = {each for each, _ in before.digests.items() ^ digests.items()}
     times = before.times.after_change(changed, present)
     return FieldChange({TIMES_FIELD: encode_times(times, data, present)}, Baseline(times, digests))

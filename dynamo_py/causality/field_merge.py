@@ -64,6 +64,7 @@ def _nonstandard_members(text: str) -> Members:
         raise ValueError("not an object")
     parts = []  # The texts of the names and of the values, alternating.
     end = text.index("{") + 1
+    # Skip white space, commas and colons, and let the decoder find the end of each JSON text.
     while (token := _TOKEN.search(text, end)) and token[0] != "}":
         _, end = _decode_at(text, token.start())
         parts.append(text[token.start() : end])
@@ -104,9 +105,11 @@ def merged_by_field(
             timed.append(version)
         else:
             untimed.append(version)
-    # Restored siblings share one timestamp, so only their order shows which has changed all fields.
+    # A sibling without field times has changed all fields, so only the last of them counts.
+    # Restored siblings share one timestamp, and the stable sort then keeps their order.
     last_untimed = sorted(untimed, key=lambda each: each[1].latest)[-1:]
     members, times = _joined(last_untimed + timed)
+    # Keep the newest of the white-space marks with which typed buckets tag their values.
     marks = (mark_of(each.value or b"") for each in reversed(values))
     value = object_of(members, next(filter(None, marks), b""))
     fields = {name: content for each in values for name, content in each.value_fields.items()}
@@ -126,6 +129,7 @@ def _joined(versions: Sequence[tuple[Members, FieldTimes]]) -> tuple[Members, Fi
     for members, times in versions:
         for name, text in members.items():
             field = field_id(name)
+            # Empty text means absent. Among changes with the same time, the longer text wins.
             rival = merged.setdefault(name, b"")
             is_latest_change = times.of(field) == by_id[field]
             if is_latest_change and (len(text), text) > (len(rival), rival):

@@ -67,8 +67,10 @@ class FieldTimes(NamedTuple):
         by_id = {**dict.fromkeys(present, self.absent), **self.by_id}
         by_id |= dict.fromkeys(changed, THIS_WRITE)
         if len(changed - present) > REMOVED_FIELDS_MAX:
-            # These times end up in `absent`. The lowest possible ones spare concurrent additions.
+            # Some of these times will raise `absent`, which applies to all unknown fields. Use the
+            # lowest possible times, so that fields added concurrently are not removed.
             by_id |= {each: later(0, self.of(each)) for each in changed - present}
+        # Only the most recently removed fields keep their own time. The others share `absent`.
         removed = sorted((by_id[each], each) for each in by_id.keys() - present)
         absent = self.absent
         for time, each in removed[:-REMOVED_FIELDS_MAX]:
@@ -79,6 +81,7 @@ class FieldTimes(NamedTuple):
     def written_at(self, timestamp: int) -> FieldTimes:
         """Replace `THIS_WRITE` by ``timestamp``, or by a later time if the clock is behind."""
         now = later(timestamp, self.latest)
+        # `THIS_WRITE` is the highest timestamp, so the minimum replaces it.
         by_id = {each: min(time, now) for each, time in self.by_id.items()}
         return FieldTimes(by_id, min(self.absent, now), now)
 
@@ -104,6 +107,7 @@ _decode_listing = msgspec.msgpack.Decoder(_Listing).decode
 
 def encode_times(times: FieldTimes, value: bytes, present: Collection[bytes]) -> bytes:
     """Return the content of `TIMES_FIELD` for ``value``, which has the fields ``present``."""
+    # Store the most common time once, and list only the fields that have another time.
     counts = Counter(map(times.of, present))
     usual = max(sorted(counts), key=counts.__getitem__, default=times.absent)
     groups = defaultdict(list)
@@ -142,6 +146,7 @@ def times_of(sibling: Sibling, present: Iterable[bytes]) -> FieldTimes:
     try:
         listing = _decode_listing(content[_HEADER_BYTES:])
     except UNREADABLE:
+        # This includes a sibling without valid times, whose content is empty.
         return all_changed_at(sibling.original_timestamp, present)
     by_id = dict.fromkeys(present, listing.usual)
     for time, ids in listing.listed:

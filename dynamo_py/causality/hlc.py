@@ -47,6 +47,8 @@ class HybridClock:
         clock, because the wall clock has been set back. The clock then returns to wall time.
         """
         wall, last = self._wall_ms() << COUNTER_BITS, self._last
+        # Count up while the clock is at, or slightly ahead of, wall time. Otherwise, take wall
+        # time.
         self._last = last + 1 if wall <= last < wall + _AHEAD_MAX else wall
         return self._last
 
@@ -59,6 +61,7 @@ class HybridClock:
         if now > seen:
             return now
         after = later(now, seen)
+        # Advance the clock itself only if that does not put it too far ahead of wall time.
         if after < (self._wall_ms() << COUNTER_BITS) + _AHEAD_MAX:
             self._last = after
         return after

@@ -50,8 +50,10 @@ class Minter:
         last = recent.get(key)
         if last is None:
             last = self._earlier.pop(key, None) if self._earlier else None
+            # The recent generation is full, so it replaces the earlier one, which is evicted.
             if len(recent) == self._remembered_min:
                 self._earlier, self._recent = recent, {}
+        # Continue with the same actor only if the record has that actor's latest dot.
         if last is not None and vector.ends_with(last):
             dot = Dot(last.boot, last.life, last.counter + 1)
         else:
@@ -60,7 +62,10 @@ class Minter:
         return dot
 
     def mint_first(self, keys: Sequence[bytes]) -> list[Dot]:
-        """Return a new dot for each of several distinct keys that have no local record yet."""
+        """Return a new dot for each of several distinct keys that have no local record yet.
+
+        Each key gets a new actor, which consists of `boot` and a new ``life`` number.
+        """
         assert len(keys) <= self._remembered_min, "all are remembered"
         first = self._lives + 1
         self._lives += len(keys)

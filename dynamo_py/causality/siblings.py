@@ -297,6 +297,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         retired, before = self.retired, self.superseded
         # A full memory evicts an attempt, which is normally its oldest.
         oldest = before[0] if len(before) == ATTEMPTS_MAX else b""
+        # Take the general path if the oldest attempt has stayed, or if the lanes are at their
+        # limit.
         if oldest == memory[0] or len(retired) >= LANES_MAX:
             return _build_record(vector, (write,), set(before), list(self.siblings), old=retired)
         # Usually, only two lanes change: the lane of the write and the lane of the evicted attempt.
@@ -330,6 +332,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if self.vector.number != other.vector.number:
             return self if self.vector.number > other.vector.number else other
         merged = self._merge_writes(other)
+        # Find the siblings whose expiry time an `expire` has changed, even superseded ones.
         changes = [
             each
             for each in (*self.siblings, *other.siblings)
@@ -342,7 +345,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return Record(merged.vector, siblings, merged.retired, merged.superseded)
 
     def _merge_writes(self, other: Record) -> Record:
-        """Merge two records, without regard to changed expiry times."""
+        """Merge two records, without regard to changed expiry times.
+
+        ``kept`` are the siblings that survive, and ``gone`` are those that are superseded.
+        """
         kept, gone = self._split_by(other)
         theirs_kept, theirs_gone = other._split_by(self)
         vector = self.vector.merge(other.vector)
@@ -533,6 +539,7 @@ def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:
         if sibling.value is None:
             continue
         written_ms = milliseconds(sibling.timestamp)
+        # A sibling joins the latest group if a value in that group was alive at its write.
         if groups and any(each.is_value_at(written_ms) for each in groups[-1]):
             groups[-1].append(sibling)
         else:
@@ -585,6 +592,8 @@ def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Siblin
     is_comparable = milliseconds(sibling.timestamp) - AHEAD_MS_MAX < sibling.expires_ms
     if sibling.is_value_at(changed_ms) or not is_comparable:
         return False
+    # Look for a remaining version that the change has reached: the changed write itself, one with
+    # that stamp or a later one, or a CRDT that was alive at the time.
     return any(
         each.write_id == change.write_id
         or each.expiry_stamp >= stamp
@@ -618,9 +627,11 @@ def _build_record(
     """
     attempts.update(s.attempt for s in gone)
     memory = youngest(attempts)
+    # ``retired`` holds plain write ids, and whole attempts for the last write of each lane.
     ids = [each for each in old if not has_lane(each)]
     ids += repeated_in(attempts)
     ids += [s.write_id for s in gone if s.retried]
+    # The candidates are the earlier lanes, and the attempts that have just been evicted.
     lanes = [each for each in (*old, *attempts.difference(memory)) if has_lane(each)]
     if lanes:
         known = (*write_ids_of(memory), *(s.write_id for s in siblings))

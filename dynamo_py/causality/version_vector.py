@@ -132,11 +132,13 @@ class VersionVector(
             else:
                 if counter == 1 or boot == ORDERED:
                     return VersionVector(tuple(sorted((*entries, dot))))
+        # The dot leaves a gap, is already covered, or may close a gap in the cloud.
         counters = {(boot, life): counter for boot, life, counter in self.entries}
         return _canonical(counters, (*self.cloud, dot))
 
     def is_canonical(self) -> bool:
         """Return whether this vector is in canonical form. Only untrusted input can fail this."""
+        # The entries must be sorted by actor, with each actor only once.
         before = (-1, -1)
         for boot, life, _ in self.entries:
             if before >= (boot, life):

@@ -47,6 +47,7 @@ def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
     values = record.values(now_ms)
     if len(record.siblings) < 2:
         return values
+    # Apply rules 2 and 3 to each CRDT type. The empty type stands for plain values.
     for data_type in set(map(data_type_of, values)) - {""}:
         versions = _versions(record, data_type)
         if len(versions) > 1 and any(each.expires_ms for each in versions):
@@ -94,6 +95,7 @@ def _without_expired_versions(
     alive = [each for each in values if not is_known_to_have_expired(each)]
     if states.keys() <= {each.dot for each in alive}:
         return values
+    # Rule 2: the merge of all versions shows which entries the expired versions have removed.
     merged = reduce(TypeState.merge, states.values())
 
     def without_removed(sibling: Sibling) -> Sibling:
