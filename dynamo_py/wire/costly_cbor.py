@@ -74,7 +74,8 @@ class _CborWalk:
         self._strings: list[float] = []
         """The size of each string that can be referred to in the current namespace."""
         self._shared: list[float] = []
-        """The size of each shareable item. It is infinite until the item ends, as in a cycle."""
+        """The size of each shareable item. An unfinished item counts as infinite, because a
+        reference to it would be a cycle."""
         self.expanded_bytes_max = EXPANDED_BYTES_MAX + 2 * len(data)
         self._convertible_bytes: float = self.expanded_bytes_max
         """The remaining size of the referenced items that cbor2 may hash or convert."""
@@ -102,6 +103,7 @@ class _CborWalk:
         start = self._at
         major_type, argument = self._head()
         size: float = self._at - start
+        # An integer, a float or a simple value consists only of its head.
         if not _BYTES <= major_type <= _TAG:
             return size
         if major_type == _TAG:
@@ -139,6 +141,8 @@ class _CborWalk:
             if major_type != _UNSIGNED or number is None:
                 raise IndexError("a reference must be an unsigned integer")
             size = (self._shared if tag == _REFERENCE else self._strings)[number]
+            # A reference costs time only if cbor2 hashes or converts its target. All such
+            # references share one budget.
             is_costly = is_converted and size > self._convertible_bytes
             if is_converted and not is_costly:
                 self._convertible_bytes -= size
@@ -146,6 +150,7 @@ class _CborWalk:
             outer_strings = self._strings
             number = len(self._shared)
             if tag == _SHAREABLE:
+                # Reserve the item's number. Until it ends, a reference to it would be a cycle.
                 self._shared.append(math.inf)
             elif tag == _STRING_NAMESPACE:
                 self._strings = []

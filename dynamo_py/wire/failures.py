@@ -85,4 +85,5 @@ def to_error(failure: Failure) -> DynamoError:
         error.outcome = cast(Outcome, failure.outcome)
     if cause := failure.facts.get(CAUSE):
         errors.with_cause(error, str(cause), str(failure.facts.get(SUBJECT, "")))
+    # "Settled" means that no attempt of the write was applied, or ever will be.
     return errors.settled(error) if failure.facts.get(SETTLED) else error

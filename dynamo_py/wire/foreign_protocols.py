@@ -43,14 +43,17 @@ def foreign_protocol(start: bytes) -> ForeignProtocol | None:
         )
     if text == "HTTP":
         return ForeignProtocol(f"this port speaks HTTP: {_PORTS}")
+    # A TLS record starts with its type (0x16 for a handshake, 0x15 for an alert) and version 3.
     if text.startswith("\x16\x03"):
         return ForeignProtocol("TLS came to a port that does not speak it: connect without TLS")
     if text.startswith("\x15\x03"):
         return ForeignProtocol(f"this port speaks TLS: {_PORTS}")
+    # A Redis command is plain text, or an array that starts with "*" and its length.
     if text == "PING" or (text[0] == "*" and text[1].isdigit()):
         return ForeignProtocol(
             "a Redis client came: the store has clients of its own", _REDIS_ANSWER
         )
+    # These start the Redis errors ERR, NOAUTH and DENIED.
     if text.startswith(("-ERR", "-NOA", "-DEN")):
         return ForeignProtocol(f"a Redis server answers there: {_PORTS}")
     if text.isascii() and text.isprintable():

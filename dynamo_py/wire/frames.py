@@ -217,6 +217,7 @@ class FrameDecoder:
                     completed, parsed_bytes = self._parse(memoryview(self._partial), skipped)
                     if parsed_bytes:
                         self._partial = bytearray()
+                # The frame has a separate large value, and its last byte has arrived.
                 elif len(view) >= missing:
                     completed = [self._take_with_value()]
                 view = view[missing:]
@@ -244,6 +245,7 @@ class FrameDecoder:
         self._value = BytesIO()
         self._value_offset = offset
         self._value_bytes = size_bytes
+        # Append the bytes from the value's start again, which now puts them into `_value`.
         arrived = partial[offset:]
         del partial[offset:]
         self._append(memoryview(arrived))
@@ -288,12 +290,17 @@ class FrameDecoder:
         return _LENGTH_BYTES + int(length) - size_bytes
 
     def _parse(self, data: memoryview, skipped: Skipped | None) -> tuple[list[Frame], int]:
-        """Return the complete frames at the start of ``data``, and the offset at which they end."""
+        """Return the complete frames at the start of ``data``, and the offset at which they end.
+
+        Small requests with a short timeout that match ``skipped`` are not returned. Only their ids
+        are added to it.
+        """
         frames: list[Frame] = []
         start, end = 0, len(data)
         while end - start >= HEAD_BYTES:
             length, number, flags, request_id, wait_ms, timestamp = HEAD.unpack_from(data, start)
             stop = start + _LENGTH_BYTES + length
+            # Stop at an incomplete frame, or at an invalid length, which is reported below.
             if stop > end or length < _HEAD_AFTER_LENGTH or length > self.frame_bytes_max:
                 break
             if (
@@ -339,7 +346,10 @@ class FrameDecoder:
 
 
 def _parse_other_ids(data: memoryview, offset: int, stop: int) -> tuple[tuple[int, ...], int]:
-    """Return the extra request ids that end at ``stop``, and the offset at which the body ends."""
+    """Return the extra request ids that end at ``stop``, and the offset at which the body ends.
+
+    ``offset`` is the start of the body. The last field of the frame is the number of ids.
+    """
     end = stop - _COUNT.size
     if end >= offset:
         (count,) = _COUNT.unpack_from(data, end)

@@ -155,6 +155,7 @@ def answer(
 
 
 def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
+    """Raise `ProtocolError` or `WrongState` unless the node ``identity`` can accept ``hello``."""
     if hello.protocol != PROTOCOL_VERSION:
         raise ProtocolError(
             f"node {identity.name} speaks protocol {PROTOCOL_VERSION}, not {hello.protocol}"
@@ -177,6 +178,7 @@ def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
             f" though both are named {identity.cluster!r}: to join that one, start on an empty"
             " directory"
         )
+    # The field ``proof`` carries the handshake terms, which include the sender's protocol level.
     if hello.role == PEER and common_level(hello.proof) < identity.peer_level_min:
         raise WrongState(
             f"cluster {identity.cluster!r} uses what release {RELEASES[identity.peer_level_min]}"

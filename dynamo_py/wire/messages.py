@@ -205,11 +205,14 @@ def request(
 
 
 def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Callable[[M], M]:
+    """Return a decorator that checks a message class, and registers it with its reply type."""
+
     def declare(kind: M) -> M:
         _check(kind, declaration)
         # The base class of a request is `Request[Reply]`.
         (base,) = getattr(kind, "__orig_bases__", (None,))
         answer = next(iter(get_args(base)), None)
+        # If any user may send the request, its reply must be filtered or have no content.
         if declaration.needs is ANY_USER and declaration.shows is None and answer is not Done:
             raise TypeError(f"{kind.__name__} needs a right, or `shows`: any user may send it")
         DECLARED[kind] = declaration._replace(answer=answer)

@@ -86,6 +86,7 @@ def time_text(moment: date) -> TimeText:
         try:
             naive -= offset
         except OverflowError:
+            # The time in UTC is outside Python's range, so use the nearest limit.
             naive = datetime.min if naive.year == datetime.min.year else datetime.max
     return TimeText(datetime.isoformat(naive, timespec="microseconds"))
 
@@ -146,6 +147,10 @@ def paths_of(field: str) -> tuple[tuple[str, ...], ...]:
 
 
 def _unquoted(text: str) -> list[str]:
+    """Return the steps in ``text``: one if it is a quoted name with a separator in it.
+
+    Any other text is split at its dots.
+    """
     if text.startswith('"'):
         with suppress(ValueError):
             name = json.loads(text)
@@ -207,10 +212,12 @@ def _number(value: float) -> bytes:
     """Encode a number as bytes that sort in numeric order. Integers of any size are exact."""
     size = abs(value)
     if size == math.inf:
+        # This sorts after every length prefix, and so after all finite numbers.
         encoded = b"\xff\xff"
     else:
         whole = int(size)
         digits = whole.to_bytes((whole.bit_length() + 7) // 8, "big")
+        # The length comes first, so that a longer integer part sorts later.
         encoded = _length(len(digits)) + digits + _pack_fraction(float(size - whole))
     # Inverting the bytes reverses their order, because a larger negative size must sort first.
     return b"\x80" + encoded if value >= 0 else b"\x7f" + encoded.translate(_INVERTED)
@@ -225,6 +232,7 @@ def _decimal(value: Decimal) -> bytes:
     below: float
     if value.is_infinite():
         return _number(float(value))
+    # Find ``below``, and return early if it represents the value exactly.
     if value.copy_abs() > _INTEGER_MAX:
         below = _integer(_INTEGER_MAX) if value > 0 else -math.inf
     elif value.copy_abs() >= _EXACT_FLOAT_MAX:

@@ -143,6 +143,7 @@ def _change(line: str) -> Reason:
 
 
 def _wait(line: str) -> Reason:
+    """Parse a line of `Status.waiting_for` from a release before 0.6."""
     if found := _TOKENS_BLOCKED.fullmatch(line):
         node, text, tokens, obstacle = found.groups()
         down = SomeNames(_down_in(obstacle))
@@ -173,6 +174,7 @@ def _warning(line: str, members: Container[str]) -> Reason:
 
 
 def _own_warning(text: str) -> Reason:
+    """Parse a warning that a node of a release before 0.6 has reported about itself."""
     if found := _REMOVAL_UNSETTLED.fullmatch(text):
         removed, awaited = map(_names, found.groups())
         return Reason(Kind.REMOVAL_UNSETTLED, text, awaited=awaited, removed=removed)
