@@ -253,6 +253,8 @@ class HintDelivery:
         sent_at_s: float,
         reply: Message | DynamoError,
     ) -> None:
+        # The delivery resumes only after this callback, but must do so even if the callback fails.
+        target.wake()
         now_s = trio.current_time()
         if isinstance(reply, Done):
             target.window.acked(len(record), now_s - sent_at_s)
@@ -266,7 +268,6 @@ class HintDelivery:
             target.window.released(len(record))
         else:
             self._record_failure(target, record, reply)
-        target.wake()
 
     def _remove_target(
         self, target: _Target, partition: int, key: bytes, record: bytes, reply: Message

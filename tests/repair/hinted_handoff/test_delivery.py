@@ -128,6 +128,25 @@ async def test_hints_are_sent_in_key_order_and_deleted_once_confirmed(
     assert found.home.committer.stats().hints == 0
 
 
+async def test_delivery_continues_after_a_bug_in_handling_a_reply(
+    start, node_id, autojump_clock, monkeypatch
+):
+    found = start()
+    found.keep(node_id(2))
+    answer = found.targets._answer
+
+    def answer_with_a_bug(*arguments):
+        monkeypatch.setattr(found.hints, "replace_targets", lambda *_, **__: 1 / 0)
+        with pytest.raises(ZeroDivisionError):  # A node logs the error and keeps running.
+            answer(*arguments)
+        monkeypatch.undo()
+
+    monkeypatch.setattr(found.targets, "_answer", answer_with_a_bug)
+    found.run()
+    await found.wait_empty()
+    assert len(found.targets.asked) == 2
+
+
 async def test_a_hint_stays_for_the_targets_that_have_not_confirmed(start, node_id, autojump_clock):
     found = start()
     found.home.see(1)
