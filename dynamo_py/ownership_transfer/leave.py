@@ -7,7 +7,8 @@
 5. Its process exits.
 
 Step 4 waits for that member's reply, because the other members cannot ask this node after it has
-exited.
+exited. If no member can be reached, the node still exits after `ANNOUNCE_S` (see
+`dynamo_py.cluster.joining.removal`), and the members keep listing it as leaving.
 """
 
 from __future__ import annotations
