@@ -163,6 +163,12 @@ class Background:
         self._watch_jobs(replicas, clock)
 
     def _watch_jobs(self, replicas: InSyncReplicas, clock: Clock) -> None:
+        """Register the long jobs whose progress the status shows.
+
+        Each has a name, a unit, and a function that returns the number of units left. Some also
+        have a function that names the members that are down and block the job.
+        """
+
         def down_among(nodes: Iterable[bytes]) -> list[str]:
             view = self._view()
             down = view.nodes.keys() - view.up
@@ -259,9 +265,13 @@ class Background:
             return is_checked and not self.scrubber.damage.exists
 
         def raise_own_watermark() -> None:
-            # The write that is being trimmed may itself replace the value that a snapshot has.
+            # A data directory with fewer commits than the watermark counts as too old. Include the
+            # next commit, because the write that is being trimmed may itself replace a value that a
+            # disk snapshot still has.
             copies.watermarks.raise_own(self._view().me, progress.now + 1)
 
+        # A node that is the only member purges without a round of requests, so it has to raise its
+        # own watermark.
         copies.replica.records.before_forgetting.subscribe(raise_own_watermark)
         self.neighbourhoods = NeighbourhoodService(
             copies,
@@ -287,8 +297,11 @@ class Background:
         )
 
     def _on_rollback(self) -> None:
+        """Handle a rolled-back data directory: stop its change logs, and bootstrap again."""
         self._copies.change_log.stop_all()
-        # After a restart, cursors are ahead of the wall clock. No new log may claim to cover them.
+        # Readers of the feed may hold cursors from the lost period, which after a restart are ahead
+        # of the wall clock. Advance the log's clock, so that no new log claims to cover them. All
+        # partitions have equally many primaries, so partition 0 stands for all.
         has_source = len(self._view().route(0).primaries) > 1
         self._copies.change_log.clock.skip_lost_promises(has_source=has_source)
         self.bootstrap.restart_all()
@@ -297,7 +310,9 @@ class Background:
         return self._copies.is_empty() and self._handover.is_empty()
 
     def _may_skip_transfers(self) -> bool:
-        # Without a transfer, a log and its readers wait until all of its primaries are up.
+        """Return whether this node may give its tokens away without a transfer of data."""
+        # Without a transfer, the readers of a change log would have to wait until all primaries
+        # of its partition are up. So a log that may have readers needs one while a node is down.
         view = self._view()
         log = self._copies.change_log
         could_wait = log.may_have_readers and len(view.local_up) < len(view.local_nodes)
@@ -371,9 +386,9 @@ class Background:
         to_give = self.sender.tokens_left
         return Transfers(
             self.receiver.transfers(),
-            [(name, to_give)] if to_give else [],
-            [(name, self.cleanup.partitions_left)] if self.cleanup.partitions_left else [],
-            [],
+            left=[(name, to_give)] if to_give else [],
+            cleaning=[(name, self.cleanup.partitions_left)] if self.cleanup.partitions_left else [],
+            silent=[],
         )
 
     def blocked_transfers(self) -> list[Reason]:
@@ -418,6 +433,8 @@ class Background:
         view = self._view()
         gained = view.placement.partitions_of(view.me) - before.partitions_of(view.me)
         former = (before.preference_list(partition).primaries for partition in gained)
+        # If all former primaries of a gained partition have been removed, none can tell how far the
+        # feed's cursors reach. Advance the log's clock beyond any time that they can have used.
         if any(nodes and view.nodes.keys().isdisjoint(nodes) for nodes in former):
             self._copies.change_log.clock.skip_lost_promises(has_source=False)
         self.bootstrap.on_placement(before)

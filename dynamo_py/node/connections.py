@@ -159,6 +159,7 @@ class Connections:
             nursery.start_soon(self._listeners[role].run)
 
     def _listener_for(self, role: str, listening: Listening, owner: LinkOwner) -> Listener:
+        """Construct the listener for the client port or the peer port. Only clients log in."""
         log_in = None
         if role == CLIENT:
             connections_max = self._config.server.client_connections_max
@@ -229,8 +230,8 @@ class Connections:
     def _close_dead_remote_links(self, before: ClusterView, view: ClusterView) -> None:
         """Give up the connections with nodes of other regions that have just gone down.
 
-        After a cut, TCP may take minutes to retransmit. It would then deliver old gossip, whose
-        clock readings could outvote the clocks of this region.
+        After a network split, TCP may take minutes to retransmit. It would then deliver old gossip,
+        whose outdated timestamps could make the correct clocks of this region seem wrong.
         """
         remote_members = view.nodes.keys() - view.local_nodes
         if lost := remote_members & (before.up - view.up):
@@ -239,9 +240,10 @@ class Connections:
                 self.links.probe(view.address_of(node))
 
     def _close_links_of_older_nodes(self, view: ClusterView) -> None:
-        """Disconnect nodes whose release is too old for the rule for zones, regions or a new N.
+        """Disconnect nodes whose release would compute other primaries than this cluster does.
 
-        Such nodes may have connected just before the cluster switched to that rule.
+        That is the case once the cluster spreads replicas over zones, has regions, or has changed
+        N. Such nodes may have connected just before that switch.
         """
         has_new_rule = view.members.spreads_over_zones or view.regions.entries
         if has_new_rule and view.members_known_to_lack(LEVEL_WITH_ZONE_SPREAD):
@@ -251,7 +253,10 @@ class Connections:
             self.incoming_links.close_if(older.__contains__, reason)
 
     def close_links_to_older_releases(self) -> None:
-        """Disconnect nodes that would ignore intents or the roster. Handshakes keep them out."""
+        """Disconnect nodes before release 0.5, which know neither transactions nor neighbourhoods.
+
+        The handshake keeps them from connecting again.
+        """
         outgoing = map(self.links.link_to, self.handshakes.clusters)
         for link in (*self.incoming_links.links, *outgoing):
             if link is not None and link.lost is None and link.level < LEVEL_WITH_TRANSACTIONS:
@@ -264,7 +269,7 @@ class Connections:
         if config.security != before.security:
             self.security.configure(config.security)
             self._timers.set(CLOSE_DELAY_S, self._close_refused)
-            if before.security.mode_in_force == "off":
+            if before.security.mode_in_force == "off":  # Reopen the plain links with TLS.
                 self.links.close_refused(refuse_plain)
         if CLIENT in self._listeners:
             self._listeners[CLIENT].connections_max = config.server.client_connections_max

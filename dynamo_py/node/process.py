@@ -112,6 +112,7 @@ def _run_with_restarts(config: NodeConfig, environment: Environment, signals: St
             finally:
                 config = node.config  # Keep the settings that were changed at runtime.
                 del node
+        # The store was set aside. Free the old node's memory before the next one starts.
         signals.stop = None
         collect_all()
 
@@ -144,6 +145,7 @@ class StopSignals:
         self._before.close()
 
     def _receive(self, number: int, frame: FrameType | None) -> None:
+        """Handle the first stop signal: start the shutdown, and limit it to `STOP_S_MAX`."""
         if self.is_received:
             return
         self.is_received = True
@@ -179,6 +181,7 @@ def _use_batch_scheduling() -> None:
 
 
 async def _run_until_signal(node: Node, signals: StopSignals) -> None:
+    """Run the node and the process's housekeeping, until a signal arrives or the node ends."""
     started = trio.Event()
     stopped = trio.Event()
     signals.stop = _call_in_loop(stopped.set)
@@ -258,13 +261,14 @@ async def _give_back_memory_periodically() -> None:
 
 async def _enforce_memory_limit(node: Node, limits: MemoryLimits) -> None:
     """Watch the memory usage, and make the node reject new requests while memory is low."""
-    saved_s = -SHORTAGE_RELEASE_S
+    released_at_s = -SHORTAGE_RELEASE_S
     is_short = False
-    read_s = trio.current_time()
+    refreshed_at_s = trio.current_time()
     while True:
+        # `limits` is false if the process has no memory limit.
         await trio.sleep(MEMORY_CHECK_S if limits else LIMITS_REFRESH_S)
-        if trio.current_time() >= read_s + LIMITS_REFRESH_S:
-            read_s = trio.current_time()
+        if trio.current_time() >= refreshed_at_s + LIMITS_REFRESH_S:
+            refreshed_at_s = trio.current_time()
             limits.refresh()
         reason = limits.shortage()
         if reason and not is_short:
@@ -273,8 +277,8 @@ async def _enforce_memory_limit(node: Node, limits: MemoryLimits) -> None:
             log.info("new requests are taken again")
             node.set_memory_shortage("")
         is_short = bool(reason)
-        if is_short and trio.current_time() >= saved_s + SHORTAGE_RELEASE_S:
-            saved_s = trio.current_time()
+        if is_short and trio.current_time() >= released_at_s + SHORTAGE_RELEASE_S:
+            released_at_s = trio.current_time()
             node.set_memory_shortage(reason)
             node.connections.limit_buffered_bytes(is_short=True)
             await in_thread(release_free_memory)

@@ -57,7 +57,7 @@ def missing_nodes(config: NodeConfig) -> Iterator[tuple[str, str]]:
 def _nth_config(first: NodeConfig, number: int) -> NodeConfig:
     """Return the configuration of node ``number``, which must be at least 2."""
     addresses = {name: _nth_address(first, name, number) for name in _ADDRESSES}
-    counted = msgspec.structs.replace(
+    config = msgspec.structs.replace(
         first,
         name=_numbered(first.name, number),
         data_dir=_directory(first, number),
@@ -68,7 +68,7 @@ def _nth_config(first: NodeConfig, number: int) -> NodeConfig:
         expect=first.expect if first.expect > len(first.seeds) else 0,
         **addresses,
     )
-    return counted.checked()
+    return config.checked()
 
 
 def _numbered(name: str, number: int) -> str:
@@ -81,6 +81,7 @@ def _directory(first: NodeConfig, number: int) -> str:
 
 
 def _nth_address(first: NodeConfig, setting: str, number: int) -> str | None:
+    """Return the address ``setting`` of node ``number``: the first node's, with a higher port."""
     address: str | None = getattr(first, setting)
     if address is None:
         return None
@@ -88,13 +89,13 @@ def _nth_address(first: NodeConfig, setting: str, number: int) -> str | None:
     if not port.isascii() or not port.isdigit() or int(port) == 0:
         # Port 0 means any free port. An invalid address is rejected when it is bound.
         return address
-    counted = int(port) + PORT_STEP * (number - 1)
-    if counted > 65535:
+    nth_port = int(port) + PORT_STEP * (number - 1)
+    if nth_port > 65535:
         raise InvalidRequest(
             f"{first.label(setting)}: {address} leaves no port for node {number} of"
             f" {first.processes}: each takes the port {PORT_STEP} above the one before"
         )
-    return f"{host}:{counted}"
+    return f"{host}:{nth_port}"
 
 
 def _local_peer_address(first: NodeConfig) -> str:
@@ -111,6 +112,7 @@ def _local_peer_address(first: NodeConfig) -> str:
 
 
 def _refuse_collisions(configs: Iterable[NodeConfig]) -> None:
+    """Raise `InvalidRequest` if two listeners would use the same port on the same host."""
     taken: list[tuple[str, str, str]] = []
     for config in configs:
         for setting in ("listen", "peer_listen", "http_listen"):

@@ -130,7 +130,7 @@ class _Processes:
                 # Flush these now, because the child would otherwise write them too.
                 write_repeated_lines(is_end=True)
                 each.pid = os.fork()
-                if not each.pid:
+                if not each.pid:  # This is the child process.
                     _exit_with_parent(parent)
                     return each.config
                 each.started_s = self._monotonic()

@@ -95,9 +95,10 @@ class NodeReports:
         ]
 
     def _out_of_sync(self) -> list[int]:
+        """Return the partitions whose replicas here are bootstrapping, or distrusted for damage."""
         replicas = self._in_sync_replicas
         damage = self._background.scrubber.damage
-        if replicas.is_suspended:
+        if replicas.is_suspended:  # The stats say that the node is starting, which covers all.
             return []
         if not (damage.parts or damage.is_all_distrusted):
             return replicas.incomplete()
@@ -110,7 +111,7 @@ class NodeReports:
         stored = store.stats()
         is_spare = self._background.target_ring.is_spare
         damage = self._background.scrubber.damage.summary()
-        giving = self._background.blocked_transfers()
+        blocked_transfers = self._background.blocked_transfers()
         warnings = self._all_warnings(damage)
         return NodeFacts(
             self._name,
@@ -124,7 +125,7 @@ class NodeReports:
             self._in_sync_replicas.non_voting(),
             self._background.tombstone_collector.blocked(),
             self._in_sync_replicas.is_suspended,
-            [(each.amount, each.detail) for each in giving],
+            [(each.amount, each.detail) for each in blocked_transfers],
             store.disk.is_full,
             [each.text for each in warnings],
             self._is_draining(),
@@ -134,7 +135,7 @@ class NodeReports:
             is_damaged=bool(damage),
             jobs=self._background.jobs.sample(),
             out_of_sync=encode_bitmap(bitmap_of(self._out_of_sync())),
-            giving_reasons=giving,
+            giving_reasons=blocked_transfers,
             warning_reasons=warnings,
         )
 

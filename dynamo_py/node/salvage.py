@@ -121,6 +121,9 @@ def salvage(
     If the directory has a store that was set aside, ``damaged`` must name one store's main file.
     Raises `WrongState` if ``damaged`` is in use or is no data directory, or if ``new`` is not
     empty. After a `StorageError` or an `OSError`, ``new`` may contain some files.
+
+    With ``copies_unlisted``, records are copied even if the damage hides whether they are outdated
+    or deleted. ``on_progress`` is called as the copy advances.
     """
     store = _store_at(damaged)
     damaged = store.parent
@@ -141,7 +144,8 @@ def salvage(
         if is_new_cluster:
             identity = _found_cluster(tables, identity, new, random_)
         elif not result.is_complete:
-            _set_statuses(tables, decode_row(state).partitions if state else PARTITIONS_MAX, None)
+            partitions = decode_row(state).partitions if state else PARTITIONS_MAX
+            _set_statuses(tables, partitions, sources=None)  # No replica is in sync any more.
         if not result.is_complete:
             trees_reset = RowChange(Space.META, TREES, HEAD, None)
             tables.apply([*INDEX_RESET, DUE_RESET, LOG_RESET, ROSTER_RESET, trees_reset])
@@ -161,8 +165,11 @@ def salvage(
 def _copy_store(
     store: Path, new: Path, on_progress: Callable[[float], None], copies_unlisted: bool
 ) -> CopiedRows:
+    """Copy the intact rows with the reader for the store's engine."""
     with ExitStack() as stack:
         if store.match(MOVING_STORES):
+            # The store was being set aside, so its files may have mixed names. Read it through
+            # links with consistent names.
             links = stack.enter_context(TemporaryDirectory(dir=new.parent))
             store = link_moving_store(store, Path(links))
         if new.name == DATABASE_FILE:
@@ -205,6 +212,8 @@ def _store_at(path: Path) -> Path:
     # If the main file is lost, the names of the other files still show the engine.
     with_files = (name for name in names if any(path.glob(f"{name}*")))
     current = path / next(with_files, DATABASE_FILE)
+    # A kept store was set aside because of damage. A moving store was being set aside when the node
+    # stopped, and is still the current store if none has replaced it.
     aside = sorted([*path.glob(KEPT_STORES), *path.glob(MOVING_STORES)])
     if aside and aside[-1].match(MOVING_STORES) and not current.exists():
         current = aside.pop()
@@ -218,6 +227,8 @@ def _store_at(path: Path) -> Path:
 
 def _format_for(engine: str, identity: NodeIdentity | None, state: bytes | None) -> int:
     """Return a format that locks out every release that might misread the salvaged store."""
+    # The cluster state says whether transactions were used. If both it and the identity are lost,
+    # assume that they were.
     may_have_entries = identity is None if state is None else decode_row(state).has_transactions
     if may_have_entries or (identity is not None and identity.has_transactions):
         return format_with_transactions(engine)
@@ -230,6 +241,7 @@ def _identity_in(state: Table, stated: NodeIdentity, tables: SortedTables) -> No
     """Correct an identity with the cluster state, which has a checksum."""
     node_id = stated.node_id
     if node_id not in (each.node.hex() for each in state.members):
+        # The store has the addresses of all other members, so the member without one is this node.
         others = stored_addresses(tables)
         own = [e.node for e in state.members if e.state != REMOVED and e.node not in others]
         if len(own) != 1:
@@ -273,11 +285,12 @@ def _found_cluster(
     node_id = random_.randbytes(16)
     table = table_of_founder(config, node_id, random_)
     tables.apply([state_row(table)])
-    _set_statuses(tables, config.partitions, ())
+    _set_statuses(tables, config.partitions, sources=())
     return replace(identity, node_id=node_id.hex(), cluster_id=table.cluster_id.hex())
 
 
 def _set_statuses(tables: SortedTables, partitions: int, sources: tuple[()] | None) -> None:
+    """Mark all replicas as in sync (no ``sources`` left to copy), or with None as unknown."""
     rows = [status_row(partition, sources) for partition in range(partitions)]
     for first in range(0, partitions, BATCH_CHANGES_MAX):
         tables.apply(rows[first : first + BATCH_CHANGES_MAX])

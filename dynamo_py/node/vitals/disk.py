@@ -45,6 +45,7 @@ class DiskMeter:
         store = self._store
         # A failure reaches the report through the store's own state.
         with trio.move_on_after(HUNG_S), suppress(DynamoError):
+            # Enough commits to renew the median of recent commits, unless the disk already hangs.
             commits = 0 if store.why_hung else RECENT_COMMITS
             for _ in range(commits):
                 took_s = await self._timed_commit()
@@ -56,7 +57,7 @@ class DiskMeter:
         durations = self._store.durations
         count = durations.total
         sum_s = durations.sum_s
-        self._store.submit([PROBE_REMOVAL], None)
+        self._store.submit([PROBE_REMOVAL], None)  # This changes no data.
         await self._store.drain(durable=True)
         return (durations.sum_s - sum_s) / max(1, durations.total - count)
 
@@ -70,6 +71,7 @@ class DiskMeter:
             round(store.wait_s * 1000),
             used_bytes,
             free_bytes,
+            # The seconds until the disk is full, if it is filling.
             round(free_bytes / rate) if rate >= 1 else None,
             # An idle store has not noticed yet if another program has filled the disk.
             store.disk.is_full or store.engine.disk_space() is not DiskSpace.ALL,

@@ -73,6 +73,7 @@ class LinkMeter:
             self._samples[link] = samples
 
     def _recent(self, link: Link) -> PathStats:
+        # Subtract the oldest sample, so that the counters cover about the last minute.
         first = self._samples.get(link, [PathStats()])[0]
         now = link.connection.path_stats()
         packets = max(0, now.packets - first.packets)
@@ -97,7 +98,7 @@ class LinkMeter:
             for node, seen in members.items()
             if node != view.me and not self._needs_no_link(seen)
         ]
-        used = {seen.node for seen in others}
+        candidates = {seen.node for seen in others}
         pings = PINGS_MAX // max(1, len(others))
         if is_large(members):
             others = self._choose_among(others)
@@ -112,7 +113,7 @@ class LinkMeter:
                 nursery.start_soon(ping, seen)
         self._round_trips_s = {node: took_s for node, took_s in found.items() if took_s < math.inf}
         self._silent = {s.node: self._heard(s) for s in others if found[s.node] == math.inf}
-        self._skipped = used - found.keys()
+        self._skipped = candidates - found.keys()
 
     def _choose_among(self, others: list[NodeView]) -> list[NodeView]:
         """Return the members with suspicious links, and then those whose ids follow this node's.
@@ -124,6 +125,7 @@ class LinkMeter:
         def rank(seen: NodeView) -> tuple[float, bool, bytes]:
             link = self._links.link_to(seen.peer_address)
             lost = math.inf if link is None else self._recent(link).lost
+            # The most lost packets first. Then by id, starting at this node's and wrapping around.
             return -lost, seen.node < view.me, seen.node
 
         ranked = sorted(others, key=rank)
@@ -132,6 +134,7 @@ class LinkMeter:
         return [*up[:PROBED_UP_MAX], *down[:PROBED_DOWN_MAX]]
 
     def _needs_no_link(self, seen: NodeView) -> bool:
+        """Return whether a member seems healthy, and this node has not tried to connect to it."""
         links = self._links
         address = seen.peer_address
         is_tried = links.is_connected(address) or links.has_failed(address)
@@ -174,7 +177,7 @@ class LinkMeter:
         ranked = []
         for seen, link in self._open_links():
             if seen.node in self._skipped:
-                continue  # The diagnosis would take this link for a working one.
+                continue  # It was not tested, but the diagnosis takes a reported link as working.
             recent = self._recent(link)
             took_ms = round(self._round_trips_s.get(seen.node, 0) * 1000)
             loss = round(recent.lost / max(1, recent.packets), 2)

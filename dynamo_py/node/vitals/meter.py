@@ -90,7 +90,10 @@ class VitalsMeter:
             self._is_probing = False
 
     def _note_progress(self) -> None:
-        """Record the time if this node has no part in a change, or has made progress with it."""
+        """Record the time of the last progress in a membership change, to detect a stuck one.
+
+        Any change in the amounts of remaining work counts as progress. So does having no work.
+        """
         view = self._membership.view
         background = self._background
         tokens = len(view.ring.tokens_of(view.me)) if background.sender.tokens_left else 0
@@ -138,6 +141,7 @@ class VitalsMeter:
         return Vitals([self._with_security(self._report())])
 
     def _report(self) -> NodeVitals:
+        """Collect this node's current measurements, except those about security."""
         config = self._config()
         view = self._membership.view
         now_s = self._clock.monotonic()
@@ -172,6 +176,7 @@ class VitalsMeter:
         )
 
     def _with_security(self, found: NodeVitals) -> NodeVitals:
+        """Add the expiring certificates and the warnings about security to ``found``."""
         security = self._connections.security
         addresses = self._connections.ports.addresses
         now_s = self._connections.environment.clock.wall_ms() / 1000
@@ -209,6 +214,7 @@ class VitalsMeter:
 
 
 async def _event_loop_lag_s() -> float:
+    """Return the median time by which a short sleep ends late."""
     lags_s = []
     for _ in range(LAG_SAMPLES):
         due_s = trio.current_time() + LAG_SLEEP_S
