@@ -7,6 +7,9 @@ from making themselves an admin while a running cluster is being secured.
 A node that cannot reach half of the members may miss the revocation of a right. It trusts its last
 known users and rights for ``trust_s``, and then rejects everyone except the holder of its local
 ``admin.token``. Half of the node's own region is also enough, so that an isolated region can serve.
+
+A *scope* is a prefix of routing keys, such as one bucket. The empty scope covers everything.
+`OWNER` is the user name of a client that has logged in with ``admin.token``, and has all rights.
 """
 
 from __future__ import annotations
@@ -128,6 +131,7 @@ class AccessControl:
 
         If they have, the caller should check its open connections with `is_valid`.
         """
+        # The node is isolated unless half of the cluster, or half of its own region, is up.
         if len(view.up) * 2 >= len(view.nodes) or len(view.local_up) * 2 >= len(view.local_nodes):
             self._isolated_since_s = None
         elif self._isolated_since_s is None:
@@ -164,8 +168,8 @@ class AccessControl:
 
     def record_join(self, link: Link, join: Join) -> None:
         """Record in the audit log that a node has joined the cluster through this node."""
-        shown = link.connection.certificate
-        user = None if shown is None else shown.name
+        certificate = link.connection.certificate
+        user = None if certificate is None else certificate.name
         self.audit.joined(join.name, user, link.connection.remote)
 
     # --- requests -----------------------------------------------------------------------------
@@ -176,10 +180,10 @@ class AccessControl:
         All ``messages`` must have the same type. An earlier check has already shown that the user
         may send the remaining requests, and that they need no auditing.
         """
-        allowed = self._allowed.get((user, type(messages[0])), ())
+        scopes = self._allowed.get((user, type(messages[0])), ())
         if not isinstance(messages[0], OF_ONE_KEY):
             return range(len(messages))
-        return [at for at, message in enumerate(messages) if not message.key.startswith(allowed)]
+        return [at for at, message in enumerate(messages) if not message.key.startswith(scopes)]
 
     def admit(
         self,
@@ -203,6 +207,7 @@ class AccessControl:
             self._record(user, remote, message, type(error).__name__)
             raise
         if self._isolated_since_s is None:
+            # An isolated node caches nothing, so that `check` notices when `trust_s` runs out.
             self._allowed[user, type(message)] = allowed
         if type(message) is FollowChanges:
             return partial(self._answer_if_allowed, user, remote, message, on_reply)
@@ -259,9 +264,10 @@ class AccessControl:
         This prevents someone who has stolen an access token from setting a password, which would
         still work after the token was revoked. Cluster admins are exempt from this check.
         """
+        # The proof is the stored entry of the credential with which the user has logged in.
         proof = None if login is None else login.proof
-        is_shown = proof is not None and proof.kind == PASSWORD and self.users.now.holds(proof)
-        if not is_shown and EVERYTHING not in self.users.now.rights(user).admin:
+        used_password = proof is not None and proof.kind == PASSWORD and self.users.now.holds(proof)
+        if not used_password and EVERYTHING not in self.users.now.rights(user).admin:
             raise PermissionDenied(
                 f"to change the password of {user}, log in by the present one: credential="
                 f"'{user}:…' (DYN_CREDENTIAL for dyn-cli). An admin can set it too"
@@ -317,6 +323,7 @@ class AccessControl:
         see."""
         outcome = type(answer).__name__ if isinstance(answer, DynamoError) else "done"
         self._record(user, remote, message, outcome)
+        # A restore also gets a line for each entry that it has added. A dry run adds none.
         is_trial = isinstance(message, RestoreUsers) and message.is_trial
         if isinstance(answer, Access) and not is_trial:
             self.audit.restored(user, remote, answer.outcomes)
@@ -386,6 +393,7 @@ def _first_admin(config: NodeConfig) -> str:
         return ""
     name = read_text(file)
     try:
+        # Adding the name to an empty map of users only serves to validate it.
         NOBODY.added(name)
     except InvalidRequest as error:
         raise InvalidRequest(f"{file} does not hold a user's name: {error.message}") from error

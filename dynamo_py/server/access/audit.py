@@ -98,7 +98,7 @@ class AuditLog:
         admin, whose successful changes each get their own line, except for bulk deletes.
         """
         details = dict(_audit_fields(message))
-        if not details:
+        if not details:  # This type of request is not audited.
             return
         fields: Fields = {"user": user, "remote": remote, **details, "outcome": outcome}
         if outcome != DONE:
@@ -116,6 +116,7 @@ class AuditLog:
     def restored(self, user: str | None, remote: str, outcomes: Iterable[AccessOutcome]) -> None:
         """Record each user, credential and right that a restore has added."""
         for each in outcomes:
+            # Only an entry that the restore has skipped has a reason.
             if not each.reason:
                 details = {**dict(_audit_fields(_as_change(each))), "by": "restore"}
                 self._add(
@@ -159,6 +160,10 @@ class AuditLog:
         *,
         is_shared: bool = False,
     ) -> None:
+        """Add a line, or only count it if a line with the same ``message`` and ``kind`` is recent.
+
+        These two values are not written. They only decide which lines count as repeats.
+        """
         if not repeated.hold_back(message, kind, fields, self._clock.monotonic()):
             self._add(fields, is_shared=is_shared)
 
@@ -189,6 +194,10 @@ class AuditLog:
                 await self._write(is_end=True)
 
     async def _write(self, *, is_end: bool = False) -> None:
+        """Write the pending lines, and a summary line for each count of repeats that is due.
+
+        With ``is_end``, all counts are due. If the write fails, the lines stay pending.
+        """
         now_s = self._clock.monotonic()
         for repeated in (self._refusals, self._logins, self._changes):
             for each in repeated.due(now_s, is_end=is_end):
@@ -205,6 +214,7 @@ class AuditLog:
                 await self._offload(lambda: append(path, data))
             except OSError as error:
                 log.error("audit log not written", path=str(path), reason=error.strerror)
+                # Put the lines back, in front of those that were added during the write.
                 self._pending[:0] = lines
                 self._dropped += dropped
                 self._drop_oldest()
@@ -282,6 +292,7 @@ def _audit_fields(message: Message) -> Iterator[tuple[str, object]]:
         case SetBucket():
             yield "action", "bucket set"
             yield "bucket", message.bucket
+            # The first field is the bucket's name. A property that is None stays unchanged.
             names = [name for name in message.__struct_fields__[1:] if name != "keeps_indexes"]
             yield "properties", [name for name in names if getattr(message, name) is not None]
         case RaiseTokens():

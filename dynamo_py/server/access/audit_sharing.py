@@ -66,7 +66,8 @@ class AuditSharing:
             accepts_lines = seen.is_known_to_support(LEVEL_WITH_AUDITED)
             if accepts_lines and node in view.up and node not in self._in_flight:
                 self._in_flight.add(node)
-                lines = self._lines[-(self._count - self._sent[node]) :]
+                missing = self._count - self._sent[node]
+                lines = self._lines[-missing:]
                 on_reply = partial(self._on_reply, node, self._count)
                 self._links.request(
                     seen.peer_address, Audited(lines), wait_s=ANSWER_S, on_reply=on_reply, node=node

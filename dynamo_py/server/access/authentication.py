@@ -100,6 +100,7 @@ class FailedLogins:
     def record(self, host: str, user: str) -> None:
         """Count one failed login."""
         now_s = self._monotonic()
+        # Count it for this user on the host, and for the host as a whole.
         for key in ((host, user), (host, None)):
             since_s, count = self._failures.pop(key, (now_s, 0))
             is_over = now_s - since_s >= FAILURES_PERIOD_S
@@ -180,6 +181,7 @@ class Authentication:
             user = "token"
             found = self._of_token(credential.removeprefix(TOKEN_PREFIX))
         else:
+            # One character more than the limit keeps an overlong name from matching a user.
             user = credential.partition(":")[0][: NAME_CHARACTERS_MAX + 1]
             found = self._of_known_password(user, credential)
         if found is None:
@@ -255,13 +257,16 @@ class Authentication:
         return dict(self._counts)
 
     def _refuse_if_many(self, host: str, user: str, credential: str) -> None:
+        """Raise `Overloaded` if too many logins from ``host`` have failed, or are being checked."""
         failures_max = self._failures_max()
         digest = self._digest(credential)
         wait_s = self._failed.wait_s(host, user, failures_max)
         # Count pending checks too, so that guessing on many connections gains no extra attempts.
         of_host = {key: check for key, check in self._checks.items() if check.host == host}
-        others = [key for key, check in of_host.items() if check.user == user]
-        if wait_s or (digest not in others and len(others) >= failures_max):
+        of_user = [key for key, check in of_host.items() if check.user == user]
+        # A credential that is already being checked shares that check, and is no new guess.
+        is_one_too_many = digest not in of_user and len(of_user) >= failures_max
+        if wait_s or is_one_too_many:
             self._counts["logins_refused_total"] += 1
             raise Overloaded(
                 f"{failures_max} logins from {host} have failed within {FAILURES_PERIOD_S:g} s, the"
@@ -290,12 +295,14 @@ class Authentication:
         return blake2b(credential.encode(errors="replace"), key=self._key, digest_size=32).digest()
 
     async def _of_password(self, host: str, user: str, credential: str) -> Login | None:
+        """Check a ``user:password`` credential, and cache it. Return None if it is wrong."""
         held = self._access().password(user)
         digest = self._digest(credential)
         # Check against a dummy hash, so that an unknown user takes as long as a wrong password.
         stored_hash = _format_hash(SCRYPT, bytes(16), bytes(32)) if held is None else held.secret
         check = _Check(host, user)
         is_correct = await self._verify(check, digest, credential.partition(":")[2], stored_hash)
+        # `holds` is false if the password was replaced or revoked during the check.
         if held is None or not is_correct or not self._access().holds(held):
             return None
         self._verified[digest] = held
@@ -308,6 +315,7 @@ class Authentication:
 
         This matters after a restart, when many clients reconnect at the same time.
         """
+        # If the shared check is cancelled, it has no result, and a waiting login runs its own.
         while (check := self._checks.get(digest)) is not None:
             await check.ended.wait()
             if check.is_correct is not None:
@@ -315,6 +323,7 @@ class Authentication:
         self._checks[digest] = new
         try:
             async with self._turns.of(new.host):
+                # A host with several pending checks gets a lower priority than single logins.
                 hosts = [check.host for check in self._checks.values()]
                 niceness = NICENESS if hosts.count(new.host) == 1 else NICENESS_OF_MANY
                 new.is_correct = await self._offload(

@@ -46,6 +46,7 @@ class Turns:
                     del self._waiting[host]
 
     def _start_next(self) -> None:
+        """Give a free slot to the first waiting host that is below its own limit."""
         if not self._free:
             return
         eligible = (host for host in self._waiting if self._working[host] < self._of_host)

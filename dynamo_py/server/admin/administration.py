@@ -107,11 +107,13 @@ class Administration:
             raise InvalidRequest(f"{type(message).__name__} is no request of clients")
         if isinstance(message, SetBucket | ChangeGrant):  # Bucket-level admins may send these too.
             control = self._access_control
+            # The handler restricts the change to the buckets that this user administers.
             within = ADMIN_OF_ALL if control is None else control.administers(user)
             if isinstance(message, SetBucket):
                 return await handler(message, within, deadline - self._monotonic())
             return await handler(message, within)
         if isinstance(message, TakeCut | RenewCut | ReleaseCut):
+            # A cut is a consistent snapshot for a backup. Its handlers need to know the user.
             return await handler(message, user or "")
         return await handler(message)
 
@@ -123,6 +125,10 @@ class Administration:
         return await report_of_all(self._peers, self._membership.view, asked)
 
     async def _scrub(self, asked: Scrub) -> ScrubReport:
+        """Send a scrub request to the named members, or to all, and merge their reports.
+
+        The report also names the members whose release cannot scrub, and those that did not reply.
+        """
         view = self._membership.view
         members = [view.member_named(name) for name in asked.nodes] or list(view.nodes.values())
         older = {seen.node for seen in members if seen.is_known_to_lack(LEVEL_WITH_SCRUBS)}
@@ -141,6 +147,7 @@ class Administration:
         return Vitals(sorted(nodes, key=lambda each: each.node))
 
     async def _ring(self, asked: GetRing) -> Ring:
+        """Return the ring of this node's region, with which a client routes its requests."""
         view = self._membership.view
         nodes = sorted(view.local_nodes.values(), key=lambda seen: seen.node)
         index = {seen.node: i for i, seen in enumerate(nodes)}
@@ -150,6 +157,7 @@ class Administration:
             view.ring.replicas,
             view.client_digest,
             [RingNode(n.node, n.name, n.client_address, n.zone, n.state, n.machine) for n in nodes],
+            # Each token's owner, as a position in the list of nodes.
             [index.get(owner, NOBODY) for owner in view.table.owners],
             view.buckets.public_entries,
             view.ring.spreads_over_zones,
@@ -165,8 +173,9 @@ class Administration:
         return await explain(self._peers, view, asked.key, slow, self._wall_ms())
 
     async def _tell_all(self, asked: ExpireCursors | RecordBackup) -> Done:
-        # A member may miss these. Any one primary's mark is enough to reject a cursor, and the
-        # latest backup that any member knows counts.
+        """Pass ``asked`` on to all members that are up, without checking that it arrives."""
+        # A member may miss the request. A feed's cursor is rejected if any one primary has marked
+        # it as expired, and the latest backup that any member knows counts.
         view = self._membership.view
         await ask_members(self._peers, view, view.up, asked)
         return Done()

@@ -67,6 +67,7 @@ class BucketRequests:
             await membership.catch_up(timeout_s / 4)
         self._check_releases(change)
         await membership.purge_deleted()  # Purging old entries may free space for this one.
+        # Ask whether the other members have the same map. The answer applies only to this map.
         compared = self._state.buckets
         agreement = await membership.agreement(timeout_s / 8)
         # Serialize changes, because only one of two changes with the same version would survive.
@@ -80,7 +81,8 @@ class BucketRequests:
                 replicas=smallest_count(view),
                 within=within,
                 now_ms=now_ms,
-                # After a long cut, the later change should win, not the busier region.
+                # The time serves as the version, so that after a split between regions the later
+                # change wins, and not the region that has made more changes.
                 version_min=now_ms if view.remote else 0,
                 is_settled=agreement.is_known_to_all and is_compared,
             )
@@ -88,6 +90,7 @@ class BucketRequests:
                 await self._state.decide(buckets=[entry])
                 log.info("properties of a bucket set", bucket=entry.bucket, version=entry.version)
             elif change.index_change and agreement.is_converged and is_compared:
+                # Nothing has changed, and the members that are up already have the entry.
                 return Buckets([public_entry(entry)])
         if entry.version:  # Even if nothing has changed, because this may be a retry.
             view = membership.view
@@ -99,13 +102,15 @@ class BucketRequests:
     def _check_releases(self, change: SetBucket) -> None:
         """Raise an error if a member's release does not support the change."""
         view = self._membership.view
-        single = change.index_change
+        one_index = change.index_change
         if change.w == EVERYWHERE:
             check_releases(view, 'buckets with w="everywhere"')
+        # Collect the indexes that the change adds. It can replace the whole list (`indexed`), or
+        # add or remove one index (`index_change`).
         added = set(change.indexed.split(",") if change.indexed else ())
         if_unknown: Literal["allow_if_down", "reject"] = "reject"
-        if single and single.exists:
-            added.add(single.name)
+        if one_index and one_index.exists:
+            added.add(one_index.name)
             # A member that has been down since this node started must not stop an application.
             if_unknown = "allow_if_down"
         added.difference_update(self._state.buckets.properties_of(change.bucket).indexes)

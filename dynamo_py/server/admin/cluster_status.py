@@ -46,8 +46,9 @@ class ClusterStatus:
         answered = all(stats[seen.node] is not None for seen in view.others_up)
         is_agreed = answered and _is_agreed(view, stats)
         ahead_ms = self._membership.clocks_ahead_ms
+        # Comparing the whole cluster state takes more requests, so the stats must agree first.
         is_converged = is_agreed and (await self._membership.agreement()).is_converged
-        waits = waiting_for(view, stats, ahead_ms)
+        wait_reasons = waiting_for(view, stats, ahead_ms)
         warnings = _warnings(view, stats)
         return Status(
             view.cluster,
@@ -58,17 +59,18 @@ class ClusterStatus:
                 self._node_status(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
                 for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
             ],
-            [sentences.wait_line(each) for each in waits],
+            [sentences.wait_line(each) for each in wait_reasons],
             view.ring.partitions,
             view.ring.replicas,
             view.oldest_release,
             [sentences.warning_line(each) for each in warnings],
             lost_majorities(view, stats),
-            wait_reasons=waits,
+            wait_reasons=wait_reasons,
             warning_reasons=warnings,
         )
 
     def _record_states(self, view: ClusterView) -> None:
+        """Remember since when each member has been in its current state, such as up or down."""
         now_s = self._monotonic()
         before = self._states
         self._states = {}
@@ -84,6 +86,7 @@ class ClusterStatus:
     def _node_status(
         self, view: ClusterView, seen: NodeView, found: NodeFacts | None, ahead_ms: int
     ) -> NodeStatus:
+        """Return one member's row of the status. ``found`` is None if it has sent no stats."""
         return NodeStatus(
             seen.name,
             seen.node.hex(),
@@ -148,13 +151,19 @@ def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) 
 
 
 def _blocking_all_purges(view: ClusterView) -> list[str]:
-    """Return the dead members of large regions that have not been confined to neighbourhoods."""
+    """Return the names of the members that are down and may have records of any partition.
+
+    Every purge of tombstones has to wait for such a member. In a large region, a member normally
+    stores only the partitions that its *listing* in the roster names. In a small region, all
+    members may have all partitions, so that is not worth reporting.
+    """
     old_members = frozenset(view.members.old_members)
 
     def is_everywhere(seen: NodeView) -> bool:
         if (listing := view.roster.listings.get(seen.node)) is None:
+            # Without a listing, only a member from before neighbourhoods can have records.
             return seen.node in old_members
-        if listing.version == PLACEHOLDER:
+        if listing.version == PLACEHOLDER:  # Such a member has not written its own listing yet.
             return True
         lists_all = decode_mask(listing.partitions).bit_count() == view.ring.partitions
         return lists_all and len(view.nodes_in(seen.region)) > NEIGHBOURS_MIN
@@ -177,6 +186,10 @@ def _node_waits(
 def _health_waits(
     view: ClusterView, seen: NodeView, found: NodeFacts | None, ahead_ms: int
 ) -> Iterator[str]:
+    """Yield each problem with one member's health, as a phrase that follows its name.
+
+    ``found`` is None if the member has sent no stats. ``ahead_ms`` is 0 unless its clock is wrong.
+    """
     if found is not None and found.drained:
         yield "is drained: it serves clients again once it is restarted"
     if seen.state not in ("up", DRAINED):

@@ -2,6 +2,9 @@
 
 Any node accepts these requests, and forwards them to the node that they name. A change lasts only
 until that node restarts, because its configuration file is not modified.
+
+`NodeConfig.given` records the origin of each setting that was set explicitly: a command-line
+option (``--name``), the path of a file (which contains a ``/``), or an environment variable.
 """
 
 from __future__ import annotations
@@ -79,6 +82,10 @@ class RunningConfig:
         return Config(self._config.name, [self._setting_in_force(name) for name in SETTINGS])
 
     def _set(self, changes: list[tuple[str, str]]) -> Config:
+        """Apply pairs of a setting's name and its new value as text, and return the changed rows.
+
+        Nothing is applied if a value is invalid, or would cause a new warning about the settings.
+        """
         values: dict[str, Any] = {}
         for name, text in changes:
             if name in values:
@@ -90,6 +97,7 @@ class RunningConfig:
                 "security.mode is required, and goes to off by way of optional: first set that on"
                 " every node, else this one loses the others"
             )
+        # Clear the origins for the check, so that an error does not blame a file or an option.
         given = {**self._config.given, **dict.fromkeys(values, "")}
         changed = with_values(self._config, {**values, "given": given}).checked()
         if wrong := [why for why in changed.warnings() if why not in self._config.warnings()]:
@@ -124,20 +132,21 @@ class RunningConfig:
         except InvalidRequest as error:
             raise InvalidRequest(f"{name}: {error.message}") from None
         change = SETTINGS[name].change
-        if change.since:
+        if change.since:  # This names the event that has fixed the setting for good.
             raise WrongState(f"{name} holds since {change.since}")
         if change.when != "now":
             raise WrongState(f"{name} needs a restart: {self._how_to_persist(name, value)}")
         return value
 
     def _setting_in_force(self, name: str) -> SettingInForce:
+        """Describe the value that a setting has now, and its origin. A secret is hidden."""
         setting = SETTINGS[name]
         value = value_of(self._config, name)
         set_by = self._config.given.get(name, "")
-        held = self._in_force().get(name, value)
-        if held != value:
-            value = held
-            if setting.change.since:
+        actual = self._in_force().get(name, value)
+        if actual != value:
+            value = actual
+            if setting.change.since:  # The cluster has fixed the value at some earlier time.
                 set_by = "cluster"
         if value and is_secret(name):
             value = "(hidden)"
@@ -151,12 +160,14 @@ class RunningConfig:
         if value is None:  # Neither a file nor an environment variable can express None.
             where = f"take {name} out of" if "/" in origin else "start the node without"
             return f"{where} {origin or name}"
+        # If the setting came from an option or an environment variable, change it there.
         if origin.startswith("--"):
             return f"start the node with {origin} {_plain(value)}"
         if origin and "/" not in origin:
             return f"set {origin}={_plain(value)}"
-        if not given.get("data_dir"):
+        if not given.get("data_dir"):  # A program has started the node.
             return f"pass {name.partition('.')[0]} to open_node"
+        # Prefer the setting's own file, and then a file from which any other setting came.
         file = origin or next((path for path in given.values() if "/" in path), None)
         if file is None:
             return f"set {variable_of(name)}={_plain(value)} in the node's environment"

@@ -79,6 +79,7 @@ class Draining:
             self.is_drained = True
             log.info("node drained", node=self._view().name_of(self._view().me))
             await self._on_drained()
+        # Wait briefly while hints are still being delivered.
         with trio.move_on_after(PROGRESS_S):
             while self._remaining_hints()[0]:  # noqa: ASYNC110  Deliveries have no event for it.
                 await trio.sleep(POLL_S)
@@ -86,6 +87,7 @@ class Draining:
         return Drained(was_drained, delivering, left)
 
     async def _check(self, *, is_forced: bool) -> None:
+        """Raise `WrongState` if the cluster cannot spare this node, unless ``is_forced`` is set."""
         # Set this before the check, so that two nodes that drain concurrently see each other.
         self.is_asked = True
         try:
@@ -97,10 +99,15 @@ class Draining:
                     f"{view.name_of(view.me)} is not drained: {reason}. --force drains it even so"
                 )
         except BaseException:
+            # Clear the flag, unless a concurrent request has drained the node.
             self.is_asked = self.is_drained
             raise
 
     async def _why_needed(self, view: ClusterView) -> str:
+        """Return the reason why the cluster cannot spare this node, or "" if it can.
+
+        The members' stats are checked first. Only then do the members probe their disks and links.
+        """
         stats = await self._stats(view)
         if reason := why_needed(view, stats, []):
             return reason
@@ -123,6 +130,7 @@ class Draining:
         others = [kept for kept in found.kept if kept.target not in down]
         count = sum(kept.hints for kept in others)
         now_s = trio.current_time()
+        # Restart the stall timer after progress, or if the hints were last counted long ago.
         if count != self._delivering or now_s - self._counted_at_s >= STALLED_S:
             self._delivering = count
             self._changed_at_s = now_s
@@ -130,6 +138,7 @@ class Draining:
         if now_s - self._changed_at_s >= STALLED_S:
             undeliverable += [HintsLeft(kept.target, kept.hints, "takes none") for kept in others]
             return 0, undeliverable
+        # After a start, this node may still be counting its hints. That counts as one more hint.
         return count + len(found.counting), undeliverable
 
 
@@ -146,26 +155,29 @@ def why_needed(
         for node in view.local_nodes
         if node != view.me and (why := _why_unavailable(view.nodes[node], stats.get(node)))
     }
-    left = view.local_nodes.keys() - unavailable.keys() - {view.me}
-    unfit = unfit_nodes(vitals, {view.name_of(node) for node in left})
-    unavailable |= {node: why for node in left if (why := unfit.get(view.name_of(node), ""))}
-    left -= unavailable.keys()
+    remaining = view.local_nodes.keys() - unavailable.keys() - {view.me}
+    unfit = unfit_nodes(vitals, {view.name_of(node) for node in remaining})
+    unavailable |= {node: why for node in remaining if (why := unfit.get(view.name_of(node), ""))}
+    remaining -= unavailable.keys()
     lists = [each.primaries for each in view.placement.preference_lists]
     own_lists = [primaries for primaries in lists if view.me in primaries]
     if not own_lists:
         return ""
     # Count the partitions in which the nodes that are left are no majority.
-    short = sum(len(left.intersection(each)) <= len(each) // 2 for each in own_lists)
+    short = sum(len(remaining.intersection(each)) <= len(each) // 2 for each in own_lists)
     names = ", ".join(sorted(f"{view.name_of(node)} {why}" for node, why in unavailable.items()))
-    since = f", since {names}" if names else ""
+    because = f", since {names}" if names else ""
     if short:
-        return f"{short} of {len(lists)} partitions would have too few replicas for a quorum{since}"
-    primaries_left = min(len(left.intersection(primaries)) for primaries in own_lists)
-    owners_left = len(left.intersection(view.ring.nodes))
+        return (
+            f"{short} of {len(lists)} partitions would have too few replicas for a quorum{because}"
+        )
+    # A bucket may ask for more than a majority, so check each bucket's own quorums too.
+    primaries_left = min(len(remaining.intersection(primaries)) for primaries in own_lists)
+    owners_left = len(remaining.intersection(view.ring.nodes))
     for entry in view.buckets.entries:
         quorum = _unmet_quorum(entry, len(own_lists[0]), owners_left, primaries_left)
         if quorum:
-            return f"requests to bucket {entry.bucket} would fail, which has {quorum}{since}"
+            return f"requests to bucket {entry.bucket} would fail, which has {quorum}{because}"
     return ""
 
 
@@ -186,6 +198,7 @@ def _unmet_quorum(entry: BucketEntry, replicas: int, owners_left: int, primaries
     numbers = {ALL: replicas, MAJORITY: replicas // 2 + 1, EVERYWHERE: replicas // 2 + 1}
     for name in ("r", "w", "dw", "pr", "pw"):
         value = getattr(entry.properties, name)
+        # Only primaries count for PR and PW. Any token owner can stand in for the others.
         available = primaries_left if name in ("pr", "pw") else owners_left
         if numbers.get(value, value) > available:
             return f"{name}={'all' if value == ALL else value}"

@@ -40,7 +40,7 @@ async def explain(
 
     async def ask_one(node: bytes) -> None:
         request = ReplicaGets([ReplicaGet(partition, key, ANY_PLACEMENT)])
-        answer: ReplicaRecord | DynamoError | None
+        answer: ReplicaRecord | DynamoError | None  # None stands for a damaged record.
         try:
             found = await ask(peers, view, node, request, wait_s=ANSWER_S)
             answer = found.records[0]
@@ -55,6 +55,7 @@ async def explain(
                     undecided.append(view.name_of(node))
 
     await fan_out(ask_one, list(view.local_nodes))
+    # List each node once: first the primaries, then the fallbacks, and then the others.
     order = dict.fromkeys([*primaries, *fallbacks, *view.local_nodes])
     newest = max(strong_records, key=lambda record: record.vector.number, default=Record())
     coordinator = ""
@@ -70,6 +71,7 @@ async def explain(
         coordinator,
         sorted(undecided),
         _holder_in(newest, now_ms) if key.startswith(LOCK_PREFIX) else "",
+        # Whether an unfinished transaction holds the key.
         any(isinstance(each, Intent) for each in entries_in(newest)),
     )
 
@@ -85,9 +87,11 @@ async def _has_proposal(
 ) -> bool:
     """Return whether ``node`` has accepted a Paxos proposal for the key whose outcome is
     unknown."""
+    # A page of proposals begins after `start`, so start a little before the key.
     start: bytes | None = key[:-1]
     while start is not None and start < key:
-        request = AskPromise(partition, ANY_PLACEMENT, 0, view.me, start)
+        # With ballot 0, the node promises nothing, and only lists its proposals.
+        request = AskPromise(partition, ANY_PLACEMENT, ballot=0, node=view.me, start=start)
         page = await ask(peers, view, node, request, wait_s=ANSWER_S)
         if any(held == key for held, _ in page.proposals):
             return True
@@ -102,6 +106,7 @@ def _holding(
     answer: ReplicaRecord | DynamoError | None,
     now_ms: int,
 ) -> Holding:
+    """Summarize the data that ``node`` has for the key. ``answer`` is None for a damaged record."""
     role = "fallback" if node in view.ring.owners else "other"
     if view.is_primary(partition, node):
         role = "primary"
@@ -109,7 +114,17 @@ def _holding(
     state = view.nodes[node].state
     if not isinstance(answer, ReplicaRecord):
         why = "a damaged record" if answer is None else answer.message
-        return Holding(name, role, state, why, False, [], 0, False, [])
+        return Holding(
+            name,
+            role,
+            state,
+            answer=why,
+            complete=False,
+            dots=[],
+            siblings=0,
+            tombstone=False,
+            hinted_for=[],
+        )
     record = Record() if answer.record is None else decode_record(answer.record)
     if answer.record is None:
         held = "nothing"
@@ -121,10 +136,10 @@ def _holding(
         name,
         role,
         state,
-        held,
-        answer.complete,
-        [f"{s.dot.boot:016x}.{s.dot.life}:{s.dot.counter}" for s in record.siblings],
-        len(record.siblings),
-        bool(record.siblings) and not any(s.is_value_at(now_ms) for s in record.siblings),
-        [view.name_of(target) for target in answer.hinted_for],
+        answer=held,
+        complete=answer.complete,
+        dots=[f"{s.dot.boot:016x}.{s.dot.life}:{s.dot.counter}" for s in record.siblings],
+        siblings=len(record.siblings),
+        tombstone=bool(record.siblings) and not any(s.is_value_at(now_ms) for s in record.siblings),
+        hinted_for=[view.name_of(target) for target in answer.hinted_for],
     )

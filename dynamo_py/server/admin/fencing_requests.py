@@ -8,6 +8,10 @@ promise by a majority gives a lower bound on all later tokens.
 Each node is first asked about many partitions together. The partitions that then lack a majority
 get an ordinary `AskPromise` each, so that nodes of release 0.3 can take part. A node that joins
 later inherits the raised promise like any other promise.
+
+Ballot 0 only reads the promises, and changes nothing. The *home* is the region that decides strong
+buckets, and its *term* increases whenever the home moves. A *bitmap* is an integer with one bit for
+each partition, and an *arc* is a range of consecutive partitions.
 """
 
 from __future__ import annotations
@@ -111,8 +115,9 @@ class FencingRequests:
             has_sent = True
             needed = majority(placement.ring.replicas_in_force)
             highest, counted = await self._ask_arcs(view, placement, ballot)
+            # A partition is finished if a majority of its primaries has answered for it.
             left &= ~in_at_least(needed, counted.values())
-            if ballot:
+            if ballot:  # Remember the nodes that have promised, for `_confirm`.
                 for node, partitions in counted.items():
                     for at in members_of(partitions & ~left):
                         promised.setdefault(at, _Promises({}, needed)).ballots[node] = ballot
@@ -137,12 +142,18 @@ class FencingRequests:
     async def _ask_arcs(
         self, view: ClusterView, placement: Placement, ballot: int
     ) -> tuple[int, dict[bytes, int]]:
-        """Return the highest promise, and a bitmap of the partitions for which each node counts."""
+        """Ask each node that is up to promise ``ballot`` in all of its partitions.
+
+        Returns the highest promise, and for each node a bitmap of the partitions in which it is in
+        sync and has promised. A node that fails keeps the partitions of its earlier replies.
+        """
         counted = dict.fromkeys(filter(view.is_up, placement.bitmaps), 0)
         highest = 0
         width = placement.partitions
         ring = placement.ring_digest
         if ballot:
+            # A promise is a write, so limit the range of one request. A node is a primary of about
+            # N / nodes of the partitions in a range.
             width = RAISED_PARTITIONS * len(placement.bitmaps) // placement.ring.replicas_in_force
 
         async def ask(node: bytes) -> None:
@@ -152,6 +163,7 @@ class FencingRequests:
                     asked = AskPromises(first, first + width, ring, ballot)
                     reply = await send(self._peers, view, node, asked, wait_s=ANSWER_S).wait()
                     term = view.regions.home_state.term
+                    # Ignore a node that knows of a later move of the home than this node does.
                     if isinstance(reply, ArcPromises) and reply.home.term <= term:
                         own = placement.bitmaps[node] & bitmap_of(range(first, asked.stop))
                         counted[node] |= own & ~decode_bitmap(reply.lacking)
@@ -176,6 +188,7 @@ class FencingRequests:
             placement.digest(partition),
             ballot,
             NO_COORDINATOR,
+            # The reply lists the proposals after this key, and a mere read needs none of them.
             b"" if ballot else _AFTER_ALL_KEYS,
             is_established=True,
         )
@@ -188,7 +201,9 @@ class FencingRequests:
         for node, reply in replies.items():
             with suppress(DynamoError):
                 answer = await reply.wait()
-                # A replica that is bootstrapping may not know the earlier promises yet.
+                # `OtherBallot` reports a higher promise, which serves as well. A replica that is
+                # bootstrapping (not `complete`) may not know the earlier promises yet, and a higher
+                # term means that the home has moved.
                 if isinstance(answer, OtherBallot) or (
                     isinstance(answer, Promised)
                     and answer.complete
@@ -211,9 +226,13 @@ class FencingRequests:
         return _Promises(promised, needed)
 
     async def _is_damaged(self, view: ClusterView, partition: int) -> bool:
-        """Return whether a partition's only replica reports a loss, which `Promised` cannot."""
+        """Return whether a partition's only replica has lost records through damage.
+
+        `Promised` cannot report a loss, but a `Page` can. So this requests an empty page.
+        """
         [node] = view.route(partition).primaries
-        asked = GetPage(partition, view.placement.digest(partition), b"", _AFTER_ALL_KEYS, 1, True)
+        digest = view.placement.digest(partition)
+        asked = GetPage(partition, digest, prefix=b"", start=_AFTER_ALL_KEYS, limit=1, bare=True)
         try:
             page = await send(self._peers, view, node, asked, wait_s=ANSWER_S).wait()
         except DynamoError as error:
@@ -222,7 +241,11 @@ class FencingRequests:
 
 
 async def _confirm(roll_call: RollCall, promised: dict[int, _Promises]) -> None:
-    """Raise `QuorumNotMet` unless a majority of each partition still has its promise."""
+    """Raise `QuorumNotMet` unless a majority of each partition still has its promise.
+
+    The roll call asks each node once more, to rule out that it has restarted or found damage since
+    it promised.
+    """
     await roll_call.take({n for each in promised.values() for n in each.ballots}, wait_s=ANSWER_S)
     for partition, (ballots, needed) in promised.items():
         if len(roll_call.holders(ballots, partition)) < needed:

@@ -1,4 +1,9 @@
-"""Handles requests to count the keys in buckets, by asking one replica of each partition."""
+"""Handles requests to count the keys in buckets, by asking one replica of each partition.
+
+A request may cover an *arc*: its own partition and up to ``further`` following ones. Each node then
+counts its *share* of the arc. Sets of partitions are bitmaps, in which bit n stands for partition
+n. In a message, the bitmap is shifted so that bit 0 stands for the arc's first partition.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ class KeyCounting:
         is_arc = further and not view.members_known_to_lack(LEVEL_WITH_ARCS)
         if is_arc and (page := await self._arc(view, asked)):
             return page
+        # Otherwise, count only the first partition.
         asked = msgspec.structs.replace(asked, further=0)
         failure: DynamoError | None = None
         for node in _in_order(view, view.route(asked.partition).nearest_first):
@@ -59,15 +65,19 @@ class KeyCounting:
         return KeyCounts([], None, complete=False)
 
     async def _arc(self, view: ClusterView, asked: CountKeys) -> KeyCounts | None:
-        """Count several partitions, or return None if the first one has to be counted alone."""
+        """Count several partitions, or return None if the first one has to be counted alone.
+
+        Each round gives every uncounted partition to a primary that has not been asked for it yet.
+        The result ends before the first partition that no reply has covered.
+        """
         first = asked.partition
         stop = asked.partition + 1 + asked.further
-        left = bitmap_of(range(first, stop))
+        uncounted = bitmap_of(range(first, stop))
         replies: list[ShareCounts] = []
         nodes = [*view.route(first).nearest_first, *view.ring.nodes]
         # For each node, a bitmap of the partitions for which it has not been asked yet.
-        usable = dict.fromkeys(_in_order(view, nodes), left)
-        while shares := _shares(view, usable, left & bitmap_of(range(stop))):
+        usable = dict.fromkeys(_in_order(view, nodes), uncounted)
+        while shares := _shares(view, usable, uncounted & bitmap_of(range(stop))):
             sent = {}
             for node, share in shares.items():
                 usable[node] &= ~share
@@ -80,10 +90,11 @@ class KeyCounting:
                     del usable[node]
                     continue
                 unfit = decode_bitmap(reply.unfit) << first
-                left &= ~shares[node] | unfit  # Another primary has to count the unfit partitions.
+                # The node has no replica in sync of these partitions, so they stay uncounted.
+                uncounted &= ~shares[node] | unfit
                 stop = min(stop, reply.stop)
                 replies.append(reply)
-        stop = min(stop, lowest_of(left, stop))
+        stop = min(stop, lowest_of(uncounted, stop))
         return _added_up(replies, range(first, stop)) if stop > first else None
 
 
@@ -103,6 +114,7 @@ def _shares(view: ClusterView, usable: dict[bytes, int], left: int) -> dict[byte
 
 
 def _added_up(replies: list[ShareCounts], arc: range) -> KeyCounts:
+    """Add up each bucket's counts over the partitions in ``arc``, and ignore later partitions."""
     totals: dict[str, BucketKeys] = {}
     for reply in replies:
         for partition, bucket, keys, size_bytes in reply.counts:

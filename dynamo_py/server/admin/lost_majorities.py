@@ -28,9 +28,13 @@ def lost_majorities(
 def _in_region(
     view: ClusterView, stats: Mapping[bytes, NodeFacts | None], region: str
 ) -> Iterator[LostMajority]:
+    """Yield the entries of `lost_majorities` for one region."""
     placement = view.placement_in(region)
     nodes = view.nodes_in(region)
+    # For each partition, the primaries that are down, removed or not in sync.
     absent: defaultdict[int, list[bytes]] = defaultdict(list)
+    # For each such primary, the names of the members that must come back before it can count: the
+    # primary itself if it is down, or the members from which it has to bootstrap.
     down_for: dict[bytes, Collection[str]] = {}
     for node in nodes.keys() | placement.ring.nodes:
         facts = stats.get(node)
@@ -42,7 +46,7 @@ def _in_region(
             down_for[node] = [nodes[node].name]
         elif facts is not None and (facts.starting or facts.out_of_sync):
             partitions = placement.partitions_of(node)
-            if not facts.starting:
+            if not facts.starting:  # No replica of a starting node counts.
                 partitions &= frozenset(members_of(decode_bitmap(facts.out_of_sync)))
             refills = (job for job in facts.jobs if job.kind == "refill")
             down_for[node] = [name for job in refills for name in job.waits_for]

@@ -130,6 +130,8 @@ class MemberRequests:
         `ALONE_AFTER_S`. With neighbourhoods, it may need more of them than a majority.
         """
         view = self._membership.view
+        # Sponsors are the neighbours that must vouch for a starting node. A member that is down may
+        # be one of them, even if a majority is up.
         may_lack_sponsors = view.members.has_neighbourhoods and view.local_nodes.keys() - view.up
         is_stuck = not self._is_majority_up(view.region) or (
             may_lack_sponsors and _is_forced_removal(message)
@@ -142,6 +144,7 @@ class MemberRequests:
                 " with --force"
             )
         members = self._membership.state.members
+        # `other` is the node that is to replace the removed node.
         if isinstance(message, ChangeMember) and message.other and not members.named(message.other):
             raise WrongState(
                 f"{message.other} is no member, and none can join while most do not answer: remove"
@@ -175,7 +178,7 @@ class MemberRequests:
             plan = await self._plan_in(view, region.id, view.members, asked.replicas, is_sized=True)
         except DynamoError as error:
             raise (after_earlier_step(error) if is_change else error) from None
-        waits = []
+        waits = []  # The reasons why the change of N cannot proceed yet.
         if is_changing(region):
             waits = list(obstacles(view, region, stats))
         elif asked.replicas != region.current.replicas:
@@ -195,6 +198,7 @@ class MemberRequests:
     # --- changes ------------------------------------------------------------------------------
 
     async def _change(self, asked: ChangeMember) -> Changed:
+        """Stage one change of a member, or apply it immediately. A repeated request succeeds."""
         change = _change_of(asked)
         members = self._membership.state.members
         # Joining an existing member is not an error, because a node started without `--stage` joins
@@ -208,6 +212,7 @@ class MemberRequests:
             raise self._unknown_joiner(change.node)
         entries = changes.stage(members, change)
         if asked.is_staged:
+            # Check the members as they would be once all staged changes are committed.
             after = changes.after_commit(members.merged(entries))
         else:
             entries = changes.commit(entries)
@@ -226,20 +231,23 @@ class MemberRequests:
         return await self._decide(entries)
 
     async def _decide(self, entries: list[MemberEntry]) -> Changed:
+        """Store and announce changed member entries, and return a description with any warnings."""
         state = self._membership.state
         if not entries:
             return self._changed([])
         removed = [entry.node for entry in entries if entry.state == REMOVED]
-        may_tear = may_tear_transactions(self._membership.view, removed)
+        # A removal can lose some of a transaction's writes, and keep the others.
+        may_half_apply = may_tear_transactions(self._membership.view, removed)
         before = state.members
         purge_warnings = _purge_warnings(self._membership.view, removed)
         await state.decide(members=entries)
         done = changes.differences(before, state.members)
-        if may_tear:
+        if may_half_apply:
             done.append(sentences.other(HALF_APPLIED_WARNING))
         done += map(sentences.other, purge_warnings)
         log.info("members changed", done="; ".join(each.text for each in done))
         is_large = self._membership.is_large
+        # A large cluster gets only the changed entries instead of the whole state.
         await self._announce(state.member_message(entries) if is_large else state.message())
         return self._changed(done)
 
@@ -264,12 +272,17 @@ class MemberRequests:
     async def _refuse_unsafe(
         self, before: MemberMap, after: MemberMap, *, is_forced: bool, is_commit: bool = True
     ) -> None:
+        """Raise `WrongState` if changing the members from ``before`` to ``after`` is unsafe.
+
+        ``is_forced`` skips only the checks for possible data loss in `changes.refuse_unsafe`.
+        ``is_commit`` is false if the change is only being staged.
+        """
         view = self._membership.view
         for region in changes.changed_regions(before, after):
             entry = before.regions[region]
-            was = before.in_region(region)
-            then = after.in_region(region)
-            changes.refuse_no_holders(then, entry.name if view.remote else "")
+            region_before = before.in_region(region)
+            region_after = after.in_region(region)
+            changes.refuse_no_holders(region_after, entry.name if view.remote else "")
             if region != view.region and not view.is_reachable(region):
                 # Its nodes may be serving, and may be removing their other members right now.
                 raise WrongState(
@@ -277,16 +290,17 @@ class MemberRequests:
                     " `dyn-cli region remove --force` if the whole region is lost"
                 )
             if not self._is_majority_up(region):
-                changes.refuse_survivors(was, then, view.is_up)
+                changes.refuse_survivors(region_before, region_after, view.is_up)
             if not is_forced:
                 changes.refuse_unsafe(
-                    was,
-                    then,
+                    region_before,
+                    region_after,
                     replicas=entry.current.replicas,
                     target_replicas=entry.target.replicas,
                     status=await self._status(region, after),
                     is_commit=is_commit,
                 )
+        # The checks have waited for other nodes, and are valid only for the same members.
         if self._membership.state.members.entries != before.entries:
             raise WrongState("the members have changed just now: check them, and try again")
 
@@ -296,6 +310,10 @@ class MemberRequests:
         return await ask_members(self._peers, view, nodes, GetNodeFacts())
 
     async def _status(self, region: str, after: MemberMap) -> dict[bytes, MemberStatus]:
+        """Return whether each member of a region is up, and how many of its replicas bootstrap.
+
+        That number is None if it is unknown. ``after`` has the members after the planned change.
+        """
         view = self._membership.view
         nodes = view.nodes_in(region)
         placement = view.placement_in(region)
@@ -304,8 +322,9 @@ class MemberRequests:
         stats = await self._stats(region) if removed or not is_large else {}
         incomplete = {node: facts.incomplete for node, facts in stats.items()}
         if is_large:
-            # Some member is always down. It matters only if it shares data with a removed member.
-            # The holders include former primaries, from which it may still have to bootstrap.
+            # In a large cluster, some member is always down. Treat it as in sync unless a removed
+            # member holds one of its partitions. The holders include former primaries, from which
+            # the member that is down may still have to bootstrap.
             for node in nodes.keys() - view.up:
                 if all(view.holders(p).isdisjoint(removed) for p in placement.partitions_of(node)):
                     incomplete[node] = 0
@@ -361,6 +380,7 @@ class MemberRequests:
     async def _target(
         self, owners: tuple[bytes, ...], members: MemberMap, replicas: int
     ) -> tuple[bytes, ...]:
+        """Return the token owners that the claim algorithm would choose for these ``members``."""
         claimants = changes.claimants(members)
         if not any(claimant.weight for claimant in claimants.values()):
             return owners
@@ -372,7 +392,9 @@ class MemberRequests:
         return tuple(await self._offload(claim))
 
     async def _problem(self, members: MemberMap, after: MemberMap) -> str:
+        """Return the reason why a commit would be rejected now, or "" if it would succeed."""
         try:
+            # `after is members` means that nothing is staged.
             await self._refuse_unsafe(members, after, is_forced=after is members)
         except WrongState as error:
             return error.message
@@ -391,6 +413,7 @@ class MemberRequests:
                 silent = sorted(seen.name for seen in nodes.values() if seen.node not in found)
                 for each in chain.from_iterable(answer.sizes for answer in found.values()):
                     sizes[each.partition] = max(sizes.get(each.partition, 0), each.bytes)
+                # A node omits the sizes that it is still computing, so ask until all are known.
                 if len(sizes) == view.ring.partitions or not found:
                     break
                 await trio.sleep(SIZES_RETRY_S)
@@ -401,6 +424,7 @@ def _purge_warnings(view: ClusterView, removed: list[bytes]) -> list[str]:
     """Warn if members are down that have to confirm a removal before purging can continue."""
     if not view.members.has_neighbourhoods:
         return []
+    # Removing a node that was only staged to join needs no warning.
     was_member = any(n in view.nodes and view.nodes[n].membership != JOINING for n in removed)
     down = sorted(map(view.name_of, view.nodes.keys() - view.up - set(removed)))
     if not (was_member and down):

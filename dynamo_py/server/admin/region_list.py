@@ -33,6 +33,7 @@ async def list_regions(peers: PeerAsking, view: ClusterView, asked: GetRegions) 
         undelivered[target].append(why)
 
     async with trio.open_nursery() as nursery:
+        # On request, also check that each region has the other regions' writes up to `until_s`.
         if asked.compare_ms is not None:
             for source, target in permutations(view.regions.present, 2):
                 nursery.start_soon(compare, source.id, target.id)
@@ -55,6 +56,11 @@ async def list_other_regions(peers: PeerAsking, view: ClusterView) -> RegionLags
 def _other_region(
     view: ClusterView, entry: RegionEntry, reports: Mapping[bytes, RegionReport]
 ) -> OtherRegion:
+    """Return the lag of this node's region behind the region ``entry``.
+
+    ``lags_ms[region]`` in a node's report is the age of the oldest write that the node has yet to
+    deliver to that region.
+    """
     replicas = lowest_count(view, entry)
     nodes = view.nodes_in(entry.id).keys()
     if entry.state == FILLING:
@@ -63,6 +69,7 @@ def _other_region(
     if is_reachable:
         lags_ms = [reports[node].lags_ms.get(view.region, 0) for node in nodes & reports.keys()]
     else:
+        # Its nodes cannot report, so estimate the lag from the opposite direction.
         lags_ms = [each.lags_ms.get(entry.id, 0) for each in reports.values()]
     # The other primaries take over a failed node's backlog, but only a majority has every write.
     has_reported = nodes & view.up <= reports.keys() and all(
@@ -88,6 +95,11 @@ def _region(
     reports: Mapping[bytes, RegionReport],
     undelivered: list[str],
 ) -> Region:
+    """Return one region's row of the list, with its lag and the reasons why it has not settled.
+
+    ``undelivered`` has, for each compared region, the reason why its writes may be missing here, or
+    "".
+    """
     nodes = sorted(view.nodes_in(entry.id).values(), key=lambda seen: seen.name)
     # A region that cannot be reached may have accepted writes since it was last seen.
     unreachable = [region for region in view.remote if not view.is_reachable(region)]

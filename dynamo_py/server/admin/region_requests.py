@@ -1,4 +1,9 @@
-"""Handles the requests that add and remove regions. `dynamo_py.regions.lifecycle` finishes them."""
+"""Handles the requests that add and remove regions. `dynamo_py.regions.lifecycle` finishes them.
+
+The *home* is the region that decides strong buckets and locks. ``regions.deciding`` is the current
+home, and ``regions.next_home`` is the home after any pending move. Each change returns lines for
+the operator, and no lines if there was nothing to do.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +99,7 @@ class RegionRequests:
         return Changed(done, [], [sentences.other(line) for line in done])
 
     async def _set_home(self, asked: SetHome) -> list[str]:
+        """Start to move the home to the named region."""
         view = self._membership.view
         regions = view.regions
         entry = view.regions.require(asked.name)
@@ -115,6 +121,7 @@ class RegionRequests:
         return [f"region {entry.name} {verb} the home of strong buckets"]
 
     async def _add(self, asked: AddRegion) -> list[str]:
+        """Add a region whose first members are the nodes that are already waiting for it."""
         state = self._membership.state
         view = self._membership.view
         if existing := view.regions.named(asked.name):
@@ -128,13 +135,15 @@ class RegionRequests:
         await self._check_reachable(joins)
         entry = view.regions.new_entry(asked.name, replicas)
         members = [member_entry(view.members, join, entry.id) for join in joins]
+        # Give all tokens to one node, and let the claim algorithm spread them over all of them.
         start = (joins[0].node,) * state.partitions
         among = claimants(MemberMap(members))
         owners = await self._offload(partial(ring.claim, start, among, replicas))
         if state.members is not view.members or state.placement.unspread_partitions:
             text = "the members are changing: run `dyn-cli cluster wait`, and try again"
             raise with_cause(WrongState(text), Cause.MEMBERS_CHANGING)
-        # The rule for zones is the same in all regions. Switching now moves no replica.
+        # All regions must use the same rule for spreading replicas over zones. The check above has
+        # shown that switching to the newer rule now moves no replica.
         await state.spread_over_zones()
         tokens = [TableEntry(token, 0, 1, owner) for token, owner in enumerate(owners)]
         await state.decide(tokens, members, regions=[entry], region=entry.id)
@@ -167,14 +176,16 @@ class RegionRequests:
             )
 
     async def _remove(self, asked: RemoveRegion) -> list[str]:
+        """Start to remove a region once the others have its data, or immediately with ``force``."""
         state = self._membership.state
         view = self._membership.view
         name = asked.name
         regions = view.regions
-        if regions.uses_of(name) and not regions.named(name):
+        if regions.uses_of(name) and not regions.named(name):  # It has already been removed.
             return []
         entry = regions.require(name)
         others = [each for each in regions.present if each is not entry]
+        # If no active region would remain, the regions that are leaving have to stay.
         reopened = _reopened(others) if asked.force else []
         if not (reopened or any(regions.is_open(each.id) for each in others)):
             raise WrongState(f"{name} is the last region that has all data, and cannot be removed")
@@ -211,6 +222,7 @@ class RegionRequests:
     async def _remove_by_force(
         self, view: ClusterView, entry: RegionEntry, reopened: list[RegionEntry]
     ) -> list[str]:
+        """Remove a lost region without its data. ``reopened`` are leaving regions that now stay."""
         if entry.id == view.region:
             raise WrongState(
                 f"this node belongs to {entry.name}, and --force is for a lost region: connect to a"
@@ -244,7 +256,7 @@ def _check_repeated(entry: RegionEntry, asked: AddRegion) -> None:
     """Raise `WrongState` unless the existing region is the result that ``asked`` would have."""
     if entry.state == LEAVING:
         raise WrongState(f"region {entry.name} is being removed: add it again after it has left")
-    if asked.replicas not in (0, entry.target.replicas):
+    if asked.replicas not in (0, entry.target.replicas):  # 0 means that no N was given.
         raise WrongState(
             f"region {entry.name} already exists, with {entry.target.replicas} replicas: change"
             f" that with `dyn-cli cluster replicas {asked.replicas} --region {entry.name}`"
@@ -264,7 +276,7 @@ def _founders(
 ) -> list[Join]:
     """Return the first members of a new region. Raises `WrongState` if they are not suitable."""
     joins = waiting.get(name, [])
-    holders = [join for join in joins if join.weight]
+    holders = [join for join in joins if join.weight]  # A node of weight 0 stores no replicas.
     if len(holders) < replicas:
         others = "".join(
             f"; {_names(its)} asked for {other!r}"

@@ -79,8 +79,10 @@ class RestoredUsers:
         """The backup's users whose credentials and rights may be restored."""
         stored = known.entries
         self._tokens = {entry.scope for entry in stored if entry.kind == TOKEN}
+        # An entry with an odd version is in effect, and one with an even version is a tombstone.
         given = sum(entry.version % 2 for entry in stored if entry.kind != RESTORED)
         self._free = min(ENTRIES_MAX - given, KEPT_MAX - len(stored))
+        """The number of entries that can be added within the cluster's limits."""
         saved = _current_entries(saved)
         self._digest = sha256(msgspec.msgpack.encode(saved)).hexdigest()[:16]
         self._blocked_reason = self._why_blocked()
@@ -95,6 +97,7 @@ class RestoredUsers:
         self._record_source()
 
     def _why_blocked(self) -> str:
+        """Return the reason why nothing may be added (cases 2 to 4 above), or ""."""
         source = self._source
         if source.is_this_cluster:
             return "removed from this cluster since the backup"
@@ -104,7 +107,7 @@ class RestoredUsers:
             if entry.kind != RESTORED:
                 continue
             ended_ms, _, digest = entry.secret.partition(":")
-            if digest == self._digest:
+            if digest == self._digest:  # The same users are being restored again.
                 continue
             if not source.cluster_id or entry.scope != source.cluster_id.encode():
                 return "users were restored here from a backup of another or an unknown cluster"
@@ -113,15 +116,23 @@ class RestoredUsers:
         return ""
 
     def _restore_user(self, saved: AccessEntry) -> None:
+        """Add a user, or decide whether the cluster's user of that name is the same user."""
         name = saved.user
-        existing = self._known.stored(AccessEntry(name, 0, USER, b"", 0))
+        existing = self._known.stored(
+            AccessEntry(name, user_version=0, kind=USER, scope=b"", version=0)
+        )
         if existing is None:
-            new = AccessEntry(name, 0, USER, b"", self._version, str(self._version))
+            version = self._version
+            # The secret marks the user as added by a restore (case 5 above).
+            new = AccessEntry(
+                name, user_version=0, kind=USER, scope=b"", version=version, secret=str(version)
+            )
             if self._add(new):
                 self._users[name] = new
         elif not self._known.holds(existing):
             self._skip(saved, "removed from this cluster")
         elif existing.version == 1 or existing.secret == str(existing.version):
+            # This is the cluster's first user, or a user that a restore has added.
             self._users[name] = existing
 
     def _restore_part(self, saved: AccessEntry) -> None:
@@ -135,6 +146,7 @@ class RestoredUsers:
         if user is None:
             return  # The outcome for the user already gives the reason.
         new = saved._replace(user_version=user.version, version=self._version)
+        # `stored` also finds a revoked entry, for which `holds` is false.
         if (existing := self._known.stored(new)) is not None:
             if not self._known.holds(existing):
                 self._skip(saved, "withdrawn in this cluster")
@@ -180,6 +192,7 @@ class RestoredUsers:
         if self._blocked_reason:
             return
         secret = f"{source.ended_ms}:{self._digest}"
+        # This entry belongs to no user. It replaces only the entry of a backup that ended earlier.
         new = AccessEntry("", 0, RESTORED, source.cluster_id.encode(), self._version, secret)
         existing = self._known.stored(new)
         if existing is None or source.ended_ms > int(existing.secret.partition(":")[0]):
@@ -195,11 +208,12 @@ def _current_entries(saved: Iterable[AccessEntry]) -> list[AccessEntry]:
 
 
 def _why_invalid(entry: AccessEntry) -> str:
+    """Return the reason why a backup's entry is malformed, or "" if it is valid."""
     kind = entry.kind
     scope = entry.scope
     if kind == USER:
         try:
-            NOBODY.added(entry.user)
+            NOBODY.added(entry.user)  # Adding the name to an empty map validates it.
         except InvalidRequest as error:
             return error.message
     elif kind == PASSWORD:

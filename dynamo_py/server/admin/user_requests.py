@@ -79,6 +79,7 @@ class UserRequests:
         return await self._restore(message.entries, source, is_trial=message.is_trial)
 
     async def _restore(self, saved: list[AccessEntry], source: Source, *, is_trial: bool) -> Access:
+        """Add the entries of a backup that `RestoredUsers` allows. ``is_trial`` is a dry run."""
         control = self._control()
         membership = self._membership
         async with self._lock:
@@ -156,7 +157,7 @@ class UserRequests:
         node.
         """
         try:
-            _entries(self._control().users.now, message, hashed, within)
+            _entries(self._control().users.now, message, hashed, within)  # This stores nothing.
         except WrongState:
             with trio.move_on_after(CATCH_UP_S):
                 await self._membership.fetch_state()
@@ -173,13 +174,18 @@ class UserRequests:
         if message.password:
             return await control.authentication.has_password(name, message.password)
         tokens = [each.scope.hex() for each in known.given(name, TOKEN)]
+        # An add without any credential leaves nothing to compare.
         return message.token.lower() in tokens if message.token else True
 
 
 def _entries(
     known: AccessMap, message: ChangeUser | ChangeGrant, hashed: str, within: Scopes
 ) -> list[AccessEntry]:
-    """Return the access entries that apply ``message``. A retried removal may need none."""
+    """Return the access entries that apply ``message``. A retried removal may need none.
+
+    ``hashed`` is the hash of the new password, or "". ``within`` has the scopes on which the
+    requesting user is an admin.
+    """
     if isinstance(message, ChangeGrant):
         return _grant(known, message, within)
     name = message.user
@@ -223,6 +229,7 @@ def _removal(known: AccessMap, name: str) -> list[AccessEntry]:
 
 
 def _grant(known: AccessMap, message: ChangeGrant, within: Scopes) -> list[AccessEntry]:
+    """Return the entry that grants or withdraws a right. A retried withdrawal may need none."""
     if message.right not in (*RIGHTS, ROLE):
         raise InvalidRequest(f"there is no right {message.right!r}: use {', '.join(RIGHTS)}")
     if not message.is_withdrawn:

@@ -95,6 +95,7 @@ class _Window:
         self, client: Client, commit: Commit, outcome: Message | DynamoError, latency_s: float
     ) -> None:
         """Count a finished commit, once for each of its buckets in the client's load."""
+        # The histogram's steps are logarithmic in microseconds.
         self.commits[int(STEPS_PER_OCTAVE * math.log2(max(1.0, latency_s * 1e6)))] += 1
         parts = commit.parts[:COMMIT_KEYS_MAX]  # A rejected commit may have any number.
         buckets = dict.fromkeys(part.key.partition(SEPARATOR)[0] for part in parts)
@@ -104,7 +105,7 @@ class _Window:
             load.busy_ms += latency_s * 1000 / len(buckets)
         if isinstance(outcome, ConditionFailed):
             self.conflicts += 1
-            if outcome.part is not None:
+            if outcome.part is not None:  # The position of the key whose condition has failed.
                 _count(self.conflict_keys, parts[outcome.part].key)
 
 
@@ -158,6 +159,7 @@ class ActivityMeter:
         self._past.append((gets - gets_before, puts - puts_before))
         self._steps += 1
         self._end_expired_watch()
+        # Once a minute, sample the requests for one interval, and evaluate them at its end.
         if self._steps % SAMPLE_EVERY_STEPS == 0:
             self._watch(PAST_STEP_S + WINDOW_S)
         elif self._steps % SAMPLE_EVERY_STEPS == 1 and self._steps > 1:
@@ -169,6 +171,7 @@ class ActivityMeter:
         seconds = max(1.0, self._monotonic() - windows[0].started_s)
         counts = sum((window.groups for window in windows), Counter[bytes]())
         requests = sum(each.total() for window in windows for each in window.latencies.values())
+        # Only the busiest group is checked for its rate.
         rates = [(group, count / seconds) for group, count in counts.most_common(1)]
         self._groups.update(self._largest_groups(SHOWN_MAX), rates, requests / seconds)
 
@@ -246,6 +249,7 @@ class ActivityMeter:
             load.puts += work.deleted
             load.busy_ms += latency_s * 1000
             load.queued_ms += work.queued_s * 1000
+            # A patient scan, such as a backup's, lets the node run it as background work.
             load.background += isinstance(asked, Scan) and asked.patient
 
     def record_size(self, key: bytes, size_bytes: int) -> None:

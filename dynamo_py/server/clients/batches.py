@@ -7,6 +7,10 @@
 
 A request leaves its batch and continues in a task if it has to wait for something first (see
 `dynamo_py.coordinator.planning`), or if the coordinator has to retry it.
+
+A *job* is one request with its deadline and its way to reply. The jobs of a batch share a *ticket*,
+which registers them as in flight, so that a purge of tombstones can wait for them. A record is
+*cold* if reading it would wait for the disk.
 """
 
 from __future__ import annotations
@@ -97,6 +101,7 @@ class ClientBatches:
                 batch = _WaitingBatch(kind, self._open_jobs.new_ticket(), [])
                 self._collecting[kind] = batch
                 begin = partial(self._begin, batch)
+                # If the event loop cannot call it in its begin phase, a task does.
                 if not self._phases().begin_later(begin):
                     self._tasks.call_soon(begin)
             room = max(1, size_max - len(batch.jobs))
@@ -104,7 +109,7 @@ class ClientBatches:
             jobs = jobs[room:]
             batch.jobs += added
             self._open_jobs.add(batch.ticket, len(added))
-            if len(added) == room:
+            if len(added) == room:  # The batch is full, so later jobs open a new one.
                 del self._collecting[kind]
 
     def _begin(self, batch: _WaitingBatch) -> None:
@@ -116,9 +121,11 @@ class ClientBatches:
         now_s = self._monotonic()
         deadlines = [job.deadline for job in jobs]
         left_s = min(deadlines) - now_s
+        # Check each job only if the longest wait with the earliest deadline would be rejected.
         if left_s <= 0 or after_queue_wait(now_s - jobs[0].started_s, left_s, is_local=False):
             jobs = [job for job in jobs if not self._reject_if_late(job, ticket, now_s)]
             deadlines = [job.deadline for job in jobs]
+        # Now and then, read a few records to find out whether reads reach the disk.
         if len(jobs) >= SMALL_BATCH_MAX and now_s >= self._probe_at_s:
             self._probe_at_s = now_s + PROBE_INTERVAL_S
             first: list[Any] = [job.message for job in jobs[:PROBED_KEYS]]
@@ -132,8 +139,9 @@ class ClientBatches:
     def _defer_cold(self, jobs: list[ClientJob], ticket: SharedTicket) -> list[ClientJob]:
         """Defer the jobs whose records are not in memory, and return the others.
 
-        Jobs that only follow an earlier request for their key form a separate group. Otherwise, a
-        popular key would pass from one group of cold keys to the next forever.
+        A key is *claimed* while an earlier deferred request waits for it. Jobs for claimed keys
+        only have to follow that request, and form a separate group. If they waited with the cold
+        keys, a popular key would pass from one group of cold keys to the next forever.
         """
         prefetch = self._prefetch
         requests: list[Any] = [job.message for job in jobs]
@@ -153,7 +161,11 @@ class ClientBatches:
         return [job for job, each in zip(jobs, requests, strict=True) if each.key not in deferred]
 
     def _resume(self, jobs: list[ClientJob], ticket: SharedTicket, timer: Timer) -> None:
-        """Begin deferred jobs. None is shed for its wait, because that would waste the read."""
+        """Begin deferred jobs, whose records have been loaded.
+
+        Unlike in `_begin`, no job is rejected as overload for having waited long, because that
+        would waste the disk read.
+        """
         timer.cancel()
         now_s = self._monotonic()
         is_serving = self._is_serving()
@@ -168,6 +180,10 @@ class ClientBatches:
             self._coordinate(ready, ticket, max([job.deadline for job in ready]) - now_s)
 
     def _coordinate(self, jobs: list[ClientJob], ticket: SharedTicket, wait_s: float) -> None:
+        """Pass jobs to the coordinator, and continue in tasks the jobs that it cannot batch.
+
+        The coordinator identifies each job by its position in ``jobs``.
+        """
         unanswered = dict(enumerate(jobs))
         answer = partial(self._answer, unanswered, ticket)
         requests: list[Any] = [job.message for job in jobs]
@@ -211,6 +227,7 @@ class ClientBatches:
             if job is None:
                 continue
             if isinstance(outcome, Retry):
+                # A put with an unknown outcome may be stored already, which its retry must know.
                 job.was_started = outcome.outcome == "unknown" and isinstance(job.message, Put)
                 self._tasks.resume(job, ticket)
             else:

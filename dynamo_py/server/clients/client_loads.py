@@ -49,6 +49,7 @@ class ClientLoads:
     def of(self, client: Client, prefix: bytes) -> LoadCounters:
         """Return the client's figures for the bucket of a routing key or of a scan's prefix."""
         bucket, separator, _ = prefix[: BUCKET_BYTES_MAX + 1].partition(SEPARATOR)
+        # A prefix without a separator names no single bucket.
         entry = (client, bucket if separator else b"")
         load = self.by_bucket.get(entry)
         if load is None:
@@ -73,6 +74,7 @@ def busiest_clients(windows: Iterable[ClientLoads], count: int) -> list[ClientLo
             parts[entry].append(msgspec.structs.astuple(load))
     found = []
     for ((user, host), bucket), loads in parts.items():
+        # Add up each counter over the windows.
         sums = (round(sum(column)) for column in zip(*loads, strict=True))
         found.append(ClientLoad(user, host, bucket.decode(errors="replace"), *sums))
     found.sort(key=lambda each: -each.busy_ms)

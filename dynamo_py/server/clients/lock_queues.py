@@ -62,6 +62,7 @@ class LockQueues:
         }
 
     def _evict(self, now_s: float) -> None:
+        """Drop the waiters that have stopped polling, and any beyond `WAITERS_MAX`."""
         while self._waiters:
             (key, waiter), oldest = next(iter(self._waiters.items()))
             if now_s - oldest.polled_s <= SILENCE_S_MAX and len(self._waiters) <= WAITERS_MAX:

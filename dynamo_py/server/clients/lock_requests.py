@@ -46,6 +46,7 @@ class LockRequests:
 
         The request is a `Get` instead if other clients have waited longer for the lock.
         """
+        # A claim is the value that names a lock's holder. Other puts do not queue.
         claim = decode_claim(put.value)
         if claim is None:
             return put, on_reply
@@ -54,7 +55,7 @@ class LockRequests:
         def answer(reply: Message | DynamoError) -> None:
             if isinstance(reply, Stored):
                 self._queues.remove(put.key, claim.id)
-            elif isinstance(reply, Fetched):
+            elif isinstance(reply, Fetched):  # The put was replaced by a get, so it has failed.
                 reply = ConditionFailed(
                     "other clients have waited longer for this lock: try again",
                     record=b64encode(reply.record or b"").decode(),
@@ -76,6 +77,7 @@ class LockRequests:
         """
         waits = self._queues.waits(self._monotonic())
         found: list[HeldLock] = []
+        # Each value of `waits` is a number of waiters and their longest wait.
         keys = sorted(waits, key=lambda key: -waits[key][1])
         oldest = (key for key in self._ages.held() if key not in waits and is_coordinated(key))
         for key in chain(keys, oldest):

@@ -92,6 +92,7 @@ class _RoundRobin:
     def pop(self) -> Hashable:
         """Remove the next path, and return its last element."""
         name, branch = self._branches.popitem(last=False)
+        # An empty branch is the end of a path. A branch with more paths moves to the back.
         last = branch.pop() if branch else name
         if branch:
             self._branches[name] = branch
@@ -138,6 +139,7 @@ class PageTurns:
         if not self.waiting and len(self._started_s) < TURNS_MAX:
             self._started_s[turn] = self._monotonic()
             return turn
+        # If the queue is full, only a client that has no waiting page may add one.
         if self.waiting >= QUEUE_SHARE * self._requests_max() and self._queue.has((user, host)):
             raise _too_many()
         path = user, host, connection, turn
@@ -158,6 +160,10 @@ class PageTurns:
         return turn
 
     async def _wait(self, turn: Turn, timeout_s: float) -> None:
+        """Wait for ``turn``. The page first waits normally, and then counts as urgent (rule 3).
+
+        Raises `Overloaded` after `WAIT_SHARE_MAX` of the timeout.
+        """
         with trio.move_on_after(URGENT_SHARE * timeout_s):
             await turn.wait()
             return
@@ -173,7 +179,7 @@ class PageTurns:
 
     async def _use_spare_time(self) -> None:
         """Give out extra turns whenever the event loop has no lag, until no page waits."""
-        punctual = 0
+        punctual = 0  # Grows with each sleep that ends on time, and is halved by a late one.
         while self.waiting:
             due_s = self._monotonic() + PROBE_S
             await trio.sleep(PROBE_S)
@@ -198,6 +204,7 @@ class PageTurns:
             self._start_next()
 
     def _start_next(self) -> None:
+        """Expire old turns (rule 4), and give the free turns to waiting pages."""
         now_s = self._monotonic()
         # Turns expire sooner if no page finishes, so that stuck pages cannot block all others.
         is_stalled = now_s >= self._progress_s + STALL_S
@@ -224,7 +231,9 @@ class PageTurns:
         self._start_next()
 
     def _must_yield(self, now_s: float) -> bool:
-        # Polling a counter costs gets and puts nothing. They may be as old as the previous poll.
+        """Return whether pages must get fewer turns, in favour of gets and puts (rules 2 and 3)."""
+        # Polling a counter costs gets and puts nothing. If it has changed, they were answered at
+        # some time since the previous poll, so the period of yielding counts from that poll.
         if (answered := self._answered()) != self._last_answered:
             self._last_answered = answered
             self._yields_until_s = self._checked_s + YIELD_S

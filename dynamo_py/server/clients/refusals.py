@@ -24,6 +24,6 @@ def is_conflict(message: Message, error: DynamoError) -> bool:
     return (
         isinstance(error, WrongState)
         and isinstance(message, Put)
-        and not message.is_decided
+        and not message.is_decided  # The put needs no consensus.
         and (message.if_absent or message.data_type == END or bool(message.context))
     )

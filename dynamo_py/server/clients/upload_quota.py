@@ -95,7 +95,9 @@ class UploadQuota:
         used_bytes = self._taken_bytes + sum(granted.size_bytes for granted in self._granted)
         while self._waiting:
             first = self._waiting[0]
+            # A client that has disconnected or timed out is dropped without a reply.
             if first.link.lost is None and now_s < first.deadline:
+                # If nothing is in use, even a value that exceeds the quota is admitted.
                 if used_bytes and used_bytes + first.size_bytes > self._quota_bytes:
                     self._recheck_later()
                     return

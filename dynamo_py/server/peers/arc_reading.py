@@ -2,6 +2,11 @@
 
 A partition that may have something to report is read by the same code as a request for that
 partition alone. See docs/design/scans.md.
+
+Sets of partitions are *bitmaps*: integers in which bit n stands for partition n. A partition is
+*unfit* if its replica here does not count towards a quorum. The replica's *occupancy* remembers
+which partitions may have records of each bucket, so that the others need not be read. A *cut* is a
+consistent snapshot for a backup.
 """
 
 from __future__ import annotations
@@ -61,9 +66,11 @@ class ArcReader:
         own = placement.bitmap(view.me) & bitmap_of(range(get.partition, stop))
         is_same_ring = asked.ring == placement.ring_digest
         if not is_same_ring:
+            # The reply then has a digest for each partition, so end it after `DIGESTS_MAX`.
             stop = next(islice(members_of(own), DIGESTS_MAX, None), stop)
             own &= bitmap_of(range(stop))
         unfit, proposed = self._unfit_and_proposed(get)
+        # Read only the partitions that may have a record or a pending Paxos proposal.
         wanted = own & (self._replica.occupancy.candidates(get.prefix) | proposed)
         pages, stop = self._read(asked, wanted, stop, read)
         self._learn(get, [at for at, page in pages if page.complete and _is_empty(page)])
@@ -72,6 +79,7 @@ class ArcReader:
         return ArcPages(
             stop,
             [(at, page) for at, page in pages if not _is_empty(page)],
+            # In the reply, bit 0 stands for the first requested partition.
             encode_bitmap((unfit & own) >> get.partition),
             None if is_same_ring else [(at, placement.digest(at)) for at in members_of(own)],
         )
@@ -94,6 +102,8 @@ class ArcReader:
         get = asked.first
         prefetch = self._replica.prefetch
         if prefetch.loaded is not None:
+            # This call is an attempt that restarts whenever a read would wait for the disk.
+            # Request the first pages together, so that one restart loads them all.
             keys = keys_of(get).after(get.start)
             rows = limit_of(get)
             cold = islice(members_of(wanted), COLD_PARTITIONS_MAX)
@@ -120,7 +130,12 @@ class ArcReader:
         return pages, stop
 
     def _learn(self, get: GetPage, empty: list[int]) -> None:
-        """Let later scans skip those ``empty`` partitions that have no row of the whole bucket."""
+        """Remove from the occupancy the ``empty`` partitions that have no row of the bucket.
+
+        Later scans then skip them. If ``get`` has covered only a part of the bucket, an empty page
+        proves nothing, so one row of the whole bucket is looked up, unless that could wait for the
+        disk.
+        """
         # A snapshot may still have a record that the store has purged.
         if get.cut or not empty or (self._snapshots and self._snapshots.holds_any):
             return
@@ -128,7 +143,7 @@ class ArcReader:
         occupancy = self._replica.occupancy
         whole = with_prefix(bucket + separator)
         is_whole = keys_of(get).after(get.start) == whole
-        if is_whole and not get.prefix:
+        if is_whole and not get.prefix:  # The request has covered all buckets.
             occupancy.remove_all(bitmap_of(empty))
         if not separator:
             return  # The prefix names no single bucket.
@@ -145,6 +160,8 @@ class ArcReader:
     def counts(self, view: ClusterView, asked: CountShare) -> ShareCounts:
         """Count the keys in the first of the requested partitions that are in sync."""
         first = asked.count.partition
+        # `further` is the number of partitions after the first. In both messages, bit 0 of a bitmap
+        # stands for the first partition.
         stop = first + 1 + asked.count.further
         if stop > view.placement.partitions:
             raise InvalidRequest(f"there are no partitions from {first} to {stop}")
@@ -156,7 +173,7 @@ class ArcReader:
             lambda key: is_last_write_wins(view.buckets.properties_of_key(key)),
             holds_cut=bool(self._snapshots and self._snapshots.holds_any),
         ).count(fit)
-        # The reads may have found damage.
+        # The reads may have found damage, so end before any replica that is no longer in sync.
         stop = min(counted.stop, lowest_of(fit & ~self._in_sync_replicas.voting_bitmap(), stop))
         return replace(counted, stop=stop, unfit=encode_bitmap((share & ~fit) >> first))
 

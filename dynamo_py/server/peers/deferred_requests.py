@@ -3,6 +3,9 @@
 A request is checked and executed only afterwards, so to its sender the wait looks like a slow
 network. Unlike a link, this module reorders requests, within the limits of `RequestOrder`. Those
 limits apply across all links, because a `Flush` also covers its sender's older links.
+
+A *fence* is a request that waits for all earlier writes, and for which later reads and Paxos
+requests wait in turn.
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ class DeferredRequests:
     def answer_own(self, handler: NodeHandler, asked: Message, reply: OnReply) -> None:
         """Handle a request that this node has sent to itself.
 
-        Its own writes never wait, because they hold no ticket that a barrier would wait for. Their
-        coordinator has loaded the records.
+        Its own writes never wait. Their coordinator has already loaded the records, and a waiting
+        write would not be registered as in flight, so a purge of tombstones could overtake it.
         """
         needs = needs_of(asked, self._log)
         if needs.order in _WRITES and not isinstance(asked, _PurgeRequest):
@@ -78,6 +81,12 @@ class DeferredRequests:
         loaded: set[KeyAddress | PageRead],
         attempts_left: int,
     ) -> None:
+        """Run a handler whose reads are not known in advance, without waiting for the disk.
+
+        `ColdRead` interrupts the handler at a read that would wait. Those rows are then loaded and
+        added to ``loaded``, and the handler starts again. When no attempts are left, it runs to its
+        end even if it has to wait.
+        """
         if not attempts_left:
             handler(asked, reply)
             return
@@ -94,6 +103,10 @@ class DeferredRequests:
     def _run_when_ready(
         self, call: Callable[[], None], reply: OnReply, needs: ReadNeeds, size_bytes: int
     ) -> None:
+        """Run ``call`` once its rows are loaded, and the requests that it must follow have run.
+
+        That may be immediately. ``reply`` is used only for errors.
+        """
         if self._size_bytes >= WAITING_BYTES_MAX:
             reply(Overloaded("too many requests are waiting for this node's disk: try again later"))
             return
@@ -127,6 +140,7 @@ class DeferredRequests:
             return
         self._size_bytes += size_bytes
         if order is RequestOrder.FENCE:
+            # The fence waits for all earlier writes, so later requests need to wait only for it.
             self._fence = [waiter]
             self._writes = {}
         if order in _WRITES:

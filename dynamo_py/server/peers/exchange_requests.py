@@ -86,6 +86,7 @@ class ExchangeRequests:
         return answer_root_sums(asked, placement, self._trees)
 
     def _hashes(self, asked: GetTree) -> TreeHashes:
+        """Return the hashes of some tree nodes' children, or none if the tree is not built."""
         level = asked.level
         indices = asked.indices
         if level >= LEAF_LEVEL or len(indices) > FANOUT or any(i >= FANOUT**level for i in indices):
@@ -107,6 +108,10 @@ class ExchangeRequests:
         return SpanSums([] if ranges is None else ranges.digests_until(asked.bounds))
 
     def _records(self, asked: GetRecords) -> Records:
+        """Return the records of the first requested keys that fit into a reply.
+
+        The reply says how many keys it covers, so that the peer can ask for the rest.
+        """
         rows: list[tuple[bytes, bytes]] = []
         damaged: list[bytes] = []
         answered = size_bytes = 0

@@ -1,4 +1,8 @@
-"""Lists the rows that a request to a replica reads, and the requests that it must not overtake."""
+"""Lists the rows that a request to a replica reads, and the requests that it must not overtake.
+
+The rows are loaded in advance, so that the request's handler does not wait for the disk. A get or
+put with a ``ballot`` belongs to Paxos. A *fence* is the strictest order, and so is the default.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +77,7 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
             return ReadNeeds(order, [(get.partition, get.key) for get in gets])
         case ReplicaPuts(puts=puts):
             order = RequestOrder.PAXOS if puts and puts[0].ballot else RequestOrder.MERGE
+            # Hints are not stored among the partition's records, so nothing is loaded for them.
             return ReadNeeds(order, [(p.partition, p.key) for p in puts if p.hinted_for is None])
         case OfferRecords():
             return ReadNeeds(RequestOrder.GET, [(put.partition, put.key) for put in asked.puts])
@@ -113,11 +118,18 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
 
 
 def _listed_pages(asked: ListChanges, log: EntryStore) -> Iterator[PageRead]:
+    """Yield the pages that a listing for the change feed will probably read.
+
+    For an *unscanned* partition, the reader still needs the existing keys, so these are records.
+    For any other partition, they are the entries of its change log after the time ``since``.
+    ``asked.offset`` is the position at which the previous listing stopped.
+    """
     offset = asked.offset
     unscanned = set(asked.unscanned)
     rows = min(asked.limit, PAGE_KEYS_MAX)
     listed: Iterable[tuple[int, int, int]] = asked.partitions
     if (arc := asked.arc) and not arc.is_unscanned:
+        # The request names a range of partitions. Only those with new changes will be read.
         wanted = bitmap_of(range(arc.first, min(arc.stop, PARTITIONS_MAX)))
         listed = ((at, 0, arc.since) for at in members_of(wanted & log.changed_since(arc.since)))
     for partition, _, since in listed:

@@ -90,6 +90,7 @@ class ReplicaFrames:
             self._replicas.answer(message, reply)
 
     def _flush(self, link: Link, frame: Frame, flush: Flush) -> None:
+        """Reply once all writes that the peer has sent earlier have been handled."""
         # All earlier frames on this link have been handled or deferred. Closing the peer's older
         # links ensures that none of their frames is handled later.
         self._incoming_links.close_older(link)
@@ -97,6 +98,7 @@ class ReplicaFrames:
         def send(answer: Message | DynamoError) -> None:
             link.reply(frame, to_message(answer) if isinstance(answer, DynamoError) else answer)
 
+        # The handler does nothing, but it runs only after the writes that wait for the disk.
         self._deferred.answer(lambda asked, reply: reply(Done()), flush, send, 0)
 
     def _confirm(self, link: Link, frame: Frame, asked: ConfirmBatch) -> None:
@@ -104,8 +106,12 @@ class ReplicaFrames:
         self._ask_replica(link, frame, asked)
 
     def _close_other_processes(self, asked: ConfirmBatch) -> None:
-        # This cannot be left to the handler, which waits only for the records that have arrived
-        # before the request.
+        """Close the links from earlier processes of the nodes that take part in a purge.
+
+        Such a link may still carry a record that is older than the purged tombstone.
+        """
+        # This must happen when the request arrives. Its handler may run later, and waits only for
+        # the records that have arrived before the request.
         named = zip(asked.sequences, asked.processes, strict=False)
         if processes := {node: process_name(number) for (node, _), number in named}:
             self._incoming_links.close_other_processes(processes)
@@ -118,7 +124,10 @@ class ReplicaFrames:
         self, link: Link, frame: Frame, message: Message, *, is_single: bool = False
     ) -> None:
         """Pass a request to this node's replicas, and measure its latency if a coordinator
-        waits."""
+        waits.
+
+        ``is_single`` means that the sender expects the reply to an unbatched get or put.
+        """
         is_waited_for = isinstance(message, ReplicaGets) or (
             isinstance(message, ReplicaPuts) and not any(put.is_repair for put in message.puts[:1])
         )
@@ -128,6 +137,8 @@ class ReplicaFrames:
             reply = partial(_reply_single, reply)
         answer: NodeHandler = self._replicas.answer
         if self._partition_gate.is_active and isinstance(message, _WITH_RECORDS):
+            # Reject records that may have been sent before this node entered their partition,
+            # because they may be older than a purged tombstone.
             answer = if_fresh(answer, self._partition_gate, self._incoming_links, link)
         if self._prefetch.is_active:
             self._deferred.answer(answer, message, reply, len(frame.body))
@@ -157,6 +168,7 @@ class ReplicaFrames:
         """
         if arrived_s is not None:
             self._on_latency(self._monotonic() - arrived_s)
+        # While a consistent snapshot is being taken, only the replies about it may leave.
         if self._gate.is_closed and not isinstance(answer, SnapshotStatus):
             self._gate.delay(partial(self._reply, link, frame, None, answer))
         elif isinstance(answer, _ACKNOWLEDGED):

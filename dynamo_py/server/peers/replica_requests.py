@@ -8,6 +8,9 @@ Each request carries a placement digest, a hash of the token owners from which t
 the partition's primaries. If this node's digest differs, it does not execute the request and
 replies with `OtherPlacement`. Nodes that disagree about the primaries can therefore never
 acknowledge the same write.
+
+A replica is *voting* if it is in sync, and so counts towards quorums. A get or put with a
+``ballot`` belongs to Paxos, in a strong bucket. A *cut* is a consistent snapshot for a backup.
 """
 
 from __future__ import annotations
@@ -156,6 +159,7 @@ class ReplicaRequests:
         and any writes that it accepted might have to be discarded.
         """
         try:
+            # Other starting nodes need these two requests for their own rollback checks.
             if self._in_sync_replicas.is_suspended and not isinstance(
                 message, AskWatermark | ShareRoster
             ):
@@ -183,6 +187,7 @@ class ReplicaRequests:
         The result stops early once its size reaches `BATCH_BYTES_MAX`.
         """
         addresses = [(get.partition, get.key) for get in gets]
+        # Read in bulk first. The keys that this leaves out, such as hinted ones, are read singly.
         ordinary = self._replica.read_ordinary(addresses)
         voting = self._in_sync_replicas.voting()
         records: list[ReplicaRecord | None] = []
@@ -221,6 +226,7 @@ class ReplicaRequests:
             non_voting = [at for at, put in enumerate(puts) if put.partition not in voting]
             reply(error or ReplicaAcks(self._is_durable, non_voting))
 
+        # All puts of a batch are of the same kind: repairs, ordinary writes or Paxos proposals.
         if puts and puts[0].is_repair and not puts[0].ballot:
             self._replica.merge_many(puts, on_commit)
         elif not puts or not puts[0].ballot:
@@ -275,12 +281,14 @@ class ReplicaRequests:
             raise Damaged(error.message) from None  # Other nodes would see a plain `StorageError`.
 
     def _stored_page(self, get: GetPage) -> Page:
+        """Read one page of a partition, from the store or from the cut that ``get`` names."""
         if get.cut:
             if self._snapshots is None:
                 raise InvalidRequest("this node takes no snapshots")
             return self._snapshots.page(get)
         page = read_page(self._replica, get)
         is_voting = self._in_sync_replicas.is_voting(get.partition) and not page.damaged_keys
+        # Also report the pending Paxos proposals in the range of keys that this page covers.
         keys = keys_of(get).after(get.start).until(page.next_start)
         undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
         rows = list(page.rows)
@@ -304,6 +312,11 @@ class ReplicaRequests:
         return [] if self._ballots is None else self._ballots.proposals.among(keys, partition)
 
     def _get_entries(self, asked: GetEntries, reply: OnReply) -> None:
+        """Reply with one page of a secondary index, and the partitions for which it is valid.
+
+        The index lacks oversized records and pending Paxos proposals, so these are searched
+        directly. A partition is left out if it has an oversized record that was not read.
+        """
         assert self._index is not None
         proposed = self._proposed(with_prefix(asked.bucket), None)
         view = self._view()
@@ -313,12 +326,13 @@ class ReplicaRequests:
             )
             unindexed = [*oversized.records, *((key, each.record) for key, each in proposed)]
             page = self._index.page(asked, unindexed)
+            # If the query matches nothing, report the types of values that the index does have.
             shapes = [] if not page or page.entries or asked.start else self._index.shapes(asked)
         except (Damaged, DamagedStore):
             page = None  # The coordinator then asks other nodes, or scans the records.
         parts = self._index.parts
         built = parts.built(part_id_of(asked))
-        if page is None or not oversized.is_complete:
+        if page is None or not oversized.is_complete:  # The reply is valid for no partition.
             reply(Entries([], None, built, voting=[], progress=parts.progress))
             return
         unsearched = set(map(view.partition_of, oversized.unread))
@@ -326,6 +340,7 @@ class ReplicaRequests:
         def is_counted(partition: int) -> bool:
             return partition not in unsearched and self._in_sync_replicas.is_voting(partition)
 
+        # None is short for all partitions of which the sender knows this node to be a primary.
         voting: list[tuple[int, int]] | None = None
         fit = self._in_sync_replicas.voting_bitmap() & ~bitmap_of(unsearched)
         unfit = view.placement.bitmap(view.me) & ~fit
@@ -357,6 +372,7 @@ class ReplicaRequests:
         return records
 
     def _count(self, asked: CountKeys | CountShare) -> Message:
+        """Count the keys in one page of a partition, or in several partitions (`CountShare`)."""
         if isinstance(asked, CountShare):
             return self._arcs.counts(self._view(), asked)
         self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if the partition is unknown.
@@ -383,6 +399,7 @@ class ReplicaRequests:
         reply(self._exchanges.root_sums(asked, self._view().placement))
 
     def _report_ballots(self, asked: GetBallots, reply: OnReply) -> None:
+        """Report the Paxos ballots of the partitions that another node may bootstrap from here."""
         assert self._ballots is not None
 
         def is_source(partition: int, digest: int) -> bool:
@@ -393,6 +410,7 @@ class ReplicaRequests:
         reply(self._ballots.ballots(asked, is_source))
 
     def _promise_arc(self, asked: AskPromises, reply: OnReply) -> None:
+        """Promise a ballot in all of this node's partitions within a range, for fencing tokens."""
         assert self._ballots is not None
         view = self._view()
         if asked.ring != view.placement.ring_digest:

@@ -2,6 +2,10 @@
 
 To list a bucket, one live key is enough, and `Occupancy` says where to look. After a restart,
 each partition is first *explored* once for the buckets that it has. See docs/design/scans.md.
+
+An *arc* is a range of consecutive partitions. A *share* is a bitmap of some of them: an integer in
+which bit n stands for partition n. The *untracked* partitions have not been explored yet. A reply's
+``stop`` is the first partition that it does not cover.
 """
 
 from __future__ import annotations
@@ -56,6 +60,7 @@ class ShareCounter:
     def count(self, share: int) -> ShareCounts:
         """Return the counts of the first partitions in ``share``."""
         may_explore = self._may_clear_bits and not self._occupancy.is_full
+        # The search for names needs explored partitions. Otherwise, or after damage, count keys.
         if self._asked.names_only and (may_explore or not share & self._occupancy.untracked):
             with suppress(Damaged, DamagedStore):
                 self._explore(share)
@@ -71,6 +76,8 @@ class ShareCounter:
         for done, partition in enumerate(members_of(share & self._occupancy.candidates(b""))):
             page = None
             asked = replace(self._asked, partition=partition)
+            # Stop when the budget of rows is used up, or if reads would wait for the disk. Each
+            # finished partition costs one extra row.
             if replica.scanned_rows + done < rows_end and not replica.prefetch.loads_pages:
                 with suppress(DamagedStore):
                     page = count_keys(replica, asked, has_one_winner=self._has_one_winner)
@@ -80,6 +87,10 @@ class ShareCounter:
         return ShareCounts(counts, self._stop)
 
     def _explore(self, share: int) -> None:
+        """Record which buckets the untracked partitions of ``share`` have, within `WORK_MAX`.
+
+        If the work runs out within a partition, the position is saved for the next request.
+        """
         occupancy = self._occupancy
         finished = []
         for partition in members_of(share & occupancy.untracked):
@@ -102,7 +113,7 @@ class ShareCounter:
         """Find one live key of each bucket, in the order of their names."""
         self._work = 0
         counts = list[tuple[int, str, int, int]]()
-        finished = None
+        finished = None  # The key after the last bucket whose search is complete.
         for bucket in sorted(self._occupancy.seen):
             prefix = bucket + SEPARATOR
             end = bucket + AFTER_BUCKET
@@ -112,19 +123,26 @@ class ShareCounter:
             for partition in members_of(candidates):
                 has_key = self._has_live_key(partition, bucket)
                 if has_key is None:
+                    # The work has run out. Continue after the finished buckets. If there are none,
+                    # cover only the partitions that have been searched for this bucket.
                     return ShareCounts(counts, stop if finished else partition, finished or end)
                 if has_key:
+                    # Only the name matters, so report one key of size 0.
                     counts.append((partition, bucket.decode(errors="replace"), 1, 0))
                     break
             finished = end
         return ShareCounts(counts, stop)
 
     def _has_live_key(self, partition: int, bucket: bytes) -> bool | None:
-        """Return None if the page's work is used up before the answer is known."""
+        """Return whether a partition has a key of ``bucket`` that is neither deleted nor expired.
+
+        Returns None if `WORK_MAX` is used up before the answer is known.
+        """
         start = self._asked.start
         rows = 1
         now_ms = self._asked.now_ms
         prefix = bucket + SEPARATOR
+        # If a scan from the bucket's start finds no row at all, later scans can skip the bucket.
         may_be_empty = start < prefix
         while self._work < WORK_MAX:
             page = self._scan(partition, start, rows, with_prefix(prefix))
@@ -141,6 +159,7 @@ class ShareCounter:
         return None
 
     def _scan(self, partition: int, start: bytes, rows: int, within: KeyRange) -> RowPage:
+        """Read a page of rows, and add its cost to the work done. Raises `Damaged`."""
         page = self._replica.scan(partition, start, rows, within)
         if page.damaged_keys:
             raise Damaged(f"partition {partition} has a damaged record")
