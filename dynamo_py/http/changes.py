@@ -5,6 +5,9 @@ user. It reads the next page only after the socket has accepted the previous pag
 client holds one small page. `dynamo_py.http.serving.event_streams` bounds all streams together.
 
 The streams that share a sweep get the same page, which is decoded and encoded only once.
+
+A *sweep* is one pass over the partitions for new changes. A *comment* is the keep-alive line that a
+quiet stream sends.
 """
 
 from __future__ import annotations
@@ -133,13 +136,17 @@ class _LocalRequests:
         """The work on the last reply."""
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
+        """Send one request of the feed to the node, and return the reply.
+
+        `work` then refers to the cache that all streams with this same reply share.
+        """
         node = self._node
         reply = AwaitedReply()
         work = self.work
 
         def on_reply(outcome: Message | DynamoError) -> None:
-            # All streams of a page get here before the first of them continues, so they find the
-            # same entry.
+            # Streams that share a sweep get the same reply object. Their callbacks all run before
+            # any of them continues, so they find the same cache entry.
             nonlocal work
             shared = _WORK.get(id(outcome))
             if shared is None:
@@ -208,6 +215,7 @@ class _Events:
             return self._end_with(closed.error)
 
     async def _next_piece(self) -> bytes:
+        """Wait for changes until the next comment is due, and return the events to send."""
         reader = self._reader
         wait_s = self._comment_at_s - trio.current_time()
         if wait_s > 0:
@@ -219,7 +227,8 @@ class _Events:
             events.append(cursor_event(reader.cursor, is_dispatched=self._is_event_source))
             self._sent_cursor = reader.cursor
         if trio.current_time() >= self._comment_at_s:
-            # Each wait ends with a sweep, which streams share if their comments are due together.
+            # Round the time down to a common grid. Each wait ends with a sweep, and streams whose
+            # comments are due together can share that sweep.
             latest_s = trio.current_time() + COMMENT_S
             self._comment_at_s = latest_s - latest_s % (COMMENT_S / 2)
             events.insert(0, b": keep-alive\n")
@@ -241,8 +250,11 @@ class _Events:
         return events
 
     def _document(self, change: ChangedRecord) -> dict[str, Any]:
+        """Return the JSON data of the event for one changed key."""
         properties = self._node.view.buckets.properties_of_key(change.key)
-        values = found_in(Fetched(change.record, change.now_ms, [], False, 0), properties).values
+        # Present the record as the reply to a get, to show the same values as a GET would.
+        reply = Fetched(change.record, change.now_ms, replied=[], degraded=False, primaries=0)
+        values = found_in(reply, properties).values
         key = change.key.partition(SEPARATOR)[2]
         text = text_of(key)
         document = {"key": text, "exists": bool(values)}

@@ -58,7 +58,7 @@ class ExpiryRoutes(Resource):
         exists = await change_expiry(
             partial(self.ask, request, kind=Message),
             self.node.writes,
-            expiry_change(key, ttl_ms(new.ttl), write_quorum(request.query), 0),
+            expiry_change(key, ttl_ms(new.ttl), write_quorum(request.query), ring=0),
             lambda: max(0.0, deadline - monotonic()),
             is_last_write_wins=self._is_last_write_wins(key),
         )

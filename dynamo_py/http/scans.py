@@ -93,6 +93,7 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
         scan = finding_for(node, request, bucket, show=show, limit=limit)
     chunks = _chunks(scan)
     first = await anext(chunks)  # An error in the first chunk can still set the HTTP status.
+    # A body of one chunk is sent whole, and a longer body is streamed.
     second = await anext(chunks, None)
     body = first if second is None else _joined(first, second, chunks)
     return HttpResponse(200, body, {"Content-Type": JSON})
@@ -191,6 +192,7 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
         end = {"error": error.message}
     if isinstance(scan, IndexScan) and scan.warning:
         end["warning"] = scan.warning
+    # Without its opening brace, this object continues and closes the outer object.
     last_fields = msgspec.json.encode({"cursor": scan.cursor, **end}).removeprefix(b"{")
     yield text + b"]," + last_fields
 

@@ -3,6 +3,10 @@
 One page of names is collected from many partitions. The node responds after a short time even if it
 has not read all of them, and the browser then asks for the rest. As a result, the node stops
 working on a page as soon as the user leaves it.
+
+One reply can cover an *arc* of consecutive partitions. ``further`` is the number of partitions
+after the first that a request may cover, or that a reply has covered. In a response, ``looked`` is
+the share of the partitions that have been read.
 """
 
 from __future__ import annotations
@@ -87,6 +91,7 @@ class _Listing:
             del self._names[NAMES_MAX:]
             self._end = self._names[-1] + AFTER_BUCKET
         start = page.next_start
+        # These partitions are finished if they have no more keys with the prefix.
         if start is None or not start.startswith(self._prefix):
             return
         if self._end is None or start < self._end:
@@ -244,10 +249,11 @@ class Browser(Resource):
         asked = scan_range(bucket, prefix, reverse=is_chosen(query, "reverse"))
         partition, start = _read_cursor(query.get("cursor", ""))
         end = view.ring.partitions
-        if asked.is_in_group:
+        if asked.is_in_group:  # All keys of a group are in one partition.
             partition = view.partition_of(asked.prefix)
             end = partition + 1
         lists_groups = is_sorted(bucket) and not (asked.is_in_group or with_records)
+        # This is a template. Each request sets its own partition, start and limit.
         scan = Scan(0, asked.prefix, b"", 0, Quorum(), view.client_digest)
         scan = replace(scan, with_records=with_records, reverse=asked.reverse)
         pages: list[ScanPage] = []
@@ -291,6 +297,7 @@ class Browser(Resource):
             offset = next(offsets)
             start = b"" if offset else first.start
             message = replace(first, partition=first.partition + offset, start=start)
+            # `start` would apply to all covered partitions, so only a first page can cover more.
             if offset == count - 1 and not start:
                 message = replace(message, further=end - message.partition - 1)
             pages[offset] = await self.ask(request, message, ScanPage)

@@ -103,5 +103,5 @@ def _parsed(name: str, text: str) -> Any:
         if name == "ttl":
             return float(text)
         return int(text) if name in QUORUMS else text
-    except ValueError:
+    except ValueError:  # It is a word such as `quorum`, or empty to unset the property.
         return text or None

@@ -182,6 +182,7 @@ def _sync(report: Sync) -> dict[str, Any]:
     unequal = [pair for pair in report.pairs if pair.problem]
     compared = [pair for pair in unequal if problem_kind_of(pair) != PairProblem.NOT_COMPARED]
     for (node, peer, problem), pairs in _grouped(compared, _pair_problem).items():
+        # `age_ms` is the time since the pair was last equal, or negative if it never was.
         known_ms = [pair.age_ms for pair in pairs if pair.age_ms >= 0]
         differences = sum(pair.differences for pair in pairs)
         problems.append(

@@ -63,6 +63,10 @@ def document(state: TypeState, data_type: str) -> dict[str, Any]:
 
 
 def _parts(state: TypeState, data_type: str) -> dict[str, Any]:
+    """Return a value as a tree for the console. A map's fields are nested in ``fields``.
+
+    ``state`` stores them flat, by path. The path "" is the top-level value.
+    """
     if data_type != "map":
         return _part(state, "", data_type)
     root = _part(state, "", "map")
@@ -78,6 +82,7 @@ def _parts(state: TypeState, data_type: str) -> dict[str, Any]:
 
 
 def _part(state: TypeState, path: str, data_type: str) -> dict[str, Any]:
+    """Describe the value of type ``data_type`` at ``path``. A map's fields are left empty."""
     part: dict[str, Any] = {"type": data_type}
     match data_type:
         case "counter":
@@ -97,7 +102,7 @@ def _part(state: TypeState, path: str, data_type: str) -> dict[str, Any]:
             part |= {"text": text, "is_text": is_text}
         case "flag":
             part["is_set"] = state.is_set(path)
-        case _:
+        case _:  # A map, whose fields the caller adds.
             part["fields"] = []
     return part
 

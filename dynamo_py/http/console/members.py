@@ -89,7 +89,7 @@ class Members(Resource):
 
         The results are fractions of all keys. See `Loss` for their meanings.
         """
-        loss = Loss([], 1, 0, 0, 0)
+        loss = Loss([], partitions=1, gone=0, newest=0, touched=0)  # Other changes lose nothing.
         if request.query.get("kind") in (REMOVE, REPLACE):
             loss = await self.ask(request, GetLoss([request.query.get("node", "")]), Loss)
         names = ("gone", "newest", "touched")

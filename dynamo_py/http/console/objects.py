@@ -1,4 +1,7 @@
-"""The console's routes for a single key: show its siblings and replicas, and edit its value."""
+"""The console's routes for a single key: show its siblings and replicas, and edit its value.
+
+A *dot* is the unique id of the write that created a sibling.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +73,7 @@ class ObjectPage(Resource):
         return json_response(document | {"read_only": read_only})
 
     def _document(self, routing: bytes, found: Fetched) -> dict[str, Any]:
+        """Return the JSON document that describes a key's record, with all of its siblings."""
         record = _record_in(found)
         properties = self._properties(routing)
         values = live_values(record, found.now_ms)
@@ -77,8 +81,10 @@ class ObjectPage(Resource):
         concurrency = records.concurrency_of(routing, properties)
         winner = None
         if concurrency == "last_write_wins":
-            visible = records.distinct(visible_values(record, found.now_ms, True))
+            newest = visible_values(record, found.now_ms, is_last_write_wins=True)
+            visible = records.distinct(newest)
             winner = visible[0] if len(visible) == 1 else None
+        # The siblings of a counter, set or map form one value, so only one of them is shown.
         shown = records.distinct(values)
         hidden = {each.dot for each in values} - {each.dot for each in shown}
         merged = _proposed_merge(values, properties)
@@ -126,7 +132,7 @@ class ObjectPage(Resource):
         edit = body_of(request, ObjectEdit)
         properties = self._properties(key)
         offload = self.node.environment.offload
-        if not edit.like:
+        if not edit.like:  # This is a new value, and no edit of an existing sibling.
             if edit.text is None:
                 raise InvalidRequest("there is nothing to store: send a text, or name a value")
             empty = texts.ValueText("", "text", properties.codec or "raw")
@@ -251,6 +257,7 @@ def _same_expiry(values: Sequence[Sibling], found: Fetched) -> dict[str, Any]:
 
     If `expire` changes that time after the read that returned ``found``, the new time applies.
     """
+    # An `expires_ms` of 0 means that the value never expires, even if its bucket has a TTL.
     kept = {"expires_ms": 0, "expiry_seen": _record_in(found).expiry_timestamp()}
     times_ms = [each.expires_ms for each in values]
     if 0 in times_ms:  # One of the values never expires.

@@ -80,9 +80,10 @@ def sibling_document(
     shown = text_of(sibling, properties)
     if sibling.value is None:
         shown = ValueText("", "deleted")
-    elif sibling.write_id not in {each.write_id for each in values}:
+    elif sibling.write_id not in {each.write_id for each in values}:  # It has expired.
         shown = ValueText("", "expired") if data_type else shown._replace(form="expired")
     elif data_type:
+        # Show the raw bytes, unless the state can be decoded as a counter, set or map.
         shown = shown._replace(form="bytes")
         if data_type in DATA_TYPES:
             with suppress(*_BAD_STATE):

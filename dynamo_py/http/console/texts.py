@@ -85,6 +85,7 @@ def _plain_text(data: bytes, charset: str) -> ValueText:
             return _hex(data)
     except (LookupError, ValueError):
         return _hex(data)
+    # An edit can restore the line endings only if they are all LF, or all CRLF.
     has_one_ending = "\r" not in text or text.count("\r") == text.count("\r\n") == text.count("\n")
     return ValueText(text, "text" if has_one_ending else "lines", "raw", charset)
 
@@ -94,6 +95,7 @@ def _hex(data: bytes) -> ValueText:
 
 
 def _cbor_text(data: bytes) -> ValueText:
+    """Show a CBOR value as JSON. It is editable only if the JSON encodes to the same CBOR."""
     if not is_cheap_to_display(data):
         raise ValueError("the value would take too long to decode")
     cbor = codec_named("cbor")
@@ -151,6 +153,7 @@ def encoded(text: str, original: ValueText) -> bytes:
         _check_json(text)
         if original.codec == "cbor":
             return codec_named("cbor").encode(json.loads(text))
+        # Joining the JSON tokens removes the whitespace, and leaves the numbers as they are.
         return "".join(_TOKEN.findall(text)).encode()
     if "\r\n" in original.text:  # A browser's text area turns every line ending into LF.
         text = re.sub(r"\r?\n", "\r\n", text)

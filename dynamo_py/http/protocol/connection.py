@@ -176,6 +176,7 @@ class HttpConnection:
         Raises `Paused` if the caller must stop reading. All of ``data`` is consumed even then.
         """
         parser = self._parser
+        # The timeout restarts when a request begins or ends, but not with each piece of it.
         was_between = parser.stage is Stage.BETWEEN
         completed = parser.feed(data)
         if completed or was_between:
@@ -238,6 +239,7 @@ class HttpConnection:
                 self._serve(self, received.request)
         self._is_serving = False
         is_free = self._current is None and not (self._waiting or self._waits_for_quota)
+        # Invite the body with `100 Continue` only after all earlier responses, and with quota.
         if self._parser.is_continue_awaited and is_free:
             self._parser.is_continue_awaited = False
             self._send(CONTINUE)
@@ -263,6 +265,7 @@ class HttpConnection:
         self._is_ending = self._has_client_ended
         body = f"{error.text}\n".encode()
         response = HttpResponse(error.status, body, {"Content-Type": TEXT})
+        # No request was parsed, so use an empty one that gives the response `Connection: close`.
         last = ParsedRequest(HttpRequest("", ()), is_last=True, takes_chunks=True)
         self._send(self._head(last, response, len(body)) + body)
 
@@ -313,18 +316,20 @@ class HttpConnection:
         self._finish(current)
 
     def _head(self, current: ParsedRequest, response: HttpResponse, length: int | None) -> bytes:
+        """Encode a response's status line and headers. ``length`` is None for a streamed body."""
         request_id = current.request.id
         further = f"X-Request-Id: {request_id}\r\n" if request_id else ""
         if length is None and current.takes_chunks:
             further += "Transfer-Encoding: chunked\r\n"
         if current.is_last or (length is None and not current.takes_chunks):
             further += "Connection: close\r\n"
-        elif not current.takes_chunks:
+        elif not current.takes_chunks:  # An HTTP/1.0 client would assume that it is closed.
             further += "Connection: keep-alive\r\n"
         date = http_date(self._wall_ms() // 1000)
         return encoded_head(response, date, length=length, further=further)
 
     def _finish(self, current: ParsedRequest) -> None:
+        """End a request whose response is queued, and start the next one or end the connection."""
         self._current = None
         if self._quota_bytes and (upload_quota := self._upload_quota()) is not None:
             upload_quota.free(self._quota_bytes)
@@ -344,12 +349,14 @@ class HttpConnection:
     # --- sending ----------------------------------------------------------------------------------
 
     def _send(self, data: bytes) -> None:
+        """Queue ``data``, and make sure that `_flush` or a task will send it."""
         if self.is_closed:
             return
         self._outbound.append(data)
         self._outbound_bytes += len(data)
         if not self._is_scheduled:
             self._is_scheduled = True
+            # If the connection cannot call `_flush` from the event loop, a task sends the data.
             if not self.connection.send_later(self._flush):
                 self._is_writing = True
                 self._start(self.write_rest)
@@ -367,6 +374,7 @@ class HttpConnection:
             if sent == len(data):
                 outbound.popleft()
             else:
+                # The socket is full, so leave the rest to a task.
                 outbound[0] = memoryview(data)[sent:]
                 self._is_writing = True
                 self._token.run_sync_soon(self._start_writing)
@@ -424,7 +432,7 @@ class HttpConnection:
 
         Call this periodically, whenever `sweep_at_s` has passed.
         """
-        if self._closes_at_s is not None:
+        if self._closes_at_s is not None:  # A request was rejected, and input is being discarded.
             if now_s >= self._closes_at_s:
                 self.close()
             return

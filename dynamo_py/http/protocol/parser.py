@@ -106,7 +106,7 @@ class RequestParser:
             request = HttpRequest(
                 "GET", segments, query, self._cached_headers, b"", None, self._remote
             )
-            return [ParsedRequest(request, False, True)]
+            return [ParsedRequest(request, is_last=False, takes_chunks=True)]
         found = self._parse(data)
         if len(found) == 1 and len(data) < CACHED_HEAD_BYTES_MAX:
             self._cache_head(data[line.end() :])
@@ -136,6 +136,7 @@ class RequestParser:
                     found.append(self._refusal or _refusal_of(error))
             else:
                 break
+        # httptools reports a header only when it is complete, so limit an endless one here.
         if self.stage is Stage.HEAD:
             self._unfinished_bytes += len(data)
             if self._unfinished_bytes > TARGET_BYTES_MAX + HEADER_BYTES_MAX and not self.is_ended:
@@ -307,6 +308,7 @@ def _refusal_of(error: HttpParserError) -> HttpError:
     reason = str(error)
     if isinstance(error, HttpParserInvalidMethodError):
         return HttpError(501, "there is no such method")
+    # An HTTP/2 client starts its connection with the method PRI.
     if "HTTP version" in reason or "PRI" in reason:
         return HttpError(505, "this server speaks HTTP/1.1")
     return HttpError(400, f"this is no request of HTTP/1.1: {reason}")

@@ -55,21 +55,24 @@ class BucketTypes(Resource):
         wanted = wanted_in(request)
         check_as(SetBucket(bucket), self.node, request)
         entry = view.buckets.get(bucket)
-        held = view.buckets.properties_of(bucket) if entry is None else entry.properties
+        current = view.buckets.properties_of(bucket) if entry is None else entry.properties
         is_new = entry is None and name not in BUILT_IN_TYPES
         _check(wanted, kept_in(view.buckets, bucket), is_new=is_new)
         # Storing `active` in the `http` property ensures that the type gets an entry, and so
         # exists.
         replicas = view.ring.replicas_in_force
-        change = change_of(bucket, {"active": True, **wanted}, held, replicas=replicas)
+        change = change_of(bucket, {"active": True, **wanted}, current, replicas=replicas)
         if change.resolver is None:
-            change = replace(change, resolver=held.resolver)
+            change = replace(change, resolver=current.resolver)
         await self.ask(request, change, Message)
         return HttpResponse(204)
 
 
 def _check(wanted: dict[str, Any], kept: dict[str, Any], *, is_new: bool) -> None:
-    """Reject invalid properties, and changes to properties that are fixed at creation."""
+    """Reject invalid properties, and changes to properties that are fixed at creation.
+
+    ``wanted`` has the requested properties, and ``kept`` has the type's stored Riak properties.
+    """
     data_type = wanted.get("datatype", kept.get("datatype"))
     if data_type is not None and data_type not in IN_STORE:
         raise HttpError(400, f"datatype: {', '.join(IN_STORE)}, not {data_type!r}")

@@ -45,6 +45,7 @@ class CounterRoutes(Resource):
     async def add_to_counter(self, request: HttpRequest) -> HttpResponse:
         """Add a positive or negative number to a counter."""
         key = self._key(request)
+        # The empty path stands for the counter itself, as opposed to a field of a map.
         change = encode_change(Operation(amounts={"": _amount_in(request.body)}))
         bounds = _bounds_in(request.query)
         amount = (await self.put(request, key, change, data_type=_COUNTER, bounds=bounds)).amount

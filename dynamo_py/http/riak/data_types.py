@@ -103,6 +103,7 @@ class DataTypeRoutes(Resource):
         return data_type, key
 
     async def _change(self, request: HttpRequest, *, returns_body: bool) -> HttpResponse:
+        """Apply the operation in the request's body. ``returns_body`` asks for the new value."""
         data_type, key = self._type_and_key(request)
         if request.headers.get("content-type", JSON).partition(";")[0].strip() != JSON:
             raise HttpError(406, f"Content-Type: an operation is {JSON}")

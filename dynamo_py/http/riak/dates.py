@@ -25,6 +25,7 @@ def validator_s(record: Record) -> int:
     earlier_writes_s = [milliseconds(timestamp_of(each)) // 1000 for each in record.superseded]
     # If the record has dropped older writes from its history, they may be from the same second.
     date_s = earlier_writes_s[0] if len(earlier_writes_s) >= ATTEMPTS_MAX else -1
+    # Replay the writes in order, because each value's date depends on the previous one.
     for written_s in (*earlier_writes_s, milliseconds(record.timestamp()) // 1000):
         date_s = following_s(date_s, written_s)
     return date_s

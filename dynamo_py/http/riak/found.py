@@ -1,4 +1,8 @@
-"""Converts the result of a get into an HTTP response with one value, several siblings, or 404."""
+"""Converts the result of a get into an HTTP response with one value, several siblings, or 404.
+
+In a bucket that merges siblings by field, the context may carry a *baseline*: a description of the
+fields that the client has read, from which a later write can tell which of them have changed.
+"""
 
 from __future__ import annotations
 
@@ -88,12 +92,13 @@ class RiakObject:
             self._vclock = _with_small_baseline(self.context, record, siblings)
         self.validator_s = 0
         """In a strong bucket, the date that conditions are compared with; otherwise 0."""
-        is_strong = record.vector.number != 0
+        is_strong = record.vector.number != 0  # Only strong keys have a version number.
         if is_strong and len(siblings) == 1:
             self.validator_s = dates.validator_s(record)
             dated = timestamp_at(self.validator_s * 1000)
             siblings = (msgspec.structs.replace(siblings[0], timestamp=dated),)
         if len(siblings) > 1:
+            # Each plain sibling is a value. Those of a counter, set or map merge into one value.
             plain = [sibling for sibling in siblings if not _data_type_of(sibling)]
             self.values = [_value_of(each, now_ms, properties) for each in plain]
             self.values += _merged(siblings, now_ms)
@@ -141,7 +146,7 @@ class RiakObject:
         values = self.values
         if self.context:
             lines = f"X-Riak-Vclock: {b2a_base64(self._vclock, newline=False).decode()}\r\n"
-        if "vtag" in request.query:
+        if "vtag" in request.query:  # The client selects one sibling by its ETag.
             asked = request.query["vtag"].removesuffix(GZIP_TAG)
             values = [each for each in values if each.tag == asked]
         if not values:
@@ -201,6 +206,7 @@ def _cached_object(stored: bytes, properties: BucketProperties) -> RiakObject | 
 
 
 def _value_of(sibling: Sibling, now_ms: int, properties: BucketProperties) -> RiakValue:
+    """Convert one sibling to a value with its HTTP headers."""
     body = sibling.value or b""
     metadata: Mapping[str, bytes] = {}
     if type(sibling) is SiblingWithFields:
@@ -272,6 +278,7 @@ def _text(metadata: Mapping[str, bytes], name: str) -> str:
 
 
 def _from_fields(metadata: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
+    """Yield the headers for a value's stored encoding, user metadata and index terms."""
     for name, value in metadata.items():
         text = value.decode("latin-1")
         if name == fields.CONTENT_ENCODING:

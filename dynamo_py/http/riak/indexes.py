@@ -7,6 +7,9 @@ results.
 
 While the index is being built, a query on a field scans the bucket too, instead of waiting for the
 build.
+
+A *position* in the index is an encoded term (the *head*), followed by the key. The index truncates
+very long terms. Riak's *continuation* is a cursor that holds the last result of a page.
 """
 
 from __future__ import annotations
@@ -108,7 +111,8 @@ class Indexes(Lists):
         else:
             pages = self._found(request, search)
         if is_chosen(request.query, "stream"):
-            check_as(search.message(0, b""), self.node, request)
+            # Check the rights with a sample request now, while an error can still set the status.
+            check_as(search.message(partition=0, start=b""), self.node, request)
             kind = f"multipart/mixed; boundary={_BOUNDARY}"
             return HttpResponse(200, _streamed(search, pages), {"Content-Type": kind})
         results = await _all_results(search, pages)
@@ -138,7 +142,8 @@ class Indexes(Lists):
             page = expected(FoundPage, await reply.wait(), asked)
             yield search.entries_in(page)
             start = page.next_start
-            # Entries with the same truncated term are ordered by key, so all of them are needed.
+            # Stop once there are enough results. Entries with the same truncated term are ordered
+            # by key and not by their full terms, so all of them must be read first.
             if start and search.is_full and not is_truncated(start):
                 break
 
@@ -183,7 +188,7 @@ def query_in(request: HttpRequest) -> Query:
     has_terms = is_chosen(asked, "return_terms") and "last" in parameters and field not in _BY_KEY
     results_max = _results_max(asked)
     after = _after(asked, field)
-    if field == "$bucket":
+    if field == "$bucket":  # This pseudo index matches all keys.
         first, last = b"", None
     regex = TermRegex(asked["term_regex"]) if asked.get("term_regex") else None
     if regex is not None and isinstance(first, int):
@@ -223,6 +228,7 @@ def _results_max(asked: Mapping[str, str]) -> int | None:
 
 
 def _after(asked: Mapping[str, str], field: str) -> Entry | None:
+    """Decode the query's ``continuation`` into the last result of the previous page, if any."""
     text = asked.get("continuation")
     if text is None:
         return None
@@ -256,9 +262,10 @@ class _Search:
         limit = PAGE_KEYS if self.query.regex is None else PAGE_KEYS_BY_REGEX
         if not self.is_by_key:
             field = fields.INDEX + self.query.field
-            return Scan(partition, self._prefix, start, limit, Quorum(), 0, field=field)
+            return Scan(partition, self._prefix, start, limit, Quorum(), ring=0, field=field)
+        # A scan begins after `start`, so its first page starts just before the first wanted key.
         start = start or self._prefix + _before(self._first_key)
-        return Scan(partition, self._prefix, start, limit, Quorum(), 0)
+        return Scan(partition, self._prefix, start, limit, Quorum(), ring=0)
 
     @property
     def _first_key(self) -> bytes:
@@ -293,7 +300,7 @@ class _Search:
             return found
         self._smallest += [each for each in found if self._end is None or each < self._end]
         if len(self._smallest) >= 2 * results_max:
-            self.page()
+            self.page()  # This trims the list.
         return []
 
     # Queries on a field use the nodes' indexes, which return their entries in order.
@@ -305,6 +312,7 @@ class _Search:
             return b""
         term, key = self.query.after
         head = _head_of(term)
+        # Among entries with a truncated term, the key does not mark a position, so read them all.
         return head if is_truncated(head) else head + key
 
     def find_request(self, start: bytes) -> Find:
@@ -314,6 +322,7 @@ class _Search:
         high = b"" if query.last is None else term_of(query.last)
         limit = query.results_max or FOUND_PAGE
         name = fields.INDEX + query.field
+        # The range is given as a condition, so the older fields for its ends stay empty.
         bounds = [Condition("literal", low, high or b"")]
         return Find(self._prefix, name, b"", b"", start, limit, each_term=True, conditions=bounds)
 
@@ -328,6 +337,7 @@ class _Search:
             heads.setdefault((key, record), set()).add(position.removesuffix(key))
         for (key, record), matching_heads in heads.items():
             terms = _stored_terms(self.query.field, _field_contents(record, name))
+            # Take the full terms from the record, because those in the index may be truncated.
             entries += [(term, key) for term in terms if _head_of(term) in matching_heads]
         return self._collect(sorted(entries))
 

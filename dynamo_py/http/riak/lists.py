@@ -67,7 +67,7 @@ class Lists(Resource):
             seen.update(new)
             return _of_type(new, bucket_type, types), page.next_start
 
-        pages = self.pages(request, lambda p, start: CountKeys(p, start, True), names_in)
+        pages = self.pages(request, lambda p, start: CountKeys(p, start, names_only=True), names_in)
         return await _listed("buckets", _list_mode(request, "buckets"), pages)
 
     @route(
@@ -91,7 +91,7 @@ class Lists(Resource):
             return [text_of(split_routing_key(key)[1]) for key in page.keys], page.next_start
 
         def scan(partition: int, start: bytes) -> Scan:
-            return Scan(partition, prefix, start, PAGE_KEYS, Quorum(), 0)
+            return Scan(partition, prefix, start, PAGE_KEYS, Quorum(), ring=0)
 
         wanted = _list_mode(request, "keys")
         if wanted not in ("true", "stream"):
@@ -115,6 +115,7 @@ class Lists(Resource):
         """
         prefix = requested_bucket(self.node, request).prefix
         if "field" not in request.query:
+            # A user who may not scan the bucket gets a permission error instead.
             check_as(Scan(0, prefix, b"", PAGE_KEYS, Quorum(), 0), self.node, request)
             raise HttpError(400, "name an index, as in field=city")
         return await scans.scan_response(self.node, request, prefix)
@@ -142,6 +143,8 @@ class Lists(Resource):
         and its request, and returns the items and the start of the partition's next page.
         """
         wait_s = timeout_s_of(request.query, LIST_S)
+        # An arc is a range of consecutive partitions. A reply may cover only the beginning of its
+        # arc, and the rest is put back into the queue.
         waiting = ArcQueue(view_of(self.node).ring.partitions, {})
         while waiting:
             in_flight: list[tuple[range, bytes, Message, AwaitedReply]] = []

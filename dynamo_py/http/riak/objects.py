@@ -100,7 +100,7 @@ class Objects(Resource):
             check_choices(query)
             quorum, timeout_s = read_quorum(query), timeout_s_of(query)
         on_reply = partial(self._respond, request, key, target.path, respond)
-        message = Get(key, quorum, 0)
+        message = Get(key, quorum, ring=0)
         self.node.take_request(message, timeout_s=timeout_s, user=request.user, on_reply=on_reply)
 
     def _respond(
@@ -111,6 +111,7 @@ class Objects(Resource):
         respond: Respond,
         reply: Message | DynamoError,
     ) -> None:
+        """Turn the reply to a get into the response. ``up`` is the URL path of the key's bucket."""
         if isinstance(reply, DynamoError):
             respond(reply)
             return
@@ -181,12 +182,14 @@ class Objects(Resource):
         fields = fields_of(request)
         check_choices(query)
         properties = view_of(self.node).buckets.properties_of_key(key)
+        # Check the user's rights first, because the next error would reveal the bucket's codec.
         if codec := properties.codec:
             check_key(key, self.node, request)
             await self.decode(request, partial(check_readable, request.body, target.bucket, codec))
         context, baseline = context_and_baseline(request)
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
 
+        # `replaced` is the context of the versions that the write replaces, or empty for none.
         async def put(replaced: bytes) -> None:
             all_fields = fields
             if context and properties.resolver == BY_FIELD:
@@ -203,6 +206,7 @@ class Objects(Resource):
         except ConditionFailed:
             if context is not None:
                 raise
+            # A strong bucket accepts a write without a context only if the key has no value.
             raise HttpError(412, HAS_A_VALUE) from None
         except WrongState as error:
             if if_absent and error.outcome == "not_applied":
@@ -231,6 +235,7 @@ class Objects(Resource):
         is_conditional = _is_conditional(request)
         deletes_all = is_strong(key) and context is None and not is_conditional
         delete = partial(self.put, request, key, None, replaces_all=deletes_all)
+        # Without a context, the key has to be read first, to learn which versions to delete.
         if context is None or is_conditional:
             await self._write_if(request, key, delete, is_delete=True)
         else:
@@ -280,7 +285,7 @@ class Objects(Resource):
             reply = await self.get(request, key)
             found = self._found(key, reply)
             self._check_conditions(request, found)
-            if since_s is not None:
+            if since_s is not None:  # The date must identify one value (see `dates`).
                 if not found.values:  # A delete's date is lost when its tombstone is purged.
                     raise self._conflict(412, "the key has no value")
                 if wait_s := delay_s(since_s, found.validator_s, reply.now_ms):
@@ -293,11 +298,12 @@ class Objects(Resource):
                 await self._delete_without_value(request, key, reply, found.context, write)
                 raise await self.not_found(request, key)
             with suppress(ConditionFailed):
+                # In an ordinary bucket, a put without the client's own context adds a sibling.
                 await write(found.context if is_delete or is_strong(key) else b"")
                 return
             now_s = monotonic()
             conflicts += 1
-            if conflicts > 1:
+            if conflicts > 1:  # The first retry is immediate.
                 pause_s = pause_s_max(conflicts, now_s - started_s, max(0.0, end_s - now_s))
                 await trio.sleep(environment.random.uniform(0, pause_s))
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
@@ -312,9 +318,10 @@ class Objects(Resource):
     ) -> None:
         """Send the write that a delete may need even though ``reply`` shows no value."""
         properties = self.node.view.buckets.properties_of_key(key)
-        if has_expired_value(reply):  # A replica that is cut off may have extended it.
+        if has_expired_value(reply):  # An unreachable replica may have extended its TTL.
             await delete(context)
         elif must_repeat(key, reply, write_quorum(request.query), properties):
+            # The key is already deleted, but perhaps on fewer replicas than this quorum asks for.
             with suppress(ProtocolError):  # The key's primary runs an older release.
                 await self.put(request, key, None, context, repeats_delete=True)
 

@@ -94,6 +94,7 @@ class _OperationBuilder:
                 self._add_map(name, operation)
 
     def _add_set(self, name: str, operation: Any) -> None:
+        """Add the additions and removals in an operation such as ``{"add_all": ["a", "b"]}``."""
         is_object = isinstance(operation, dict)
         if not is_object or not operation or operation.keys() - set(_SET_OPERATIONS):
             raise _not_an_operation(operation, f"set: an object with {', '.join(_SET_OPERATIONS)}")
@@ -105,6 +106,7 @@ class _OperationBuilder:
             changes[name] = (*changes.get(name, ()), *map(_encode, several))
 
     def _add_map(self, name: str, operation: Any) -> None:
+        """Add a map's removals of fields, and recursively the operations on its fields."""
         if not isinstance(operation, dict) or operation.keys() - {"update", "remove"}:
             raise _not_an_operation(operation, 'map: {"update": {…}, "remove": […]}')
         updates = operation.get("update", {})
@@ -122,13 +124,14 @@ class _OperationBuilder:
 
 
 def _amount_in(operation: Any) -> int:
+    """Return the signed amount of ``5``, ``"increment"``, ``{"decrement": 5}`` and the like."""
     amount = operation
     if isinstance(operation, dict) and len(operation) == 1:
         ((word, amount),) = operation.items()
         if word == "decrement" and type(amount) in (int, float):
             amount = -amount
         elif word != "increment":
-            amount = None
+            amount = None  # This is rejected below.
     elif operation in ("increment", "decrement"):
         amount = 1 if operation == "increment" else -1
     if isinstance(amount, float) and amount.is_integer():  # JSON treats 5.0 and 5 as equal.
@@ -184,6 +187,7 @@ def context_of(state: TypeState) -> str:
 
 
 def _value_of(state: TypeState, data_type: str) -> Any:
+    """Return a counter, set or map as Riak's JSON value. A map's flat paths become nested."""
     if data_type == "counter":
         return state.amount()
     if data_type != "map":

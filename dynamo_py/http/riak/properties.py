@@ -67,6 +67,7 @@ def document_of(name: str, bucket: str, view: ClusterView) -> dict[str, Any]:
     quorums = {}
     for field, default in _QUORUMS.items():
         count = getattr(properties, field)
+        # Special counts are shown as words, and 0 means that the property is unset.
         quorums[field] = _TEXTS.get(count, count) or default
     return {
         "name": name,
@@ -165,6 +166,7 @@ def _check_names(wanted: dict[str, Any], indexed: str) -> None:
 
 
 def _count_of(name: str, wanted: object) -> int:
+    """Convert a quorum in Riak's format, which is a number or a word, to this store's number."""
     if isinstance(wanted, str) and wanted in _WORDS:
         return _WORDS[wanted]
     if isinstance(wanted, float) and wanted.is_integer():  # JSON treats 2.0 and 2 as equal.
@@ -204,7 +206,7 @@ class Properties(Resource):
         ``props=false`` omits the properties, and the ``keys`` parameter requests the keys.
         """
         listed = await Lists(self.node, self.server).list_keys(request)
-        if not isinstance(listed.body, bytes):
+        if not isinstance(listed.body, bytes):  # A stream of keys has no room for properties.
             return listed
         properties = self._document(request) if request.query.get("props") != "false" else {}
         return json_response(properties | msgspec.json.decode(listed.body))

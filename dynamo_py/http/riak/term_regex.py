@@ -61,6 +61,7 @@ class TermRegex:
         for character in term:
             if last in positions and not self._is_end_anchored:
                 return True
+            # Unless the pattern is anchored, a new match may begin at the next character.
             following = set() if self._is_start_anchored else {0}
             for position in positions:
                 if position < last and self._characters[position].pattern.fullmatch(character):

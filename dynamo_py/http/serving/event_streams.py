@@ -99,6 +99,7 @@ class EventStreams:
         """Close the largest stalled streams until the rest fit the limit. Return their number."""
         stalled = [http for http in self._open if http.blocked_s >= STALLED_S]
         held_bytes = closed = 0
+        # Keep the smallest streams. `held_bytes` is the total of those before this one.
         for http in sorted(stalled, key=lambda http: http.chunk_bytes):
             # One stream may exceed the limit, so that a slow client can receive any value.
             if held_bytes > STALLED_BYTES_MAX:

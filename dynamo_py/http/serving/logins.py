@@ -49,10 +49,12 @@ class Logins:
         login = None
         if presented is not None:
             _require_encryption(http.connection)
+            # The connection's cached login applies only to the same header, and while it is valid.
             verified_header, login = http.login
             if presented != verified_header or login is None or not self._control.is_valid(login):
                 return False
         elif http.connection.certificate is not None:
+            # Only the connection's first request is recorded as a login.
             login = self._control.authentication.of_certificate(
                 http.connection.certificate, request.remote, is_known=http.login[1] is not None
             )

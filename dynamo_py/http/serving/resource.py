@@ -141,7 +141,7 @@ class Resource:
 
     async def get(self, request: HttpRequest, key: bytes) -> Fetched:
         """Read the routing key ``key``, using the quorum in the request's query."""
-        return await self.ask(request, Get(key, read_quorum(request.query), 0), Fetched)
+        return await self.ask(request, Get(key, read_quorum(request.query), ring=0), Fetched)
 
     async def put(
         self,
@@ -153,7 +153,8 @@ class Resource:
     ) -> Stored:
         """Store ``value`` under the routing key ``key``. ``more`` sets other fields of `Put`."""
         quorum = write_quorum(request.query)
-        put = Put(key, value, context, b"", 0, quorum, 0, **more)
+        # `writes.put` assigns the write id.
+        put = Put(key, value, context, write_id=b"", attempt=0, quorum=quorum, ring=0, **more)
         ask = partial(self.ask, request, kind=Stored)
         try:
             return await self.node.writes.put(ask, put, timeout_s_of(request.query))
@@ -171,7 +172,7 @@ class Resource:
         With ``w=everywhere``, it first waits until the other regions have this region's record,
         because an earlier delete may have reached only this region.
         """
-        asked = ConfirmEverywhere(key, True, write_quorum(request.query).answers)
+        asked = ConfirmEverywhere(key, is_key=True, w=write_quorum(request.query).answers)
         if self.node.view.remote:
             await self.ask(request, asked, Done)
         return HttpError(404, "not found")

@@ -168,11 +168,12 @@ class HttpServer:
                         await http.resumed.wait()
                     else:
                         break
+                # The client has closed its side, but may still be waiting for responses.
                 http.client_ended()
                 await trio.sleep_forever()  # `HttpConnection.close` cancels the scope.
         except HandshakeRefused:
             self._closed += 1
-        except NodeUnavailable:
+        except NodeUnavailable:  # The connection was lost.
             pass
         except Exception as error:  # A bug should end only this connection, not the node.
             log.error("connection of %s failed", http.connection.remote, exc_info=error)
@@ -246,6 +247,7 @@ class HttpServer:
             self._workers.start(_Job(http, request, route.handler))
 
     async def _run_job(self, job: _Job) -> None:
+        """Run an asynchronous handler, and send its response whole or as a stream."""
         http, request, handler = job
         REMOTE.set(request.remote)
         try:

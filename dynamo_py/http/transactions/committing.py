@@ -1,4 +1,8 @@
-"""Commits a transaction whose conditions are fixed, and retries it while a key is only held."""
+"""Commits a transaction whose conditions are fixed, and retries it while a key is only held.
+
+A *part* is one key's condition and write. A key is *held* while another transaction is committing
+it, so the same parts may succeed a moment later.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ async def commit_parts(
     ``pause`` sleeps for a random time up to its argument. `ConditionFailed` always means that a
     condition does not hold and that nothing was written. Its ``part`` is an index into ``parts``.
     """
-    commit = Commit(in_commit_order(parts), b"", 0, 0)
+    commit = Commit(in_commit_order(parts), write_id=b"", attempt=0, ring=0)  # `send` adds an id.
     deadline = monotonic() + timeout_s
     conflicts = 0
     while True:
@@ -37,12 +41,13 @@ async def commit_parts(
                     outcome="unknown",
                 ) from None
             if not error.is_held:
+                # The commit has reordered the parts, so translate the index back.
                 index = None if error.part is None else parts.index(commit.parts[error.part])
                 raise ConditionFailed(f"nothing was written: {error.message}", part=index) from None
             reason = error.message
         conflicts += 1
         attempt_s = monotonic() - began_s
         remaining_s = deadline - monotonic()
-        if remaining_s <= reserve_s(attempt_s):
+        if remaining_s <= reserve_s(attempt_s):  # Too little time is left for another attempt.
             raise DeadlineExceeded(f"{reason}: try again", outcome="not_applied")
         await pause(pause_s_max(conflicts, attempt_s, remaining_s))

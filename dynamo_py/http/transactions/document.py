@@ -112,6 +112,7 @@ def encode_parts(
 
 
 def _encoded(item: ParsedKey, codec: str) -> CommitPart:
+    """Return the item's part, with its value checked or converted for the bucket's ``codec``."""
     part = item.part
     if part.value is None:
         return part
@@ -144,15 +145,18 @@ def _check_unique(fields: list[tuple[str, object]]) -> None:
 
 
 def _part_of(item: TransactionKey) -> CommitPart:
+    """Convert one item of the document to a put, a delete, or a condition without a write."""
     key, context, value = _key_of(item), _context_of(item), _value_of(item)
     if value is not None:
         ttl_s = None if item.ttl is UNSET else item.ttl
-        return CommitPart(key, context, True, value, ttl_ms(ttl_s), fields=_fields_of(item))
+        return CommitPart(
+            key, context, writes=True, value=value, ttl_ms=ttl_ms(ttl_s), fields=_fields_of(item)
+        )
     if item.ttl is not UNSET or item.content_type is not UNSET:
         raise InvalidRequest("ttl and content_type need a new value")
     if context is None and not item.delete:
         raise InvalidRequest("the item has no effect: add context, if_absent, value or delete")
-    return CommitPart(key, context, item.delete)
+    return CommitPart(key, context, writes=item.delete)
 
 
 def _key_of(item: TransactionKey) -> bytes:
@@ -164,13 +168,14 @@ def _key_of(item: TransactionKey) -> bytes:
 
 
 def _context_of(item: TransactionKey) -> bytes | None:
+    """Return the item's condition: a context, ``b""`` for "has no value", or None for none."""
     if item.context is UNSET:
         return b"" if item.if_absent else None
     if item.if_absent:
         raise InvalidRequest("give context or if_absent, not both")
     try:
         context = _from_base64("context", item.context)
-        decode_context(context)
+        decode_context(context)  # This only validates it.
     except InvalidRequest:
         raise InvalidRequest(
             "context is invalid: copy it from `dyn-cli get --json`, or from the header"
@@ -180,6 +185,7 @@ def _context_of(item: TransactionKey) -> bytes | None:
 
 
 def _value_of(item: TransactionKey) -> bytes | None:
+    """Return the bytes that the item writes, or None if it has no new value."""
     values = []
     if item.value:  # It is not decoded, so that numbers keep all their digits.
         values.append(msgspec.json.format(bytes(item.value), indent=-1))

@@ -40,6 +40,7 @@ class TransactionRoutes(Resource):
         """Write several keys of strong buckets atomically, if all conditions hold."""
         _check_options(request)
         parsed = await self.decode(request, partial(parse_document, request.body))
+        # Check the user's rights with a dummy commit, before an error can reveal a bucket's codec.
         check_as(Commit([each.part for each in parsed], bytes(16), 0, 0), self.node, request)
         properties_of = view_of(self.node).buckets.properties_of
         parts = await self.decode(request, partial(encode_parts, parsed, properties_of))
