@@ -64,6 +64,7 @@ def summed_token_waits(waits: Iterable[Reason]) -> list[str]:
 
 def condensed_findings(findings: Iterable[Finding], names: Collection[str]) -> list[Finding]:
     """Merge the findings that many of the nodes in ``names`` have in common. The order stays."""
+    # Map each text such as "node n1" or "disk of n1" back to its node.
     node_culprits = {
         describe([name]): _NodeCulprit(name, describe)
         for describe in (nodes_named, disks_of)

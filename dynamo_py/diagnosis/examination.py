@@ -1,4 +1,8 @@
-"""Collects the reports for a diagnosis from a cluster, some of whose nodes may hang."""
+"""Collects the reports for a diagnosis from a cluster, some of whose nodes may hang.
+
+In a *probe*, a node syncs its disk a few times and pings the other members. Its *vitals* are the
+results, together with its other measurements.
+"""
 
 from __future__ import annotations
 
@@ -165,10 +169,11 @@ async def probed(ask: Callable[[GetVitals], Awaitable[Vitals]], wait_s: float) -
         await trio.sleep(LARGE_POLL_S if is_large(latest) else backoff.pause_s)
         backoff.double()
         asked_s = trio.current_time()
-        # This also starts the probe of a node that has missed the first request.
+        # A node starts a probe unless it has started one within this age. So this starts a probe
+        # only on a node that has missed the first request.
         asked = GetVitals(probe_age_ms=round((asked_s - started_s + DIRECT_S) * 1000))
         found = {each.node: each for each in (await ask(asked)).nodes}
-        # A node that has fallen silent during its probe has no results.
+        # Keep the last vitals of a node that has not answered only if its probe had finished.
         finished = {name: each for name, each in latest.items() if not each.is_probing}
         latest = finished | found
     return [latest[name] for name in sorted(latest)]
@@ -179,7 +184,7 @@ async def _ask_all(
 ) -> Vitals:
     """Ask one node for the vitals of all, and then ask the missing nodes directly."""
     found: list[NodeVitals] = []
-    # All nodes may run an older release, apart from those that hang.
+    # This request can fail altogether, if all nodes that do not hang run an older release.
     with suppress(*_UNANSWERED):
         found += (await ask_for(requests, asked, timeout_s=timeout_s)).nodes
     answered = {each.node for each in found}

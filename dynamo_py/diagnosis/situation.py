@@ -89,11 +89,12 @@ class Situation:
     def down(self) -> list[NodeStatus]:
         """The members that send no report, and that are down or answer no other member."""
         reports = self.vitals_of
+        # For each member, the number of nodes whose probes could not reach it.
         misses = Counter(name for each in reports.values() for name in each.unreachable)
         misses_needed = min(len(reports), MISSES_MIN) if is_large(self.nodes) else len(reports)
 
         def answers_nobody(node: NodeStatus) -> bool:
-            has_sent_stats = node.keys >= 0
+            has_sent_stats = node.keys >= 0  # The status has -1 for an unknown count.
             return bool(reports) and not has_sent_stats and misses[node.name] >= misses_needed
 
         silent = [node for node in self.nodes if node.name not in reports]

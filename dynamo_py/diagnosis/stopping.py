@@ -22,6 +22,7 @@ def unfit_nodes(vitals: Iterable[NodeVitals], remaining: Collection[str]) -> dic
 
 
 def _why_unfit(found: NodeVitals, remaining: Collection[str]) -> str:
+    """Return the reason why a node could not take over requests, or "" if it could."""
     disk = found.disk
     if disk.wait_ms > COMMIT_MS_MAX:
         return f"has been waiting for its disk for {disk.wait_ms / 1000:.0f} s"

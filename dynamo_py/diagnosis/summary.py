@@ -74,6 +74,7 @@ def _tone(found: Situation, tasks: Sequence[Finding]) -> Tone:
 
 
 def _is_task(finding: Finding, found: Situation) -> bool:
+    """Return whether a finding belongs in the operators' list of tasks."""
     if finding.severity is Severity.NOTE:
         return finding.code in (Code.CHANGE_STAGED, Code.TOO_FEW_NODES)
     if finding.code is Code.NODE_DOWN and finding.severity is Severity.WARNING:
@@ -88,6 +89,7 @@ def _is_task(finding: Finding, found: Situation) -> bool:
 
 
 def _nodes(found: Situation) -> str:
+    """Say how many nodes are up, and name those that are down or impaired."""
     nodes, down = found.nodes, found.down
     up = len(nodes) - len(down)
     notes = []
@@ -110,6 +112,8 @@ def _replicas(found: Situation) -> str:
     """Describe the worst condition that any of the keys' replicas are in."""
     loss, copies = found.loss, found.copies
     keys = f"the keys in {found.region}" if found.region else "the keys"
+    # `loss` counts the partitions whose replicas are all down (`gone`), mostly down (`newest`), or
+    # down in a minority (`touched`).
     if loss.gone:
         return f"{share(loss.gone, loss.partitions)} of {keys} have no reachable replica"
     lost = found.lost_majority([node for node in found.local if found.is_down(node)])
@@ -143,6 +147,7 @@ NOTHING_MOVES = "no data is moving"
 
 
 def _moving(found: Situation) -> str:
+    """Describe the data that is moving: transfers, or otherwise hints, or otherwise regions."""
     running = found.transfers
     if running.transfers or running.left:
         leaving = [node.name for node in found.nodes if node.membership == "leaving"]

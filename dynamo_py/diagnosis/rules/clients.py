@@ -2,6 +2,9 @@
 
 A heavy load is no fault. These rules look for load that is concentrated on one key or group, that
 is wasted, or that one client causes at the expense of others.
+
+Each node reports counts for a recent window of time. In ``hot``, ``conflict_keys`` and similar
+lists, an entry is a key with its count, which is also called its ``figure``.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ def _requests_per_s(nodes: Iterable[NodeActivity]) -> float:
 
 
 def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
+    """Yield the keys on which a large share of the transactions' commits conflict."""
     for key, rate in _highest(_rates(nodes, lambda node: node.conflict_keys)):
         reporters = (node for node in nodes if key in dict(node.conflict_keys))
         total = sum(_rates(reporters, lambda node: node.commits).values())
@@ -104,12 +108,14 @@ def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
 def _hot_keys(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
     """Yield the hot keys, and then the hot groups that none of these keys explains."""
     # Keys with many siblings and locks have their own findings.
-    exploding = {key for node in nodes for key, n in node.siblings if n >= SIBLINGS_WARNING}
+    with_many_siblings = {
+        key for node in nodes for key, n in node.siblings if n >= SIBLINGS_WARNING
+    }
     explained = set()
     for key, rate in _highest(_rates(nodes, lambda node: node.hot)):
         total = _requests_per_s(node for node in nodes if key in dict(node.hot))
         is_hot = rate >= max(NOTED_KEY_PER_S, HOT_SHARE * total)
-        if not is_hot or key in exploding or key.startswith(LOCK_PREFIX):
+        if not is_hot or key in with_many_siblings or key.startswith(LOCK_PREFIX):
             continue
         explained.add(group_of(key) if is_sorted(key) else key)
         senders = [each for node in nodes for each in node.hot_clients if each.key == key]
@@ -173,8 +179,9 @@ def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
     busy_ms = _rates(nodes, busy_times)
     if not busy_ms:
         return
-    name = next(iter(busy_ms))
-    # By Little's law, a second of requests' time per second is one request in flight.
+    name = next(iter(busy_ms))  # The highest rate comes first.
+    # `busy_ms` is the total duration of the requests per second. By Little's law, 1,000 ms per
+    # second mean that one request is in flight on average.
     in_flight = busy_ms[name] / 1000
     loads = (load for node in nodes for load in _foreground(node))
     its_loads = [load for load in loads if client(load.user, load.host) == name]

@@ -57,10 +57,12 @@ def _highest(lists: Iterable[list[KeyFigure]]) -> list[tuple[bytes, int]]:
 
 
 def _siblings(found: Situation) -> Iterator[Finding]:
+    """Yield the keys with many siblings, each with the client that has caused them, if known."""
     for key, count in _highest(each.siblings for each in found.activity):
-        if count < SIBLINGS_WARNING:
+        if count < SIBLINGS_WARNING:  # The remaining keys have even fewer.
             return
         writers = [w for each in found.activity for w in each.sibling_writers if w.key == key]
+        # A writer's figure is the number of siblings that its write has left.
         last = max(writers, key=lambda each: each.figure, default=None)
         writer = client(last.user, last.host) if last else "its writers"
         yield Finding(
@@ -74,6 +76,8 @@ def _siblings(found: Situation) -> Iterator[Finding]:
 
 
 def _large_groups(found: Situation) -> Iterator[Finding]:
+    """Yield the groups of sorted buckets that are much larger than an average partition."""
+    # A node that has sent no stats has a negative count.
     stored = sum(max(0, node.keys) for node in found.local)
     average = stored / (found.copies * found.status.partitions)
     noted_keys = min(LARGE_GROUP_KEYS, max(NOTED_GROUP_KEYS, NOTED_GROUP_PARTITIONS * average))
@@ -89,6 +93,7 @@ def _large_groups(found: Situation) -> Iterator[Finding]:
 
 
 def _growing_buckets(found: Situation) -> Iterator[Finding]:
+    """Yield the buckets that would double within `DOUBLING_S_MAX` at their current growth."""
     sizes: Counter[str] = Counter()
     gains: Counter[str] = Counter()
     gains_per_hour: Counter[str] = Counter()
@@ -110,12 +115,14 @@ def _growing_buckets(found: Situation) -> Iterator[Finding]:
 
 
 def _stuck_locks(found: Situation) -> Iterator[Finding]:
+    """Yield the locks that one client has held for long while other clients are waiting."""
     locks = [lock for each in found.activity for lock in each.locks if lock.waiters]
     oldest: dict[bytes, HeldLock] = {}  # Several nodes can report the same lock.
     for lock in sorted(locks, key=lambda each: -each.age_ms):
         oldest.setdefault(lock.key, lock)
     for place, lock in enumerate(oldest.values()):
-        # Only notes are limited, because the oldest locks are often held on purpose, by leaders.
+        # Only the first few locks can get a note, but every stuck lock gets a warning. The oldest
+        # locks are often held on purpose, by leaders, and must not hide a stuck one.
         if lock.age_ms >= (NOTED_LOCK_MS if place < NAMED_MAX else STUCK_LOCK_MS):
             name = shown_key(lock.key.removeprefix(LOCK_PREFIX))
             yield Finding(
@@ -131,6 +138,7 @@ def _stuck_locks(found: Situation) -> Iterator[Finding]:
 
 
 def _held_keys(found: Situation) -> Iterator[Finding]:
+    """Yield the keys that an unfinished transaction has been blocking for long."""
     for key, age_ms in _highest(each.held_keys for each in found.activity):
         if age_ms >= NOTED_HOLD_MS:
             yield Finding(

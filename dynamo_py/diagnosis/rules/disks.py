@@ -28,7 +28,7 @@ def findings(found: Situation) -> Iterator[Finding]:
         # The status has a few facts about a node that has sent no vitals.
         from_status = NodeVitals(
             node.name,
-            0,
+            uptime_ms=0,
             disk=DiskVitals(is_full=node.disk_full),
             damage=["the store is damaged"] if node.is_damaged else [],
         )
@@ -45,6 +45,7 @@ _Symptoms = Iterator[tuple[Code, Severity, str, str]]
 
 
 def _damage(vitals: NodeVitals) -> _Symptoms:
+    """Yield the worst of these symptoms: damage, a failed disk, or damage that was repaired."""
     name, scrub = vitals.node, command("scrub", vitals.node)
     if vitals.damage:
         advice = f": {vitals.damage_advice}" if vitals.damage_advice else ""
@@ -60,7 +61,9 @@ def _damage(vitals: NodeVitals) -> _Symptoms:
 
 
 def _speed(vitals: NodeVitals) -> _Symptoms:
+    """Yield a symptom if the disk hangs, or if its commits are slow."""
     name, disk = vitals.node, vitals.disk
+    # `commit_ms` is the usual duration of a commit, and `wait_ms` is the current write's wait.
     stalled_ms = disk.wait_ms if disk.wait_ms >= STALLED_MS else 0
     commit_ms = max(disk.commit_ms, stalled_ms)
     if disk.wait_ms >= HUNG_S * 1000:
@@ -80,6 +83,7 @@ def _speed(vitals: NodeVitals) -> _Symptoms:
 
 
 def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
+    """Yield a symptom if the disk is full, nearly full, or half full and filling quickly."""
     name, disk = vitals.node, vitals.disk
     total_bytes = disk.used_bytes + disk.free_bytes
     left_s = disk.full_in_s

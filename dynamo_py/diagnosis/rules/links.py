@@ -58,6 +58,7 @@ def findings(found: Situation) -> Iterator[Finding]:
     if is_large(found.nodes):
         yield from _network_partitions(faults, found)
     stranded = _without_majority(faults, found)
+    # Blame the culprit that explains the most faults, and repeat with the remaining faults.
     for _ in range(BLAMED_MAX):
         if not faults:
             break
@@ -74,6 +75,7 @@ def _network_partitions(faults: dict[Pair, _Fault], found: Situation) -> Iterato
     broken = _broken_local_links(faults, found)
     for (region,) in sorted({_regions_of(pair, found) for pair in broken}):
         members = {node.name for node in found.nodes if node.region == region}
+        # A side is a group of nodes that can reach each other.
         *smaller, largest = _sides(members, broken, found)
         # A single node that is cut off is left to `_likeliest_culprit`, which blames its network.
         apart = {name for side in smaller if len(side) > 1 for name in side}
@@ -113,6 +115,7 @@ def _without_majority(faults: Mapping[Pair, _Fault], found: Situation) -> set[st
     for region, members in Counter(node.region for node in found.nodes).items():
         running = [n.name for n in found.nodes if n.region == region and not found.is_down(n)]
         are_all_affected = all(broken_links[name] for name in running)
+        # The most nodes that any node reaches, including itself.
         most_reached = max((len(running) - broken_links[name] for name in running), default=0)
         if are_all_affected and 2 * most_reached <= members:
             stranded.update(running)
@@ -147,6 +150,7 @@ def _worst(faults: list[_Fault]) -> _Fault:
 
 
 def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]:
+    """Yield each peer to which the node ``name`` reports a bad link, with the fault."""
     vitals = found.vitals_of[name]
     for peer in vitals.unreachable:
         yield peer, _Fault(Code.BROKEN_LINK, f"{name} cannot reach {peer}")
@@ -197,7 +201,10 @@ def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple
 
 
 def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) -> Finding:
-    """``stranded`` are the nodes of the regions in which no node reaches a majority."""
+    """Return the finding that blames ``culprit`` for ``faults``.
+
+    ``stranded`` are the nodes of the regions in which no node reaches a majority.
+    """
     codes = {each.code for each in faults.values()}
     code = min(codes, key=_WORST_FIRST.index)
     if code is Code.BROKEN_LINK:
@@ -214,6 +221,7 @@ def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) ->
 
 
 def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator[Finding]:
+    """Yield the regions that lag behind the others' writes, with any bad link as evidence."""
     down = {node.name for node in found.down}
     for region in found.regions:
         if region.nodes and 2 * len(down.intersection(region.nodes)) >= len(region.nodes):

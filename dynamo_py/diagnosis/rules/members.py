@@ -1,4 +1,8 @@
-"""Nodes that are down, serve no requests, lack CPU time or files, or have a wrong clock."""
+"""Nodes that are down, serve no requests, lack CPU time or files, or have a wrong clock.
+
+A node's *vitals* are its measurements of its own disk, links and process. A `LostMajority` counts
+the partitions in which no majority of the replicas is both up and in sync.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +75,7 @@ def _duplicate_names(found: Situation) -> Iterator[Finding]:
 
 
 def _too_few_nodes(found: Situation) -> Iterator[Finding]:
+    """Yield a note if the region has too few nodes to give every key N replicas."""
     # Each replica needs a node with a token, so more nodes do not help a very small ring.
     replicas = min(found.status.replicas, found.status.partitions)
     if (missing := replicas - found.copies) > 0:
@@ -84,7 +89,10 @@ def _too_few_nodes(found: Situation) -> Iterator[Finding]:
 
 
 def _too_few_partitions(found: Situation) -> Iterator[Finding]:
-    """Judge the largest region, because each region has its own ring."""
+    """Yield a finding if the ring has too few partitions to spread the load over all nodes.
+
+    The largest region decides, because each region has its own ring.
+    """
     sizes = Counter(n.region for n in found.nodes if n.weight and n.membership != "leaving")
     nodes = max(sizes.values(), default=0)
     partitions = found.status.partitions
@@ -135,6 +143,7 @@ def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
     loss = found.loss
     lost = found.lost_majority(down)
     evidence = _outage(down)
+    # `gone` counts the partitions with all replicas down, and `newest` those with most of them.
     if loss.gone:
         evidence += f", so {share(loss.gone, loss.partitions)} of the keys have no replica"
     elif loss.newest and not lost:
@@ -198,7 +207,7 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
 
 
 def _down_elsewhere(down: Sequence[NodeStatus], region: Region, found: Situation) -> Finding:
-    """A node of another region that seems to be down may be behind a broken link."""
+    """Report the nodes of another region that seem down, but may be behind a broken link."""
     names = tuple(node.name for node in down)
     evidence = _outage(down)
     remedy = f"start {listed(names)}, or repair the link to region {region.name}"
@@ -218,6 +227,7 @@ def _down_elsewhere(down: Sequence[NodeStatus], region: Region, found: Situation
 
 
 def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
+    """Yield the findings about one running node: its clock, its state, its files and its load."""
     name, culprit = node.name, nodes_named([node.name])
     if node.ahead_ms:
         skew = f"{span(abs(node.ahead_ms) / 1000)} {'ahead' if node.ahead_ms > 0 else 'behind'}"
@@ -248,6 +258,7 @@ def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
 
 
 def _file_limit(vitals: NodeVitals, members: int) -> Iterator[Finding]:
+    """Yield a finding if a node has run out of file descriptors, or may soon do so."""
     name, used, limit = vitals.node, vitals.open_files, vitals.open_files_max
     evidence = f"it uses {used:,} of its {limit:,} file descriptors"
     if is_exhausted := used >= unreserved_files(limit):
@@ -263,6 +274,7 @@ def _file_limit(vitals: NodeVitals, members: int) -> Iterator[Finding]:
 
 
 def _not_examined(found: Situation) -> Iterator[Finding]:
+    """Yield findings about the nodes and the reports that are missing from the diagnosis."""
     missing = [n for n in found.nodes if n.name not in found.vitals_of and not found.is_down(n)]
     older = [n.name for n in missing if is_release_known_to_lack(n.release, LEVEL_WITH_VITALS)]
     silent = tuple(node.name for node in missing if node.name not in older)
@@ -283,7 +295,10 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
 
 
 def _own_warnings(found: Situation) -> Iterator[Finding]:
-    """Pass on the warnings of nodes without vitals. Such a text can even mean a failed disk."""
+    """Pass on the warnings in the status of the nodes that have sent no vitals.
+
+    No other rule can judge these nodes, and such a warning may even report a failed disk.
+    """
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for warning in found.warnings:
         if warning.node in found.status_of and warning.node not in found.vitals_of:

@@ -44,6 +44,7 @@ def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
     """Describe the work that cannot finish during an outage of ``nodes``."""
     change = _change(found)
     work = [change.description] if change else []
+    # These members may have records of any partition, so every purge needs them.
     everywhere = {each.node for each in found.waits if each.kind == Kind.ALL_PURGING_BLOCKED}
     if blocking := [name for name in nodes if name in everywhere]:
         work.append(f"all purging ({listed(blocking)} may have records of any partition)")
@@ -86,6 +87,7 @@ def _short_of_tokens(found: Situation) -> list[str]:
 
 
 def _stuck_change(found: Situation) -> Iterator[Finding]:
+    """Yield a finding if no data is being copied, and a node's work has stalled for long."""
     if any(each.state == "copying" for each in found.transfers.transfers):
         return
     is_any_bootstrapping = any(node.incomplete > 0 for node in found.nodes)
@@ -110,11 +112,14 @@ def _stuck_change(found: Situation) -> Iterator[Finding]:
 
 
 def _unsettled_removals(found: Situation) -> Iterator[Finding]:
+    """Yield a finding for each removal whose confirmation waits for members that are down."""
     for warning in found.warnings:
         if warning.kind != Kind.REMOVAL_UNSETTLED:
             continue
         removed, awaited = sentences.named(warning.removed), warning.awaited
-        # A member that is awaited although it runs is behind a broken link, which has a finding.
+        # The warning may name only some awaited members (`has_more`), and then any member that is
+        # down may be one. An awaited member that runs is behind a broken link, which has its own
+        # finding.
         if down := [n for n in found.down if awaited.has_more or n.name in awaited.names]:
             names = [node.name for node in down]
             yield Finding(
@@ -128,6 +133,7 @@ def _unsettled_removals(found: Situation) -> Iterator[Finding]:
 
 
 def _purge_backlog(found: Situation) -> Iterator[Finding]:
+    """Yield a finding if deleted keys should have been purged long ago."""
     # A store that has been closed for days starts with overdue keys, through no fault of its own.
     behind = [
         each
@@ -150,6 +156,7 @@ def _purge_backlog(found: Situation) -> Iterator[Finding]:
 
 
 def _differing_replicas(found: Situation) -> Iterator[Finding]:
+    """Yield a finding for the pair of replicas that has differed longest, if that is too long."""
     if pairs := [p for p in found.sync.pairs if p.problem and p.age_ms > DIFFERING_MS_MAX]:
         worst = max(pairs, key=lambda pair: pair.age_ms)
         yield Finding(
@@ -163,6 +170,7 @@ def _differing_replicas(found: Situation) -> Iterator[Finding]:
 
 
 def _backups(found: Situation) -> Iterator[Finding]:
+    """Yield a finding if backups are expected, and the latest one is missing or too old."""
     ages_s = [each.backup_age_s for each in found.vitals if each.backup_age_s is not None]
     limits_s = [each.backup_age_s_max for each in found.vitals if each.backup_age_s_max]
     if not limits_s:

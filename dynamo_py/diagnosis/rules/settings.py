@@ -29,6 +29,7 @@ COMPARED_SETTINGS = (
 
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about settings."""
+    # For each region and setting, the value on each node.
     values: defaultdict[tuple[str, str], dict[str, str]] = defaultdict(dict)
     typed = cache(lambda value: _as_typed(json.loads(value)))  # Most nodes have the same values.
     for node, vitals in found.vitals_of.items():
@@ -68,7 +69,7 @@ def _other_warnings(found: Situation) -> Iterator[Finding]:
     """Yield the status's warnings about the whole cluster, and the nodes' notes."""
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for warning in found.warnings:
-        if warning.node not in found.status_of:
+        if warning.node not in found.status_of:  # It is about the whole cluster.
             nodes[warning_line(warning)] = []
     for name, vitals in found.vitals_of.items():
         for text in vitals.notes:
