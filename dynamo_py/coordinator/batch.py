@@ -143,6 +143,7 @@ class Batch:
         self.wait_s = wait_s
         self._dependencies = dependencies
         self.open: dict[Group, None] = {}
+        """The groups that have not been answered yet. The dict serves as an ordered set."""
         self._timer: Timer | None = None
         self._waiting: dict[tuple[type[Message], bytes], _Waiting] | None = {}
         """The collected messages by type and node, or None after they have been sent."""
@@ -251,8 +252,11 @@ def _split_reply(portion: _Waiting, reply: Message | DynamoError) -> None:
             case ReplicaRecords():
                 on_reply(ReplicaRecords(reply.records[begin:end]))
             case ReplicaAcks():
+                # `non_voting` has the indexes of the puts for which the replica is not in sync.
+                # Make them relative to this message.
                 non_voting = [at - begin for at in reply.non_voting if begin <= at < end]
                 on_reply(ReplicaAcks(reply.durable, non_voting))
             case _:
+                # An error or a rejection applies to all of the combined messages.
                 on_reply(reply)
         begin = end

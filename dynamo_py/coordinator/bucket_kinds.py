@@ -30,6 +30,7 @@ def check_put(put: Put, view: ClusterView) -> None:
         raise InvalidRequest(
             f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(put.value)}"
         )
+    # `END` and `EXPIRE` are changes of the expiry time, which are sent like changes of a CRDT.
     if put.data_type and (put.data_type not in (*DATA_TYPES, END, EXPIRE) or put.value is None):
         raise InvalidRequest(f"{put.data_type!r} is no data type: {', '.join(DATA_TYPES)}")
     if put.repeats_delete and put.value is not None:
@@ -71,11 +72,11 @@ def check_sorted(key: bytes, view: ClusterView, *, is_new: bool = False) -> None
     if not is_sorted(key):
         return
     view.require_support(LEVEL_WITH_SORTED, "sorted buckets", if_unknown="allow")
-    own = key.partition(SEPARATOR)[2]
-    if is_new and own.startswith(b"/"):
+    key_in_bucket = key.partition(SEPARATOR)[2]
+    if is_new and key_in_bucket.startswith(b"/"):
         raise InvalidRequest(
             "a key in a sorted bucket does not begin with '/', since the text before the first one"
-            f" names its group: write 'GROUP{own.decode(errors='replace')}'"
+            f" names its group: write 'GROUP{key_in_bucket.decode(errors='replace')}'"
         )
 
 

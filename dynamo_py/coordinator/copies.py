@@ -38,11 +38,13 @@ def own_copy(
     split_routing_key(asked.key)  # Raises if the key is malformed.
     partition = view.partition_of(asked.key)
     route, name = view.route(partition), view.name_of(view.me)
+    # A release without sorted buckets would place a sorted key in another partition.
     may_be_misplaced = is_sorted(asked.key) and view.members_known_to_lack(LEVEL_WITH_SORTED)
     if is_strong(asked.key) or may_be_misplaced:
         return Copy(None, 0, now_ms, name, 0, is_busy)
     found = own_copies([ReplicaGet(partition, asked.key, 0)]).records[0]
     quorum = apply_read_defaults(view.buckets.properties_of_key(asked.key), Quorum())
+    # `found` is None if the record is damaged, and `complete` means that the replica is in sync.
     if (
         found is None
         or not found.complete

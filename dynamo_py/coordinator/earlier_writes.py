@@ -30,6 +30,7 @@ class EarlierWrites:
         return self._held(partition, put.key).has_write(put.write_id)
 
     def _held(self, partition: int, key: bytes) -> Record:
+        """Return this node's record of the key, or `EMPTY` if it is missing or damaged."""
         try:
             held, _ = self._replica.read(partition, key)
         except Damaged:
@@ -39,6 +40,7 @@ class EarlierWrites:
     async def _read(
         self, view: ClusterView, partition: int, put: Put, deadline: float
     ) -> bytes | None:
+        """Read the record of the put's key from a quorum, in `READ_SHARE` of the time left."""
         quorum = retry_read_quorum(put.quorum, len(view.route(partition).primaries))
         wait_s = max(0.0, deadline - self._clock.monotonic()) * READ_SHARE
         reply = AwaitedReply()
@@ -78,6 +80,7 @@ class EarlierWrites:
         """
         held, now_ms = self._held(partition, put.key), self._clock.wall_ms()
         is_alive = all(each.value is None or each.is_value_at(now_ms) for each in held.siblings)
+        # `descends` is true if the local record includes every write in the client's context.
         if is_alive and held.vector.descends(decode_context(put.context).vector):
             return None
         return await self._read(view, partition, put, deadline)

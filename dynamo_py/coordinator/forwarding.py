@@ -46,9 +46,11 @@ class Asked(NamedTuple):
     """The result of forwarding a request to other primaries."""
 
     reply: Message | None
+    """The reply, or None if no node has handled the request."""
     message: Get | Put
     """The request, with its attempt counter updated for the times that it was sent."""
     unreached: list[bytes]
+    """The primaries that have failed, and certainly did not apply the request."""
     silent: list[bytes]
     """The primaries whose outcome is unknown, so they may have applied the request."""
 
@@ -81,6 +83,10 @@ class Forwarding:
             raise
 
     async def _ask_while_up(self, node: bytes, message: Message, wait_s: float) -> Message:
+        """Send ``message`` to ``node``, and wait for the reply unless the node goes down first.
+
+        The node's state is checked every `WATCH_S`. The latency of its reply is recorded.
+        """
         reply, began_s = AwaitedReply(), self._monotonic()
         self._links.request(self._view().address_of(node), message, wait_s=wait_s, on_reply=reply)
         while self._view().is_up(node):
@@ -88,7 +94,8 @@ class Forwarding:
                 try:
                     answer = await reply.wait()
                 except DynamoError as error:
-                    # The node has reached a decision, such as a failed condition.
+                    # An error that is not retryable, such as a failed condition, is the node's
+                    # decision. It shows the node's latency just as a reply does.
                     if not error.retryable:
                         self._measure(node, began_s)
                     raise
@@ -110,6 +117,8 @@ class Forwarding:
     async def _ask_primary(
         self, view: ClusterView, node: bytes, message: Get | Put, left_s: float
     ) -> Message:
+        """Forward ``message`` to one primary, with a timeout that depends on the kind of
+        request."""
         if type(message) is CommitStep:
             return await self._ask_while_up(node, message, min(STEP_S, left_s))
         if message.is_decided and node in self._slow_s:
@@ -141,6 +150,7 @@ class Forwarding:
     ) -> Asked:
         """Ask each fallback in turn to coordinate a put that no primary has answered."""
         route = view.route(partition)
+        # The fallback stores a hint for the first of these, unless it knows that a primary is down.
         unanswered = [*asked.unreached, *asked.silent, *route.primaries]
 
         async def ask(view: ClusterView, node: bytes, put: Get | Put, left_s: float) -> Message:
@@ -158,7 +168,11 @@ class Forwarding:
         deadline: float,
         ask: Callable[[ClusterView, bytes, Get | Put, float], Awaitable[Message]],
     ) -> Asked:
-        """Send ``message`` to one node after another, until one replies or this node is next."""
+        """Send ``message`` to one node after another, until one replies or this node is next.
+
+        The put's attempt counter grows by one for each *silent* node, which is a node that failed
+        in such a way that it may still have applied the put.
+        """
         began_s = self._monotonic()
         first = message  # Each retry is derived from the request as it first arrived.
         unreached: list[bytes] = []

@@ -135,13 +135,13 @@ class PutCoordinator:
             if isinstance(written, DynamoError):
                 answer([put.number], [written])
                 continue
-            common = (route.replicas, route.fallbacks_up, needs)
-            group = filling.get(common)
+            group_key = (route.replicas, route.fallbacks_up, needs)
+            group = filling.get(group_key)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
                 timeline = Timeline("put", self._dependencies.clock.monotonic, began_s)
                 own_slot = route.replicas.index(stands_in_for or view.me)
                 group = PutGroup(batch, timeline, route, needs, own_slot, self._is_voting, answer)
-                filling[common] = group
+                filling[group_key] = group
                 groups.append(group)
             group.add(put, route.placement_digest, written)
         for group in groups:
@@ -249,6 +249,7 @@ class PutGroup(Group):
         self._decide_if_settled()
 
     def _forward(self, regions: OtherRegions) -> None:
+        """Pass the records to the other regions. With ``w="everywhere"``, ask for confirmation."""
         if self._tally.needs.is_everywhere:
             self._regions = dict.fromkeys(self._view.remote, False)
             wait_s = REGIONS_SHARE * self._batch.wait_s
@@ -271,10 +272,12 @@ class PutGroup(Group):
         self._on_reply(self._own_slot, self._view.me, error or ReplicaAcks(True, non_voting))
 
     def _on_reply(self, slot: int, node: bytes, reply: Message | DynamoError) -> None:
+        """Count the reply of ``node`` for ``slot``. If it has failed, ask another node instead."""
         if isinstance(reply, ReplicaAcks):
             self._tally.acked(slot, node)
             self.timeline.mark("stored", node)
             if node == self._primaries[slot]:
+                # The primary reports the puts for whose partition it is not in sync.
                 self._non_voting += reply.non_voting
         else:
             self._tally.failed(slot, node)
@@ -302,7 +305,9 @@ class PutGroup(Group):
         if not self._is_sent:
             return
         if self._tally.is_met:
-            is_settled = all(self._regions.values())  # No region is left that may still confirm.
+            # `_regions` has True for each region that has failed, and False for each that may still
+            # confirm. A region that has confirmed is removed.
+            is_settled = all(self._regions.values())
         elif self._placement_changed:
             is_settled = True
         else:
@@ -315,6 +320,7 @@ class PutGroup(Group):
         name_of = self._view.name_of
         tally = self._tally
         acked = [name_of(node) for node in tally.holders()]
+        # With w="everywhere", any region that is still listed has not confirmed the records.
         if self._regions and tally.is_met:
             return [self._regions_missing(acked) for _ in self._puts]
         if tally.is_met:
@@ -351,6 +357,7 @@ class PutGroup(Group):
         ]
 
     def _regions_missing(self, acked: list[str]) -> QuorumNotMet:
+        """Return the error for a ``w="everywhere"`` put that some region has not confirmed."""
         view = self._view
         names = ", ".join(view.regions[region].name for region in self._regions)
         nodes = [seen for seen in view.nodes.values() if seen.region in self._regions]

@@ -1,6 +1,7 @@
 """Removes the entries of transactions from the stored records that clients get. Does no I/O.
 
-An entry has an uncommitted value, or the names of keys that the reader may have no right to see.
+An *entry* is an intent or a commit mark that a transaction keeps in a strong key's record. It has
+an uncommitted value, or the names of keys that the reader may have no right to see.
 Gets that are decided by consensus omit the entries themselves (`dynamo_py.strong.register`).
 """
 

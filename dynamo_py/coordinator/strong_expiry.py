@@ -88,13 +88,15 @@ async def decide_expiries(
     halfway_s = (began_s + deadline) / 2
     done = 0
     while done < len(keys):
-        # The next batch would double the time taken so far, so stop well before the time is up.
+        # The next batch would double the time taken so far, so start it only within the first
+        # quarter of the time for the gets.
         if done and monotonic() - began_s >= (halfway_s - began_s) / 4:
             return expiries._replace(end=keys[done - 1])
         stop = 2 * done if done else FIRST_GETS
         gets = [Get(key, Quorum(), 0) for key in keys[done:stop]]
         done += len(gets)
         outcomes = await get_all(gets, deadline=halfway_s)
+        # The home does not answer, so the page's own time decides.
         if not is_home and all(isinstance(found, DynamoError) for found in outcomes):
             break
         for get, found in zip(gets, outcomes, strict=True):

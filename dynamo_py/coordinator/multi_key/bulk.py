@@ -113,6 +113,8 @@ class BulkWriter:
             return StoredMany(stored, [])
         if len(outcomes) == len(values):
             raise_if_refused(outcomes.values())
+        # Write the remaining values one by one: the values that could not be batched, and the
+        # values whose write has to be restarted.
         interrupted = {n for n, each in outcomes.items() if isinstance(each, Retry)}
         alone = [n for n in range(len(values)) if n not in outcomes or n in interrupted]
 
@@ -150,13 +152,15 @@ class BulkWriter:
             page.contexts,
             range(len(keys)),
         )
+        # The page covers several partitions, so each key needs its own partition number.
         if page.further:
             partition_of = self._coordinator.view.partition_of
             deletes = [replace(each, partition=partition_of(each.key)) for each in deletes]
         written = await self._put_all(deletes, deadline)
         failed = [n for n in range(len(keys)) if not isinstance(written[n], Stored)]
-        # Subtract the expired keys here if possible, because clients of release 0.3 do not. If the
-        # result is negative, the client has to subtract the rest.
+        # An expired key was already invisible, so it does not count as deleted. Subtract these keys
+        # here, because clients of release 0.3 do not. If the result is negative, the reply's
+        # `expired` has the remainder, which the client subtracts.
         deleted = len(keys) - len(failed) - page.expired
         return ScanPage(
             [keys[n] for n in failed],
@@ -249,6 +253,11 @@ class BulkWriter:
         return failed | await self._put_all(puts, deadline)
 
     async def _overwrite_alone(self, put: Put, deadline: float) -> Outcome:
+        """Overwrite one key outside a batch, and return the reply or the error.
+
+        The key is read first, so that the put's context covers its current values. A strong key
+        needs no read, because its coordinator can replace the value unconditionally.
+        """
         try:
             if is_strong(put.key):
                 put = msgspec.structs.replace(put, replaces_all=True)
@@ -270,6 +279,7 @@ def _portions(view: ClusterView, message: OverwriteMany) -> Iterator[_Portion]:
     """
     values = message.values
     has_repeated_keys = len({value.key for value in values}) < len(values)
+    # If a key occurs twice, no value is batched, and all are written individually.
     if has_repeated_keys:
         return
     partitions = view.ring.partitions
@@ -313,6 +323,7 @@ def _seen(found: Outcome | None) -> Context | None:
 
 
 def _put(message: OverwriteMany, value: NewValue, attempt: int) -> Put:
+    """Return the put for one value of ``message``, with no context and the default quorum."""
     return Put(
         value.key,
         value.value,
@@ -327,6 +338,7 @@ def _put(message: OverwriteMany, value: NewValue, attempt: int) -> Put:
 
 
 def _answer(outcomes: Iterable[Outcome]) -> StoredMany:
+    """Build the reply, in which a failed value is None and has its error in a separate list."""
     stored: list[Stored | None] = []
     failures = []
     for outcome in outcomes:

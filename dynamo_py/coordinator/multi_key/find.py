@@ -131,12 +131,14 @@ class _Answers:
         self._required = required
         self.silent: set[bytes] = set()
         """The nodes that were asked, and have not answered yet."""
+        # -1 is the bitmap of all partitions, because every partition has at least 0 replies.
         self._votes = [-1] + [0] * required
         """For each number, a bitmap of the partitions with at least that many counted replies."""
         self.sources: list[_Source] = []
         self._records: dict[bytes, Mapping[bytes, bytes]] = {}
         """The records that each node has sent with its entries, unless it may be missing writes."""
         self.shapes: set[str] = set()
+        """The types of value in the index, for a warning if the query cannot match any of them."""
         self.without_quorum = bitmap_of(range(view.ring.partitions))
         """The partitions that do not have a quorum of replies yet."""
         self.building: dict[bytes, tuple[int, int]] = {}
@@ -154,18 +156,22 @@ class _Answers:
         for node in sorted(nodes, key=view.me.__eq__):
             if node == view.me:
                 self._phases.send_now()
+            # Release 0.3 truncates long terms, so its page is ignored if it involves such a term.
             truncates = not view.nodes[node].is_known_to_support(LEVEL_WITH_CONDITIONS)
             on_reply = partial(self._on_reply, node, truncates)
             peers.ask(view, node, self._message, wait_s=wait_s, on_reply=on_reply)
 
     def _on_reply(self, node: bytes, truncates: bool, reply: Message | DynamoError) -> None:
+        """Add a node's entries, and count its reply for the partitions that its index covers."""
         self.silent.discard(node)
         if isinstance(reply, Entries) and not (truncates and self._has_long_term(reply)):
+            # A node for which other nodes hold hints is missing those writes.
             is_hinted = node in self._hinted
             self.sources.append(_Source(reply.entries, reply.next_start, is_hinted))
             if not is_hinted:
                 self._records[node] = reply.records
             self.shapes.update(reply.shapes)
+            # `built` is the number of partitions, counted from the first, whose index is complete.
             if reply.built < self._view.ring.partitions:
                 self.building[node] = (reply.built, reply.progress)
             add_vote(self._votes, self._counted(node, reply))
@@ -198,7 +204,11 @@ class _Answers:
         return agreed
 
     def _counted(self, node: bytes, answer: Entries) -> int:
-        """Return the partitions for which the reply of ``node`` counts towards the quorum."""
+        """Return the partitions for which the reply of ``node`` counts towards the quorum.
+
+        The result is a bitmap. A partition counts if the node is one of its primaries, is in sync
+        under the same placement (``answer.voting``), and has finished building its index.
+        """
         placement = self._view.placement
         counted = placement.bitmaps.get(node, 0)
         if answer.voting is not None:
@@ -292,6 +302,7 @@ class FindCoordinator:
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
             if current_work().are_others_waiting():
                 break
+        # A client that sends no `conditions` can also use a node of release 0.3, if there is one.
         is_mixed = not asked.conditions and view.members_known_to_lack(LEVEL_WITH_CONDITIONS)
         if is_mixed and has_long_term((start, *page.positions, page.next_start)):
             # Such a client may ask release 0.3 for another page, which orders long terms by key.
@@ -302,11 +313,15 @@ class FindCoordinator:
     async def _page(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
     ) -> FoundPage:
-        """Merge one page of every node's index entries, and return the records that match."""
+        """Merge one page of every node's index entries, and return the records that match.
+
+        Only the entries up to the end of the shortest page are used, because a later entry may be
+        preceded by entries that its node has not sent yet.
+        """
         answers = await self._answers_after_build(view, asked, match, deadline)
         if answers is None or not await self._complete(view, asked, answers, match, deadline):
             return FoundPage([], [], [], asked.start, self._wall_ms(), is_building=True)
-        sources, is_scanned = answers.sources, bool(answers.without_quorum)
+        sources, has_scanned_records = answers.sources, bool(answers.without_quorum)
         ends = [source.end for source in sources if source.end is not None]
         end = max(ends, default=None) if asked.reverse else min(ends, default=None)
         covered = KeyRange(is_reversed=asked.reverse).until(end)  # All sources reach this far.
@@ -315,7 +330,8 @@ class FindCoordinator:
         needs = needs_of_get(match.quorum, view.ring.replicas_in_force)
         agreed = answers.agreed_records(max(needs.answers, needs.primaries))
         page = await self._checked(asked, entries, agreed, end, match, deadline)
-        is_empty = not entries and end is None and not is_scanned
+        # If the indexes have no entry at all, the query may use the wrong type for its field.
+        is_empty = not entries and end is None and not has_scanned_records
         warning = match.selection.mismatch(answers.shapes) if is_empty else ""
         return msgspec.structs.replace(page, degraded=is_degraded or page.degraded, warning=warning)
 
@@ -327,11 +343,13 @@ class FindCoordinator:
         Return False if that takes too long, and the client should keep waiting for the build.
         """
         building = dict(answers.building)
+        # During a build, keep a third of the time for telling the client to ask again.
         until = deadline - match.left_s() / 3 if building else deadline
         try:
             for partition in members_of(answers.without_quorum):
                 answers.sources.append(await self._read_all(partition, asked, match, until))
         except (DeadlineExceeded, QuorumNotMet) as error:
+            # Only a timeout during a build is handled here. Any other failure goes to the client.
             if not building or self._coordinator.left_s(until) > POLL_S:
                 raise
             if self._pauses.shortest_s(building) < BUILD_PAUSE_S_MAX:
@@ -386,8 +404,10 @@ class FindCoordinator:
                     largest_bytes = max(largest_bytes, len(record))
             done += len(keys)
             current_work().rows += len(keys)
+            # Size the next batch by the free places on the page, and by the largest record so far.
             wanted = min(READ_TOGETHER, max(READ_FIRST, asked.limit - len(found)))
             batch_size = max(1, min(wanted, PAGE_BYTES_MAX // largest_bytes))
+        # `match.left` is the range of entries that the query has not returned yet.
         page = match.left.until(end)
         shown = sorted((each for each in found if each.position in page), reverse=asked.reverse)
         if (count := _fitting(shown)) < len(shown):
@@ -439,7 +459,11 @@ class FindCoordinator:
     async def _answers(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
     ) -> _Answers:
-        """Ask the nodes for a page of entries, and wait for a quorum of every partition."""
+        """Ask the nodes for a page of entries, and wait for a quorum of every partition.
+
+        The nodes that were too slow for a recent query (`_SpareNodes`) are asked only if the other
+        nodes have not formed a quorum after `HEDGE_S`.
+        """
         conditions = match.selection.conditions
         message = GetEntries(
             asked.bucket,
@@ -481,7 +505,7 @@ class FindCoordinator:
         """Compute a partition's next index entries by reading all of its records."""
         entries: list[bytes] = []
         start: bytes | None = b""
-        is_cut = is_degraded = False
+        is_truncated = is_degraded = False
         while start is not None:
             scan = Scan(partition, asked.bucket, start, SCANNED_KEYS, asked.quorum, 0)
             scan = msgspec.structs.replace(scan, with_records=True)
@@ -492,10 +516,10 @@ class FindCoordinator:
                 if positions := await match.positions(key, record, page.now_ms):
                     entries += positions
                     entries.sort(reverse=asked.reverse)
-                    is_cut = is_cut or len(entries) > asked.limit
+                    is_truncated = is_truncated or len(entries) > asked.limit
                     del entries[asked.limit :]
             start = page.next_start
-        return _Source(entries, entries[-1] if is_cut else None, is_degraded)
+        return _Source(entries, entries[-1] if is_truncated else None, is_degraded)
 
 
 class _Match:
@@ -552,6 +576,7 @@ class _Match:
             current_work().tombstones += 1
         if self._resolver == BY_FIELD:
             values = merged_by_field(values)
+        # If the client merges the siblings, the filters cannot be applied to the result here.
         client_resolves = len(values) > 1 and self._resolver == BY_CLIENT
         is_filtered = self._has_filters and not client_resolves
         search = self._search.filtered_steps if is_filtered else self._search.steps
@@ -570,7 +595,9 @@ class _Match:
 
 def _records_per_node(view: ClusterView, asked: Find) -> int:
     """Return how many records each node sends with its entries: its share of a full page."""
-    # A strong key may have a newer proposal, and gets reject sorted keys beside older members.
+    # Return 0 if every record has to be read with a get. A strong key may have a Paxos proposal
+    # that is newer than its record. For a sorted key, the get has to fail while a member's release
+    # lacks sorted buckets.
     may_be_misplaced = is_sorted(asked.bucket) and view.members_known_to_lack(LEVEL_WITH_SORTED)
     if is_strong(asked.bucket) or may_be_misplaced:
         return 0

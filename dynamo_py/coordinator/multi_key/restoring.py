@@ -139,18 +139,21 @@ class Restorer:
             # Only the clock of its coordinator decides whether a strong value has expired.
             now_ms = fetched.now_ms if is_strong(each.key) else own_ms
             values = self._values_in(each.key, record, now_ms)
+            # Without `since`, the backup is merged with the current data, and the newer side wins.
+            # That needs a saved timestamp that is small enough to be stored in a write id.
             is_merge = not message.since and each.timestamp < ORIGINAL_TIMESTAMP_END
             target = _merged(each, values, now_ms) if is_merge else each
             wanted = _unexpired(target.values, now_ms)
-            kept = _status_if_kept(target, wanted, record, values, message)
-            if kept is None:
+            status = _status_if_kept(target, wanted, record, values, message)
+            if status is None:
                 write = _write(target, wanted, record, message, now)
                 if is_merge and values:
                     # Yield to an `expire` that arrives between the read and the write.
                     write = replace(write, expiry_seen=record.expiry_timestamp())
                 writes[number] = each.key, write
             else:
-                outcomes[number] = kept
+                outcomes[number] = status
+        # Strong keys cannot join the batch, because each needs its own consensus decision.
         strong = {n: writes.pop(n) for n, (key, _) in list(writes.items()) if is_strong(key)}
         written: dict[int, Outcome] = await self._write_together(writes, deadline)
 
@@ -227,7 +230,12 @@ def _status_if_kept(
     values: Sequence[Sibling],
     message: RestoreMany,
 ) -> int | None:
-    """Return the status for a key that is left unchanged, or None to write ``wanted`` to it."""
+    """Return the status for a key that is left unchanged, or None to write ``wanted`` to it.
+
+    ``held`` is the key's current record, and ``values`` are its live values. ``wanted`` are the
+    backup's values that have not expired. A dry run (``message.is_trial``) always gets a status.
+    `YOUNGER` and `OLDER` describe the current value, compared with the backup's value.
+    """
     if not wanted:
         return EXPIRED
     if held is EMPTY:
@@ -246,8 +254,8 @@ def _status_if_kept(
     if written > since and is_equal:
         # Rewrite equal values if they are dated earlier than in the backup. Otherwise, a backup
         # from between the two times would win a later merge.
-        needs_its_time = held_times < saved_times and saved.timestamp < ORIGINAL_TIMESTAMP_END
-        return None if needs_its_time and not message.is_trial else SAME
+        needs_saved_time = held_times < saved_times and saved.timestamp < ORIGINAL_TIMESTAMP_END
+        return None if needs_saved_time and not message.is_trial else SAME
     if held_times > saved_times and (message.is_trial or not since):
         return YOUNGER
     if since > 0 and written > since:
@@ -259,12 +267,14 @@ def _write(
     saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany, now: int
 ) -> Write:
     """Build the write that replaces the record ``held`` with the ``wanted`` values."""
-    # Later writes must be dated after the original time, even if the old cluster's clock was ahead.
+    # If the old cluster's clock was ahead, the value's original time is still in the future. Date
+    # this write after that time, so that later writes are newer than the restored value.
     original = saved.timestamp if now < saved.timestamp < ORIGINAL_TIMESTAMP_END else 0
     seen = _replacing_context(held, max(message.since, original))
     seed = saved.write_id
     if is_strong(saved.key) and not message.is_once:
-        # A get does not show which write ids a deleted strong key remembers.
+        # The loop below cannot avoid the write ids that a deleted strong key remembers, because a
+        # get does not show them. So make the id depend on the key's current context.
         seed = blake2b(seed + encode_context(seen), digest_size=16).digest()
     # A write id that the record knows would be mistaken for a retry, even though that value has
     # since been deleted.
@@ -300,6 +310,8 @@ def _merged(saved: SavedKey, values: Sequence[Sibling], now_ms: int) -> SavedKey
     held = [_with_stamp(saved_value(each), each.original_stamp) for each in values]
     if written == saved.timestamp:
         return saved
+    # Keep the newer side's values. They take their expiry time from the older side if that side's
+    # last `expire` came after both the write and the last `expire` of the newer side.
     older, newer = (wanted, held) if saved.timestamp < written else (held, wanted)
     timestamp = max(saved.timestamp, written)
     expire = last_saved_expire(older)

@@ -5,7 +5,8 @@
 2. Ask the primaries of the partitions within that reach that still lack a quorum.
 3. End the arc before the first partition without a quorum.
 
-Votes are counted for each partition, by the rules for a single page (docs/design/scans.md).
+A *vote* is the reply of a primary that is in sync. Votes are counted for each partition, by the
+rules for a single page (docs/design/scans.md). A set of partitions is an integer bitmap.
 """
 
 from __future__ import annotations
@@ -80,6 +81,7 @@ class ArcReplies:
             with trio.move_on_after(self._hedging.hedge_s):
                 while self._waiting:
                     await self._changed.wait()
+            # Step 2: ask all primaries of the partitions that still have too few votes.
             lacking = self._lacking(wanted)
             if lacking:
                 bitmaps = view.placement.bitmaps
@@ -90,6 +92,7 @@ class ArcReplies:
                         await self._changed.wait()
                 if len(self._votes.keys() & order) >= self._required:
                     break  # The first partition has enough replies for a degraded page.
+        # Step 3: the arc ends before the first partition without a quorum.
         stop = lowest_of(self._lacking(self._required), self._stop)
         return [(at, list(self._pages[at])) for at in sorted(self._pages) if at < stop], stop
 
@@ -114,6 +117,7 @@ class ArcReplies:
         for node in sorted(new, key=view.me.__eq__):
             if node == view.me:
                 self._phases.send_now()
+            # Ask each node for rows in proportion to the part of the arc that it stores.
             own = view.placement.bitmap(node) & arc
             share = min(1.0, SHARE_FACTOR * own.bit_count() / (stop - first.partition))
             rows = min(first.limit, math.ceil(share * first.limit) + SPARE_ROWS)
@@ -125,6 +129,7 @@ class ArcReplies:
             self._peers.ask(view, node, asked, wait_s=max(0.0, deadline - began), on_reply=on_reply)
 
     def _on_reply(self, node: bytes, began: float, reply: Message | DynamoError) -> None:
+        """Store a node's pages, and record the partitions for which its reply is a vote."""
         is_answered = not isinstance(reply, DynamoError)
         self._hedging.latencies.end(node, began, self._monotonic(), is_answered=is_answered)
         self._waiting.discard(node)
@@ -134,6 +139,8 @@ class ArcReplies:
         placement, first = self._view.placement, self._first
         self._stop = min(self._stop, reply.stop)
         self.has_transactions |= reply.has_transactions
+        # Use only the partitions of which both nodes agree that `node` is a primary. The reply
+        # lists its placements only if the two rings differ.
         placed = placement.bitmap(node)
         if reply.placements is not None:
             placed &= bitmap_of(
@@ -144,6 +151,8 @@ class ArcReplies:
         for partition, page in reply.pages:
             if placed >> partition & 1:
                 self._pages[partition].append(page)
+        # A node for which other nodes hold hints is missing writes, so it has no votes.
         is_hinted = not first.cut and node in self._view.nodes_with_pending_hints(first.prefix)
+        # `unfit` has the partitions whose page may lack keys. Its bit 0 is the first partition.
         unfit = decode_bitmap(reply.unfit) << first.partition
         self._votes[node] = 0 if is_hinted else placed & ~unfit

@@ -73,6 +73,7 @@ class Hedging:
         ``route.nearest_first`` itself.
         """
         self._budget.count_read()
+        # The loop is a cheap check for the usual case, in which no node can be slow.
         latencies, nearest_first = self.latencies, route.nearest_first
         for node in nearest_first[:count]:
             if latencies.is_suspect(node, now):

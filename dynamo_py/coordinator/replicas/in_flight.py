@@ -35,11 +35,15 @@ class InFlight:
 
     def __init__(self) -> None:
         self._open: dict[int, int | None] = {}
+        """The partition of each ticket in use, or None if the work may concern any partition."""
         self._next = 0
         self._waiters: list[_Waiter] = []
         self._last_unsure = 0
         self._unsure_since: dict[bytes, int] = {}
+        """For each node that has left a message unanswered, a serial number of the last such
+        event."""
         self._read_all: dict[bytes, None] = {}
+        """The nodes that are known to have read all messages. The dict serves as a set."""
 
     # --- work ---------------------------------------------------------------------------------
 

@@ -130,6 +130,8 @@ class Peers:
         if node == view.me:
             self._local(message, on_reply)
             return
+        # A message with records holds a ticket, so that tombstone collection waits for its reply. A
+        # ticket for None covers all partitions.
         ticket = None
         if isinstance(message, ReplicaPuts):
             put, *others = message.puts
@@ -142,6 +144,11 @@ class Peers:
         self._request(asked, is_repeated=False)
 
     def _request(self, asked: _Asked, *, is_repeated: bool) -> None:
+        """Send a request, unless it has records of a partition to which this node is not admitted.
+
+        Such a request fails. A read repair instead becomes an `OfferRecords`, which asks the
+        receiver to fetch the records from the other primaries.
+        """
         address, message, wait_s, node, _, ticket, _ = asked
         # Only a message with a ticket carries records, and so has to pass the gate.
         is_gated = self.gate.is_active and ticket is not None
@@ -150,11 +157,17 @@ class Peers:
                 self._finish(asked, self.gate.refuse(unadmitted))
                 return
             message = OfferRecords(message.puts)
-            asked = asked._replace(message=message)  # Even if this node is admitted meanwhile.
+            # A repetition must be an offer too, even if this node is admitted meanwhile.
+            asked = asked._replace(message=message)
         on_reply = partial(self._answered, asked, is_repeated)
         self._links.request(address, message, wait_s=wait_s, on_reply=on_reply, node=node)
 
     def _answered(self, asked: _Asked, is_repeated: bool, reply: Message | DynamoError) -> None:
+        """Pass a reply to the caller, unless the request has to be sent again.
+
+        A `LinkChallenge` means that the records may have been sent before a change of the roster.
+        The receiver accepts them once this node has echoed the challenge's number.
+        """
         if isinstance(reply, OtherPlacement) and self._resolve(asked, reply, is_repeated):
             return
         if type(reply) is not LinkChallenge:
@@ -167,11 +180,14 @@ class Peers:
 
     def _resolve(self, asked: _Asked, reply: OtherPlacement, is_repeated: bool) -> bool:
         """Update the node that is behind. Return whether the request now awaits another reply."""
+        # If the reply had new entries, this node was behind, and the caller has to restart.
         if self._tables.merge_entries(reply.entries, asked.node):
             return False
         if not is_repeated:
             self._tell_state(asked.address)
             self._request(asked, is_repeated=True)
+        # The repeated request was rejected too, so the nodes may disagree on the number of
+        # replicas. Fetch the other node's state, unless that is already under way.
         elif asked.node in self._rejected:
             self._rejected[asked.node].append((asked, reply))
         elif self._tables.message().regions:
@@ -195,6 +211,7 @@ class Peers:
             self._links.tell(address, state)
 
     def _on_state(self, node: bytes, state: Message | DynamoError) -> None:
+        """Merge the cluster state of ``node``, and finish the requests that have waited for it."""
         rejected = self._rejected.pop(node)
         if isinstance(state, Table) and state.cluster_id == self._tables.message().cluster_id:
             # Only `Membership` merges users, because it checks the sender's certificate.
@@ -203,6 +220,7 @@ class Peers:
             self._finish(asked, reply)
 
     def _finish(self, asked: _Asked, reply: Message | DynamoError) -> None:
+        """Pass the final reply to the caller, and then release the request's ticket, if any."""
         if asked.ticket is None:
             asked.on_reply(reply)
             return

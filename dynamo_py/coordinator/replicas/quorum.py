@@ -71,6 +71,7 @@ def retry_read_quorum(quorum: Quorum, n: int) -> Quorum:
 
 
 def _count(name: str, asked: int, n: int, *, default: int) -> int:
+    """Convert the quorum option ``name`` to a number of replicas. 0 means that it is not set."""
     if asked == 0:
         return default
     if asked == ALL:
