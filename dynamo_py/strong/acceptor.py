@@ -92,6 +92,7 @@ class Acceptor:
         """
         newer = self.adopt(ballot, proposals).proposals
         is_outdated = bool(newer) or ballot >= self.promise.ballot
+        # A promise without a node accepts nothing, so this revokes the current promise.
         promise = Promise(max(ballot, self.promise.ballot)) if is_outdated else self.promise
         return AcceptorUpdate(None if promise == self.promise else promise, newer)
 

@@ -1,5 +1,7 @@
 """The cluster's *retry floor*: the highest sequence number whose receipt may have been removed.
 
+A write's *sequence number* is the time at which its client started it, in ticks (`TICKS_PER_MS`).
+
 A receipt records the result of a write to a strong key, so that a retry is not applied twice
 (`dynamo_py.strong.receipts`). Every participant of a tombstone collection stores the floor before
 the collector removes a receipt on any node. A new primary receives the floor from its sponsors, or

@@ -44,6 +44,7 @@ class LockEmbargo:
 
     def refusal(self, value: bytes | None, record: bytes | None) -> Overloaded | None:
         """Return an error if it is too early to write ``value`` over a lock's ``record``."""
+        # A *claim* is the value with which a client holds a lock. Any other write need not wait.
         claim = decode_claim(value)
         if claim is None:
             return None

@@ -117,12 +117,15 @@ class Proposer:
         ``is_compared`` means that the request has already taken the step `PlannedStep.COMPARE`
         under this ballot.
         """
-        # After a forced removal or a downgrade, a record can survive although its promise was lost.
+        # A higher ballot is needed if this ballot has run out of numbers, or if the record has a
+        # higher number than this ballot has issued. Such a record can survive a forced removal or a
+        # downgrade, in which its promise was lost.
         if newest > self._last or self._last >= self._last_max:
             return PlannedStep.OUTBID
         is_own = self.has_issued(newest)
-        # An unknown proposal could surface after the get. Proposing the current record under this
-        # ballot makes that proposal obsolete.
+        # A get may simply read if no unknown proposal can win over the record later: either this
+        # ballot wrote the record, or all proposals are known. Otherwise, the get proposes the
+        # current record again, which makes any such proposal obsolete.
         if is_get and not is_undecided and (is_own or self.knows_all):
             return PlannedStep.READ
         return PlannedStep.PROPOSE if is_own or is_compared else PlannedStep.COMPARE

@@ -74,6 +74,7 @@ class Receipts:
         """The highest sequence number whose receipt may have been removed from this key."""
         self._by_lane: dict[bytes, bytes] = {}
         self._plain_ids: list[bytes] = []
+        # The length of an entry tells its kind: a receipt, the floor, or a plain write id.
         for entry in retired:
             if len(entry) >= _FIXED.size:
                 self._by_lane[lane_of(entry)] = entry
@@ -94,6 +95,7 @@ class Receipts:
     def add(self, receipt: WriteReceipt) -> None:
         """Store ``receipt``, unless its lane already has a receipt for a later write."""
         lane, entry = lane_of(receipt.write_id), receipt.encoded()
+        # An entry starts with its write id, so the later write of a lane has the greater entry.
         self._by_lane[lane] = max(entry, self._by_lane.get(lane, entry))
 
     def add_plain_id(self, write_id: bytes) -> None:

@@ -62,11 +62,12 @@ class AcceptorRequests:
     def _promise(self, asked: AskPromise, reply: OnReply) -> None:
         """Promise a ballot, and reply with a page of this node's proposals (Paxos phase 1b)."""
         partition, proposals = asked.partition, self.proposals
-        # Read the page before the commit. The page omits proposals that have become regular
-        # records, and a crash would turn such a record back into a proposal unless the commit
-        # includes it.
+        # Read the page before the commit. The page omits the proposals that have become regular
+        # records. Those records must be in the commit that precedes the reply, because a crash
+        # would otherwise turn them back into proposals that the coordinator has never seen.
         page = proposals.page(partition, asked.start)
         was_voting = self._is_voting(partition)
+        # Only a survey, which asks with ballot 0, needs the digest of the members and the roster.
         digest = 0 if asked.ballot else self._holders_digest()
         is_cleared = proposals.is_fenced and not proposals.undecided()
 
@@ -85,6 +86,7 @@ class AcceptorRequests:
         if proposals.is_given_away(partition):
             reply(NodeUnavailable("another node is replacing this one"))
         elif proposals.is_fenced:
+            # This region is not the home. Promise nothing, and tell the sender where the home is.
             reply(Promised(0, False, [], None, home=proposals.home))
         elif not (asked.is_established or was_voting):
             # The promise would not count now, and could not be repeated once this replica is in
@@ -96,7 +98,12 @@ class AcceptorRequests:
     def promise_all(
         self, partitions: int, ballot: int, voting: Callable[[], int], reply: OnReply
     ) -> None:
-        """Answer `AskPromises` for a bitmap of partitions. ``voting`` returns those in sync."""
+        """Answer `AskPromises` for a bitmap of partitions. ``voting`` returns those in sync.
+
+        The request raises fencing tokens, so no coordinator owns these promises. With ``ballot`` 0,
+        nothing is promised. The reply has the highest promised ballot, and the partitions that do
+        not count because they are not in sync or their promise was not stored.
+        """
         proposals = self.proposals
         promise = Promise(ballot, NO_COORDINATOR)
         was_voting = voting()

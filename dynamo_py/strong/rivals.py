@@ -76,10 +76,13 @@ class Rivals:
             return
         needed = majority(len(primaries))
         before_me = primaries[: primaries.index(view.me)]
+        # `active` are the primaries that have recently acted as a coordinator.
         active = [node for node in reachable if self._acceptors.silent_for_s(node) < YIELD_S]
         earlier = [node for node in active if node in before_me]
+        # The node to which this node has promised the partition's current ballot.
         holder = self._acceptors.proposals.promised(partition).node
-        # A later primary that needs this node for its majority would be just as slow as this node.
+        # A holder that comes later in the preference list counts only if it has a majority without
+        # this node. Otherwise it needs this node's vote, and would be just as slow.
         has_holder = holder in reachable and (holder in before_me or len(reachable) >= needed)
         if not (earlier or has_holder):
             return
@@ -102,6 +105,10 @@ class Rivals:
         return view.is_up(node) and self._is_reachable(view.address_of(node))
 
     def _probe(self, view: ClusterView, node: bytes) -> _Probe:
+        """Return a recent probe of ``node``, or start a new one.
+
+        An empty `GetBallots` serves as the ping.
+        """
         probe = self._probes.get(node)
         if probe is None or self._monotonic() - probe.ended_s > PROBE_S:
             probe = self._probes[node] = _Probe()

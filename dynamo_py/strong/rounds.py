@@ -86,6 +86,7 @@ class VotingRound(Group):
         """Return whether ``reply`` counts as a vote in favour for all keys of the round."""
 
     def _on_reply(self, node: bytes, reply: Message | DynamoError) -> None:
+        """Count a replica's vote. A rejected ballot is reported even after the round has ended."""
         if isinstance(reply, OtherBallot):
             self._is_refused = True
             for partition, proposer in self._proposers.items():
@@ -124,6 +125,8 @@ class VotingRound(Group):
         return [self._view.name_of(node) for node in self.votes.agreed]
 
     def _failure(self) -> DynamoError:
+        """Return the error for a round without a majority. It is a `Retry` if a restart can
+        help."""
         outcome = self.outcome_of_failure
         if self._has_other_placement:
             return PlacementChanged(outcome=outcome)
@@ -199,6 +202,7 @@ class ReadRound(VotingRound):
             self._ask(nodes, ReplicaGets(self._gets))
 
     def _is_vote(self, node: bytes, reply: Message | DynamoError) -> bool:
+        """Store a replica's records and return True, if it has a usable record for every key."""
         if not isinstance(reply, ReplicaRecords):
             return False
         usable = [each.record for each in reply.records if each is not None and each.complete]

@@ -48,11 +48,17 @@ def holders_digest(view: ClusterView) -> int:
 
 
 def _should_bound(view: ClusterView, holders: frozenset[bytes]) -> bool:
-    """Return whether to ask ``holders`` instead of the whole region. Either choice is safe."""
+    """Return whether to ask ``holders`` instead of the whole region. Either choice is safe.
+
+    The *holders* are the members of all regions that may have records of the partition. Asking them
+    is cheaper in a large region, but depends on the other regions being reachable.
+    """
     local = view.local_nodes.keys()
     home = view.regions.home_state
     if len(holders) == len(view.nodes):
         return False
+    # Either there is no other region, or the other regions may still have proposals from an earlier
+    # home, which only a bounded survey can rule out.
     if not view.remote or home.cleared != home.opened:
         return True
     if local <= holders:  # A bounded survey would ask the whole region anyway.
@@ -96,6 +102,8 @@ class Survey:
         if self.failed:
             self._end()
             return
+        # Ask in three stages, each only if the previous stage has passed: the nodes that failed
+        # last time, the nodes that are not primaries (step 1), and then step 2.
         ask_others = partial(self._ask, others, then=self._ask_again)
         self._ask(failed_before & self._nodes, then=ask_others)
 
@@ -107,11 +115,14 @@ class Survey:
         self._on_end(self)
 
     def _ask(self, nodes: Collection[bytes], *, then: Callable[[], None]) -> None:
+        """Ask ``nodes`` for their proposals. Call ``then`` if all pass, and otherwise end."""
         if not nodes:
             then()
             return
         view, self._awaited = self._view, set(nodes)
         for node in sorted(nodes):
+            # A digest of 0 skips the placement check, because another region has its own ring. With
+            # ballot 0, the node promises nothing and only reports its proposals.
             digest = view.placement.digest(self._partition) if node in view.local_nodes else 0
             asked = AskPromise(self._partition, digest, 0, view.me)
             on_reply = partial(self._on_reply, node, then)
@@ -120,6 +131,7 @@ class Survey:
     def _on_reply(
         self, node: bytes, then: Callable[[], None], reply: Message | DynamoError
     ) -> None:
+        """Judge a node's reply. After the last reply, call ``then``, or end if any node failed."""
         if not (isinstance(reply, Promised) and self._passes(node, reply)):
             self.failed.add(node)
         self._awaited.remove(node)
@@ -137,6 +149,7 @@ class Survey:
         if node not in self._view.local_nodes:
             return not reply.proposals
         newest = partial(self._proposals.newest, self._partition)
+        # A node with more than one page of proposals fails, because only its first page is read.
         return reply.next_start is None and all(
             number_of(record) <= number_of(newest(key)) for key, record in reply.proposals
         )

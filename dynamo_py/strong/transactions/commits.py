@@ -6,6 +6,9 @@
     forget    The sweeper removes the anchor's mark.
 
 A retried commit runs all steps again, possibly while an earlier attempt runs on another node.
+
+The *anchor* is the key whose write decides the transaction. An *intent* reserves one of the other
+keys, and holds its new value. A *mark* on the anchor records that the transaction has committed.
 """
 
 from __future__ import annotations
@@ -105,7 +108,9 @@ class CommitCoordinator:
             ) from None
 
     async def _attempt(self, commit: Commit, deadline: float, is_forwarded: bool) -> Message:
+        """Validate a commit, and run it on this node or forward it to the home region."""
         view, home = self._coordinator.view, self._coordinator.home
+        # The cluster's first transaction locks older releases out permanently.
         if not view.members.has_transactions:
             check_commit(commit)  # A malformed commit must not rule out a downgrade.
             await self._allow_transactions()
@@ -152,14 +157,16 @@ class CommitCoordinator:
         held = [each for each in plan.holds if each.key not in failures]
         if failures and not held and not commit.attempt:
             raise _cause(commit, failures)  # No key has to be released, and none has committed.
-        last = abort_step(anchor, commit.write_id) if failures else plan.decision
+        # Even after a failed hold, only the anchor can tell the outcome, because an earlier attempt
+        # may have committed.
+        final_step = abort_step(anchor, commit.write_id) if failures else plan.decision
         age_s = commit.age_ms / 1000 + self._monotonic() - began_s
-        last = repeated(last, commit.attempt, age_s)
+        final_step = repeated(final_step, commit.attempt, age_s)
         try:
-            refusal = await self._steps.decide(last, deadline)
+            refusal = await self._steps.decide(final_step, deadline)
         except DynamoError as error:
             raise with_final_outcome(error, is_write=not failures) from None
-        if refusal is None:
+        if refusal is None:  # The transaction has committed.
             await self._apply(plan, deadline)
             return
         # The client should learn of the abort even if a key has become unreachable.
@@ -170,6 +177,7 @@ class CommitCoordinator:
         raise settled(_cause(commit, failures or {anchor: refusal}))
 
     async def _apply(self, plan: CommitPlan, deadline: float) -> None:
+        """Write the other keys of a committed transaction, and have its mark removed afterwards."""
         decision = plan.decision
         failures = await self._steps.run_all(releases_of(plan.holds, is_committed=True), deadline)
         for key in decision.related:
@@ -205,6 +213,7 @@ def _cause(commit: Commit, failures: dict[bytes, DynamoError]) -> DynamoError:
         if isinstance(error, ConditionFailed)
     ]
     if conflicts:
+        # False sorts first, so a changed key wins over a key that is only held.
         is_held, part = min(conflicts)
         return conflict(commit, part, is_held=is_held)
     return copy(with_final_outcome(next(iter(failures.values())), is_write=False))

@@ -1,6 +1,9 @@
 """Validates a commit, and turns it into steps. Does no I/O.
 
 Every check of a write happens here or in its hold, because a committed write must not be rejected.
+
+The *anchor* is the commit's first key, and its write decides the transaction. Each other key is
+first reserved by a *hold*, which checks the key's condition and stores an *intent*.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ def plan_commit(commit: Commit, view: ClusterView) -> CommitPlan:
     check_commit(commit)
     anchor, *others = commit.parts
     holds = [_step("hold", part, commit.write_id, (anchor.key,), view.me) for part in others]
+    # The decision lists the other keys that are written. Only a hold names its node.
     decision = _step("decide", anchor, commit.write_id, commit.written_keys[1:], b"")
     for step in (decision, *holds):
         check_strong(step, view)
@@ -58,6 +62,7 @@ def check_commit(commit: Commit) -> None:
 
 
 def _check_whole(commit: Commit) -> None:
+    """Raise `InvalidRequest` if the commit as a whole is too large or malformed."""
     keys = commit.keys
     if not 0 < len(keys) <= KEYS_MAX:
         raise InvalidRequest(f"a transaction has 1 to {KEYS_MAX} keys; this one has {len(keys)}")
@@ -79,6 +84,7 @@ def _check_whole(commit: Commit) -> None:
 
 
 def _check_part(part: CommitPart) -> None:
+    """Raise `InvalidRequest` if a transaction cannot use this key or this value."""
     split_routing_key(part.key)
     if not is_strong(part.key):
         problem = "a transaction uses only strong buckets, so name the bucket strong/…"
@@ -89,7 +95,7 @@ def _check_part(part: CommitPart) -> None:
     elif part.value is not None and not part.writes:
         problem = "a part that has a value must write it"
     else:
-        decode_context(part.context or b"")
+        decode_context(part.context or b"")  # Raises if the context is malformed.
         return
     raise InvalidRequest(f"{named_key(part.key)}: {problem}")
 
@@ -97,6 +103,11 @@ def _check_part(part: CommitPart) -> None:
 def _step(
     kind: StepKind, part: CommitPart, write_id: bytes, related: tuple[bytes, ...], node: bytes
 ) -> CommitStep:
+    """Build the step for one key.
+
+    ``related`` has the anchor, or, for a step on the anchor, the other keys that are written.
+    ``node`` is the node that runs the commit, and is empty in all steps except a hold.
+    """
     return CommitStep(
         key=part.key,
         value=part.value,
@@ -154,6 +165,7 @@ def foreseen_conflict(commit: Commit, anchor_record: bytes | None) -> ConditionF
         return None
     seen = decode_context(commit.parts[0].context or b"")
     record = decode_outline(anchor_record)
+    # `seen.seen` lists the writes that the client has read. It is empty if there was no value.
     is_newer = seen.seen and record.vector.number > seen.vector.number
     if is_newer and any(each.attempt not in seen.seen for each in record.siblings):
         return conflict(commit, 0, is_held=False)

@@ -30,7 +30,8 @@ class ReadHoldQueue:
     def must_wait(self, partition: int, key: bytes, write_id: bytes) -> bool:
         """Return whether an older commit that only reads the key holds it, or is next."""
         rank = _rank(write_id)
-        # A release that is only proposed is enough, because the hold is proposed on top of it.
+        # Look at the newest record, even if it is only a proposal. If that proposal releases the
+        # key, this hold need not wait, because it is proposed on top of the release.
         for entry in stored_entries(self._proposals.newest(partition, key)):
             if isinstance(entry, Intent):
                 return not entry.writes and _rank(entry.write_id) < rank

@@ -14,6 +14,10 @@ result. No step waits, so there is no deadlock. Every step may be delayed and re
 
 Readers of a key can see its write id, and could reuse that id in a commit of their own. A step
 therefore touches only an entry that also has the same related keys and the same ``writes``.
+
+The *anchor* is the key whose write decides the transaction. An *intent* reserves one of the other
+keys. A *mark* on the anchor records the commit until those keys are written. Intents and marks are
+the *entries* of a record. A *void* write id is rejected for good.
 """
 
 from __future__ import annotations
@@ -81,6 +85,7 @@ class TransactionRegister(StrongRegister):
         return _DONE
 
     def _hold(self, write: Write, step: CommitStep) -> Applied | DynamoError:
+        """Reserve the key with an intent, unless it is held or its condition fails."""
         if self._is_held_for(step):
             return _DONE
         # A delayed hold must not bring back an intent that has been applied.
@@ -97,6 +102,7 @@ class TransactionRegister(StrongRegister):
         return _DONE
 
     def _decide(self, write: Write, step: CommitStep, *, may_commit: bool) -> Applied | DynamoError:
+        """Commit or abort the transaction on its anchor, or repeat an earlier decision."""
         if write.write_id in self._marks:  # Unlike a receipt, a mark is never evicted.
             return _DONE
         if (earlier := self._earlier_result(write)) is not None:
@@ -117,6 +123,7 @@ class TransactionRegister(StrongRegister):
         return _DONE
 
     def _release(self, step: CommitStep) -> None:
+        """Remove the step's intent. An ``apply`` also stores the intent's pending write."""
         if not self._is_held_for(step):
             return
         pending = self._pending
@@ -144,6 +151,7 @@ class TransactionRegister(StrongRegister):
         return intent is not None and (intent.write_id, intent.anchor, intent.writes) == wanted
 
     def _conflict(self, write: Write, seen: Context) -> ConditionFailed | None:
+        """Return the error if the key is held, has too many marks, or fails its condition."""
         # A held key comes first, because its transaction may already have committed another value.
         marked_bytes = sum(len(key) for mark in self._marks.values() for key in mark.others)
         if self._intent is not None or marked_bytes >= MARKED_BYTES_MAX:

@@ -25,15 +25,17 @@ class StepRunner:
 
     async def run(self, step: CommitStep, deadline: float) -> None:
         """Run one step, or raise its error."""
-        # Like a reply, a step reveals the result of earlier steps, which this node's snapshot may
-        # lack. It must not reach a node that has yet to take its snapshot.
+        # While a cut is being taken, steps are delayed like replies. A step reveals the result of
+        # earlier steps, which this node's snapshot may lack, so it must not reach a node that has
+        # yet to take its snapshot.
         await self._after_cut()
         try:
             await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
         except ConditionFailed:
             if step.kind != "apply":
                 raise
-            # No retry can bring the intent back, so the key counts as released.
+            # An `apply` fails in this way only if the key has lost its intent. No retry can bring
+            # the intent back, so the key counts as released.
             log.error(
                 "transaction half applied: a committed write is lost",
                 key=named_key(step.key),

@@ -7,6 +7,9 @@ Each primary in the home region sweeps the entries that its records have kept fo
     mark      Apply the other keys' intents, and then forget the mark.
 
 A sweep is safe at any time. The timeouts only keep it from aborting healthy commits.
+
+An *intent* reserves a key for a transaction. The *anchor* is the key whose write decides the
+transaction, and a *mark* on it records the commit. Intents and marks are called *entries*.
 """
 
 from __future__ import annotations
@@ -138,13 +141,15 @@ class TransactionSweeper:
         return sorted(overdue, key=due_s.__getitem__)
 
     async def _finish(self, key: bytes, entry: Intent | CommitMark) -> None:
+        """Finish the transaction of one entry, unless its commit is still running."""
         try:
             with suppress(DynamoError):  # A later sweep tries again.
                 if isinstance(entry, CommitMark):
                     await self._finish_mark(key, entry)
                 elif not await self._is_running(entry):
                     await self._finish_intent(key, entry)
-            with suppress(DynamoError):  # A failed commit may have undone the entry.
+            # Read the record again, because a failed disk commit may have undone the entry.
+            with suppress(DynamoError):
                 partition = self._coordinator.view.partition_of(key)
                 record = self._replica.record_or_none(partition, key)
                 self._unfinished.on_record(partition, key, None, record)
@@ -153,6 +158,7 @@ class TransactionSweeper:
             self._due_s[key, entry] = self._monotonic() + PATIENCE_S
 
     async def _is_running(self, intent: Intent) -> bool:
+        """Return whether the node that stored ``intent`` confirms that its commit is running."""
         view, reply = self._coordinator.view, AwaitedReply()
         if not view.is_up(intent.node):
             return False
@@ -164,9 +170,11 @@ class TransactionSweeper:
             return False
 
     async def _finish_intent(self, key: bytes, intent: Intent) -> None:
+        """Abort the intent's transaction unless it has committed, and then release the key."""
         deadline = self._monotonic() + FINISH_S
         anchor, write_id = intent.anchor, intent.write_id
-        # Merely reading the anchor would let a delayed decision commit after the drop.
+        # The abort returns None if the transaction has committed. Merely reading the anchor would
+        # not be enough, because a delayed decision could commit after the intent is dropped.
         refusal = await self._steps.decide(abort_step(anchor, write_id), deadline)
         release = release_step(
             key, anchor, write_id, writes=intent.writes, is_committed=refusal is None
@@ -175,9 +183,11 @@ class TransactionSweeper:
         self.statistics.record_finished(write_id, is_committed=refusal is None)
 
     async def _finish_mark(self, anchor: bytes, mark: CommitMark) -> None:
+        """Write the other keys of a committed transaction, and then remove its mark."""
         deadline = self._monotonic() + FINISH_S
-        # The mark may have arrived during a cut. Only a majority's reply ensures that each cut
-        # with a release also has the decision. The step changes nothing on a marked anchor.
+        # This abort changes nothing, because the anchor has a mark. It is sent to get a reply from
+        # a majority. The mark may have arrived during a cut, and only such a reply ensures that
+        # each cut that has one of the releases also has the decision.
         await self._steps.decide(abort_step(anchor, mark.write_id), deadline)
         releases = [
             release_step(key, anchor, mark.write_id, writes=True, is_committed=True)
