@@ -2,6 +2,8 @@
 
 Every other partition is in sync, has a log that covers the whole period without a move or a gap,
 and has no key to list. Examining it would add nothing to the reply.
+
+An *arc* is a range of consecutive partitions. Sets of partitions are integer bitmaps.
 """
 
 from __future__ import annotations
@@ -27,12 +29,14 @@ def with_possible_keys(
 
     The search ends before the arc does if one reply cannot list that many partitions.
     """
+    # A new feed lists the existing keys of an *unscanned* arc, instead of its changes.
     if arc.is_unscanned:
         candidates = own & copies.replica.occupancy.candidates(asked.prefix)
         count_max = min(LISTED_MAX, WORK_MAX // SCAN_WORK)
     else:
         candidates = own & copies.change_log.entries.changed_since(arc.since)
         count_max = LISTED_MAX
+    # Stop at the first candidate beyond `count_max`, if there is one.
     excess = islice(members_of(candidates), count_max, None)
     stop = next(excess, arc.stop)
     return candidates & bitmap_of(range(stop)), stop
@@ -52,8 +56,13 @@ def skip_in_future(copies: StoredCopies, asked: ListChanges, empty: list[int]) -
 
 
 def irregular(copies: StoredCopies, proposals: Proposals, asked: ListChanges, since: int) -> int:
-    """Return the partitions that have to be examined even if they are in sync and have no keys."""
+    """Return the partitions that have to be examined even if they are in sync and have no keys.
+
+    These are the partitions whose log has not run steadily since the time ``since``, that are being
+    handed over or are damaged, or that have a pending Paxos proposal.
+    """
     log, replica = copies.change_log, copies.replica
+    # If this node has answered the reader during its own downtime, it has been rolled back.
     is_lost = asked.promised and log.was_down_at(asked.promised)
     if log.entries.trimmed > since or is_lost or log.was_down_at(asked.until):
         return -1  # The bitmap of all partitions.

@@ -4,6 +4,9 @@ Release 0.4 would reject another field in a `Backlog`, but it ignores all of a n
 except the last. The attendance therefore travels in earlier entries. Each holds one numbered word
 of a bitmap, whose bits mark where a run of partitions starts or ends. Empty words are omitted, so
 a single run takes at most two entries.
+
+A node is a *witness* for a partition if it took part in the reader's last read of that partition.
+For example, the partitions 2, 3 and 4 are encoded as the bits 2 and 5.
 """
 
 from __future__ import annotations

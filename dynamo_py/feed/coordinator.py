@@ -9,6 +9,13 @@
     read       Read the state of each key from its replicas, and compute the next position.
 
 A node whose clock is behind advances it to the end of the sweep, so it cannot hold a cursor back.
+
+A *sweep* reads the changes of one period, from the reader's cursor (``since``) to ``until``, in all
+partitions. A partition is *deferred* if it is left to the next sweep, and *expired* if its logs no
+longer reach back to the cursor. A node is *silent* if it is down or has not answered. A *witness*
+is a log that took part in the reader's last read of its partition. A node's *promise* is a time at
+which it answered the reader. If its data directory says that it was down at that time, it has been
+*rolled back* to an older copy. `LogState` describes complete, late and trimmed logs.
 """
 
 from __future__ import annotations
@@ -187,12 +194,14 @@ class FeedCoordinator:
         return replace(page, base=base, next=following)
 
     async def _read_cut(self, asked: ReadChanges, deadline: float) -> ChangePage:
+        """Read a page as of a cut, or from the current records if the cut is lost."""
         log_time = decode_cut_id(asked.cut).log_time
         try:
             page = await self._read(asked, deadline, None, _ALL_KEYS)
         except CutLost:
             page = await self._read(replace(asked, cut=b""), deadline, None, _ALL_KEYS)
-        # The sweep has hidden the changes after the cut, so the next sweep has to list them again.
+        # `until` is 0 once the sweep has ended. The sweep has shown each key as of the cut, so move
+        # the cursor back, and let the next sweep list the changes after the cut again.
         return page if page.next.until else replace(page, next=rewound(page.next, log_time))
 
     def _rounds(self, deadline: float) -> Rounds:
@@ -207,6 +216,7 @@ class FeedCoordinator:
     async def _read(
         self, asked: ReadChanges, deadline: float, end: SweepEnd | None, wanted: tuple[bytes, ...]
     ) -> ChangePage:
+        """Read one page, and start again if the placement changes meanwhile."""
         tries_left = STARTS_MAX
         while True:
             rounds = self._rounds(deadline)
@@ -260,6 +270,8 @@ class _PageReader:
             await self._locate()
             # A former primary may have finished its handover since the primaries have answered.
             self._judge(await self._list(ignores_inherited=False))
+        # If a suspected rollback may be a mere outage of a log's earlier owner, list again without
+        # the downtimes of those owners.
         if (self._deferred or self._expired) and self._weigh_downtimes():
             self._judge(await self._list(ignores_inherited=True))
         self._check_cursor()
@@ -277,19 +289,26 @@ class _PageReader:
         now_ms = decode_cut_id(cut).time_ms if cut else self._coordinator.wall_ms()
         records = await self._with_decided_expiry(keys, states.records, now_ms)
         offsets = [sweep.offset_after(end, *address) for address in keys[: len(records)]]
+        # The offset at which the next page starts, or None if this page ends the sweep.
         following = None if end is None else sweep.offset_at(end)
         if len(offsets) < len(keys):
             following = offsets[-1]
         return self._page(offsets, records, following, now_ms)
 
     async def _open(self, end: SweepEnd | None) -> FeedPosition:
-        """Return the position of the sweep in progress, or start a new sweep."""
+        """Return the position of the sweep in progress, or start a new sweep.
+
+        ``end`` is a recent reading of the primaries' clocks that several sweeps share, if any.
+        """
         asked, position = self._asked, self._asked.position
-        if position.until:
+        is_sweep_in_progress = bool(position.until)
+        if is_sweep_in_progress:
             has_valid_period = 0 < position.since <= position.until
             if not has_valid_period or position.offset.ceiling > position.until:
                 raise InvalidRequest("position: pass a position from an earlier page")
             return position
+        # A new sweep ends at the latest of the primaries' clocks. The shared reading is usable if
+        # it was taken under the same view, and is later than the cursor.
         if end is not None and end.view is self._view and end.until > position.since:
             until = end.until
             if end.silent:
@@ -297,12 +316,14 @@ class _PageReader:
         else:
             until = await _latest_time(self._rounds, self._partitions)
         if until <= position.since:
-            # A majority has promised the time of a real cursor, so its clocks are not far behind.
+            # The cursor is ahead of all clocks that were read. A majority has promised to stay
+            # ahead of every real cursor. So either the nodes with the later clocks are silent, and
+            # the reader should retry, or the cluster has gone back to older data.
             is_slightly_ahead = position.since - until < CLOCK_LEAD_MAX
             if not self._has_majorities() or (self._rounds.silent and is_slightly_ahead):
                 raise self._no_majority()
             raise cursor_expired("it is ahead of the cluster, whose data may be an old copy")
-        if position.since:
+        if position.since:  # Otherwise, this is a new feed.
             return FeedPosition(position.since, until, backlog=position.backlog)
         return started(until, () if asked.skips_existing else self._partitions)
 
@@ -344,6 +365,7 @@ class _PageReader:
     def _request(
         self, node: bytes, arc: ListedArc | None, *, ignores_inherited: bool
     ) -> ListChanges:
+        """Build the `ListChanges` for a node. Without an ``arc``, it names each partition."""
         sweep, placement = self._sweep, self._view.placement
         own = members_of(placement.bitmaps[node] & bitmap_of(self._partitions))
         if arc is None:
@@ -395,7 +417,11 @@ class _PageReader:
             self._judge_partition(partition)
 
     def _judge_partition(self, partition: int) -> None:
-        """Defer or expire the partition, unless its logs are good enough to read it."""
+        """Defer or expire the partition, unless its logs are good enough to read it.
+
+        A *late* log started after the time that the reader needs. It *grows* if a former primary
+        hands its older entries over.
+        """
         logs = self._logs(partition)
         verdict = self._verdict(partition, logs)
         if self._may_grow(partition, logs, counts_silent=verdict is Verdict.EXPIRED):
@@ -410,7 +436,11 @@ class _PageReader:
             self._expired.add(partition)
 
     def _rolled_back(self, node: bytes) -> list[int]:
-        """Return the partitions that a node has served during a downtime after its kept promise."""
+        """Return the partitions that a node has served during a downtime after its kept promise.
+
+        In other words, the cursor says that the node took part in the partition's previous read,
+        but the node's data directory says that it was not running then.
+        """
         sweep, listed = self._sweep, self._lists[node]
         return [
             partition
@@ -424,6 +454,9 @@ class _PageReader:
 
         The reader may have seen states on a replica that has been lost since, together with the log
         that would fill the gap.
+
+        A *gap* is a period in which a log served no readers, because its node was not an in-sync
+        primary.
         """
         sweep, self._in_gap = self._sweep, set()
         for node, listed in self._lists.items():
@@ -438,6 +471,7 @@ class _PageReader:
                 self._states.setdefault((partition, node), LogState.LATE)
 
     def _verdict(self, partition: int, logs: dict[bytes, LogState]) -> Verdict:
+        """Decide whether to read, defer or expire the partition, given the states of its logs."""
         candidates = (
             node
             for node, log in logs.items()
@@ -478,12 +512,17 @@ class _PageReader:
     def _may_grow(
         self, partition: int, logs: dict[bytes, LogState], *, counts_silent: bool
     ) -> bool:
-        """Return whether a former primary may extend the late logs of a partition far enough."""
+        """Return whether a former primary may extend the late logs of a partition far enough.
+
+        With ``counts_silent``, a member that has not reported its logs counts as such a primary, if
+        it is up or may have records of the partition.
+        """
         if not (self._former_starts and _lacks_logs(logs)):
             return False
         late = (node for node, log in logs.items() if log is LogState.LATE)
         since = max((self._needed_from(partition, node) for node in late), default=0)
-        # Some member is always down, and must not keep every expired cursor waiting.
+        # In a large cluster, some member is always down. Waiting for every silent member would keep
+        # each expired cursor waiting forever.
         awaited = (self._view.holders(partition) | self._view.up) if counts_silent else ()
         for node, starts in self._former_starts.items():
             if node in logs:  # It is a current primary.
@@ -515,17 +554,23 @@ class _PageReader:
         trimmed = {at for (at, _), log in self._states.items() if log is LogState.TRIMMED}
         for partition in trimmed:
             logs = self._logs(partition)
+            # A log that may have been rolled back is reported as trimmed.
             suspects = [node for node, log in logs.items() if log is LogState.TRIMMED]
+            # The states of the witnesses' logs. `UNKNOWN` means that a witness may still answer.
             witnesses = {log for node, log in logs.items() if self._is_witness(partition, node)}
             if len(suspects) >= majority(len(logs)):
                 return False
             if LogState.COMPLETE in witnesses:
                 may_be_outage = True
                 continue
+            # Leave the question open if the partition would expire, but a witness has yet to
+            # answer.
             is_open = partition in self._expired and LogState.UNKNOWN in witnesses
             may_be_outage |= is_open
             for node in suspects:
-                self._suspects[partition, node] = LogState.UNKNOWN if is_open else LogState.TRIMMED
+                self._suspects[partition, node] = (
+                    LogState.UNKNOWN if is_open else LogState.TRIMMED
+                )
         return may_be_outage
 
     def _is_witness(self, partition: int, node: bytes) -> bool:
@@ -533,12 +578,17 @@ class _PageReader:
         sweep = self._sweep
         if (partition, node) in self._in_gap:
             return False
+        # The cursor has no details for this partition, so judge by the whole previous sweep.
         if partition not in sweep.last_read and not sweep.was_present(partition, node):
             return sweep.has_joined_last_sweep(node)
         return partition not in sweep.unwitnessed and not self._was_absent(partition, node)
 
     def _was_absent(self, partition: int, node: bytes) -> bool:
-        """Return whether a node's listing shows that its log missed the partition's last read."""
+        """Return whether a node's listing shows that its log missed the partition's last read.
+
+        ``listed.absent`` has the partitions whose log the node owned at the time of that read, but
+        did not serve.
+        """
         sweep, listed = self._sweep, self._lists.get(node)
         if listed is None:
             return False
@@ -554,7 +604,9 @@ class _PageReader:
     def _check_cursor(self) -> None:
         """Raise an error if a new feed cannot start, or if the reader's cursor has expired."""
         asked = self._asked
-        # A feed that skips the existing keys needs a majority's promise to log all later writes.
+        # A new feed, whose `since` is 0, has no cursor that could expire. It fails if too few logs
+        # are usable. If it skips the existing keys, no partition may be deferred either, because it
+        # needs a majority's promise to log all later writes.
         is_unpromised = self._expired or (self._deferred and asked.skips_existing)
         if is_unpromised and not asked.position.since:
             raise self._no_majority()
@@ -606,9 +658,10 @@ class _PageReader:
     async def _with_decided_expiry(
         self, keys: list[KeyAddress], records: list[bytes | None], now_ms: int
     ) -> list[bytes | None]:
-        """Return ``records`` with the strong values alive that only look expired.
+        """Return ``records``, corrected for the strong values that look expired but are not.
 
-        The result is shorter than ``records`` if there was no time to decide them all.
+        The clock of a key's coordinator decides, so each such key is read with a get. The result is
+        shorter than ``records`` if there was no time to check them all.
         """
         rows = [(key, record) for (_, key), record in zip(keys, records, strict=False)]
         expiries = await decide_expiries(
@@ -633,12 +686,16 @@ class _PageReader:
         following: SweepOffset | None,
         now_ms: int,
     ) -> ChangePage:
-        """Return the page with these keys, which resumes at ``following`` or ends the sweep."""
+        """Return the page with these keys, which resumes at ``following`` or ends the sweep.
+
+        ``following`` is None at the end of the sweep. The page also has the reader's next position,
+        whose backlog lists the nodes and partitions that this page could not read.
+        """
         sweep, cut = self._sweep, self._asked.cut
         stop = self._partitions.stop if following is None else following.partition + 1
         visited = range(self._partitions.start, stop)
         if following is not None and following.partition in self._deferred | self._expired:
-            following = SweepOffset(stop)
+            following = SweepOffset(stop)  # Skip the rest of the unreadable partition.
         self._record_backlog(visited)
         self._keep_promises()
         if sweep.has_backlog:
@@ -652,7 +709,9 @@ class _PageReader:
                 shown.append((offset, record))
         if covers_strong_keys(self._asked.prefix) and not self._asked.for_backup:
             shown = [(offset, record) for offset, record in shown if not _is_reserved(record)]
-        # A problem starts the reader's timeout, which may expire before the next sweep can retry.
+        # Report a problem only for partitions that really lack a majority. For the `hurried` ones,
+        # a slow node was not awaited. A problem starts the reader's timeout, which may expire
+        # before the next sweep can retry.
         is_unavailable = bitmap_of(self._deferred) & ~self._rounds.hurried
         return ChangePage(
             [offset for offset, _ in shown],
@@ -677,14 +736,17 @@ class _PageReader:
                     sweep.skip_node(node)  # Its older entries for this partition are still unread.
             answered = [node for node, log in logs if log is LogState.COMPLETE]
             sweep.defer(partition, answered, self._accounted(partition))
+        # A partition that an earlier sweep deferred is read now, but without its silent primaries.
         for partition in sweep.resumed_partitions:
             if partition in visited and partition not in self._deferred:
                 sweep.record_read(partition, silent & set(self._view.route(partition).primaries))
 
     def _accounted(self, partition: int) -> set[bytes]:
-        """Return the primaries that need no mark in the cursor to tell whether they are witnesses.
+        """Return the primaries for which the next sweep can tell by itself if they are witnesses.
 
-        The mark applies to the whole partition, so it would also disqualify the real witnesses.
+        For any other primary, `Sweep.defer` may have to mark the partition as ``unwitnessed`` in
+        the cursor. That mark applies to the whole partition, so it also disqualifies the real
+        witnesses.
         """
         time = self._sweep.last_read_of(partition)
         primaries = self._view.route(partition).primaries
@@ -696,6 +758,7 @@ class _PageReader:
             for node in self._lists.keys() & primaries
             if any(start < time < end for start, end in self._lists[node].downtimes)
         }
+        # These primaries last answered the reader before that read.
         missed = {
             node
             for node in primaries
@@ -718,6 +781,8 @@ class _PageReader:
 
     def _record_attendance(self, visited: range, fetched: set[int]) -> None:
         """Record which nodes took part in each read. ``fetched`` has the partitions with keys."""
+        # These partitions are examined one by one. All others were read from every primary that has
+        # answered, so bitmaps describe them.
         unusual = {visited.start, *fetched, *self._expired, *(at for at, _ in self._states)}
         read = (at for at in unusual - self._deferred if at in visited)
         reads = {at: self._usable_logs(at, fetched) for at in read}

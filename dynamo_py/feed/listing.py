@@ -51,7 +51,11 @@ class Listing:
         """The partitions in which a scan has found no row with the prefix."""
 
     def add(self, partition: int, since: int) -> None:
-        """List the next partition, unless the listing has ended."""
+        """List the next partition, unless the listing has ended.
+
+        The changes after the time ``since`` are listed from the log. For a new feed, the partition
+        is *unscanned*, and its existing keys are listed instead.
+        """
         offset, is_scanned = self._asked.offset, partition in self._unscanned
         if self.end is not None:
             return
@@ -77,6 +81,8 @@ class Listing:
     def _add_changed(self, offset: SweepOffset, since: int) -> None:
         """List a partition's keys from its log, in sorted order after ``offset``."""
         partition, prefix, until = offset.partition, self._asked.prefix, self._asked.until
+        # A log with too many entries to sort at once is read in several periods. The `ceiling` is
+        # the end of the current period, or 0 if there is only one.
         page = self._entries.read(partition, since, offset.ceiling or until, SORTED_ENTRIES)
         self._work += weight_of(page.entries)
         if not self._entries.is_in_memory(partition, since):

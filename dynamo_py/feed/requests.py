@@ -1,4 +1,12 @@
-"""Answers other nodes' requests about this node's change log."""
+"""Answers other nodes' requests about this node's change log.
+
+A *downtime* is a period in which a node was not running, according to its data directory. A *gap*
+is a period in which a log served no readers. ``asked.promised`` is the time at which this node last
+answered the reader. If that time is in a downtime, the node has been rolled back.
+
+A listing reports a partition as *unfit* if its replica cannot serve the sweep, as *trimmed* if its
+log has lost entries that the reader needs, and as *late* if its log started too late.
+"""
 
 from __future__ import annotations
 
@@ -112,6 +120,7 @@ class LogRequests:
         self._log.mark_restored(asked.prefix, lambda error: reply(error or Done()))
 
     def _list(self, asked: ListChanges, reply: OnReply) -> None:
+        """Answer `ListChanges`, after promising that all later log entries follow its period."""
         if other := self._other_placement(asked.partitions):
             reply(other)
             return
@@ -128,6 +137,8 @@ class LogRequests:
                 raise only_replica_damaged(f"partition {partition}")
         if self._store.disk.why_broken:  # The batch that failed may reappear after a restart.
             raise NodeUnavailable("this node's disk has failed")
+        # Only a time that was just read from a node's clock may advance this log's clock. A time
+        # that comes from a client may be forged.
         if not asked.advances and asked.until > self._log.clock.now():
             raise NodeUnavailable("the position is ahead of this node's change log")
         try:
@@ -139,7 +150,11 @@ class LogRequests:
     def _expanded(
         self, asked: ListChanges, arc: ListedArc
     ) -> tuple[ListChanges, ListingEnd | None]:
-        """Return a request for the partitions of ``arc`` that matter, and how far it reaches."""
+        """Return a request for the partitions of ``arc`` that matter, and how far it reaches.
+
+        A partition matters if it may have keys to list, or if the reply has to report a problem
+        with it. The second result is None unless the request ends before the arc does.
+        """
         view = self._view()
         if not arc.first < arc.stop <= view.ring.partitions:
             raise InvalidRequest(f"there are no partitions from {arc.first} to {arc.stop}")
@@ -222,8 +237,12 @@ class LogRequests:
         )
 
     def _absent_at(self, times: dict[int, int], promised: int) -> list[int]:
-        """Return the partitions whose log this node owned at their time, but did not serve."""
-        # A node that hung or was cut off has no downtime, but the reader has no later promise.
+        """Return the partitions whose log this node owned at their time, but did not serve.
+
+        ``times`` has the time of the reader's last read of each partition.
+        """
+        # This node has missed a read if it was down, or if the read followed its last reply to the
+        # reader. The second test finds a node that hung or was cut off, which has no downtime.
         outages = {at for at in set(times.values()) if at > promised or self._log.was_down_at(at)}
         coverage = self._log.coverage
         return [
@@ -239,6 +258,10 @@ class LogRequests:
         return self._snapshots.readable(cut, partition, prefix, primaries)
 
     def _snapshots_to_list(self, asked: ListChanges) -> dict[int, PartitionSnapshot]:
+        """Return the cut's snapshot of each requested partition that can still be listed.
+
+        A snapshot cannot list its existing keys once it has freed some of them after a scan.
+        """
         within, unscanned = with_prefix(asked.prefix), set(asked.unscanned)
         return {
             partition: snapshot
@@ -275,6 +298,7 @@ class LogRequests:
         return undecided
 
     def _read_states(self, asked: ReadStates, reply: OnReply) -> None:
+        """Answer `ReadStates` with the records of as many of the first keys as fit into a page."""
         if other := self._other_placement(asked.placements):
             reply(other)
             return
@@ -309,6 +333,7 @@ class LogRequests:
         counted = self._counted(asked.cut, dict(asked.placements))
         for at, ((partition, key), record) in enumerate(zip(asked.keys, current, strict=False)):
             snapshot = self._snapshot(asked.cut, partition, key)
+            # Without the key's record at the cut, this node does not count for the partition.
             if snapshot is None or snapshot.has_freed(key):
                 counted.discard(partition)
                 records.append(None)
@@ -323,6 +348,8 @@ class LogRequests:
         return StoredStates(records, [], unfit, proposed)
 
     def _entries(self, asked: GetLogEntries, reply: OnReply) -> None:
+        """Answer `GetLogEntries` with a page of a partition's log, and the period that it
+        covers."""
         log, now = self._log, self._log.clock.now()
         coverage = log.coverage.get(asked.partition)
         if coverage is None:
@@ -370,7 +397,11 @@ def _may_hide_intent(snapshot: PartitionSnapshot | None) -> bool:
 def _had_no_owner(
     coverage: Coverage, asked: ListChanges, partition: int, since: int, last_read: int | None
 ) -> bool:
-    """Return whether a log has moved, and its earlier owner was down at the reader's last read."""
+    """Return whether a log has moved, and its earlier owner was down at the reader's last read.
+
+    ``last_read`` is the time of that read, or None if the reader has not sent it. In that case,
+    ``since`` is used, provided that the log has moved since this node last answered the reader.
+    """
     if asked.ignores_inherited or not coverage.downtimes:
         return False
     if last_read is not None:

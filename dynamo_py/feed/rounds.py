@@ -53,7 +53,12 @@ class LateReplies:
             self._has_arrived[node][kind] = has_arrived
 
     def patience_s(self, node: bytes, kind: type[Message]) -> float:
-        """Return how long a deferred partition should wait for this reply."""
+        """Return how long a deferred partition should wait for this reply.
+
+        There is no limit if the node's late reply has arrived in the end, because the node is only
+        slow. There is no wait if that reply never came, because the node seems to hang. Without a
+        record for this kind of reply, any other late reply that arrived counts.
+        """
         known = self._has_arrived.get(node, {})
         if kind in known:
             return math.inf if known[kind] else 0.0
@@ -83,12 +88,14 @@ class Rounds:
         view, bitmaps = self.view, self.view.placement.bitmaps
         # In a smaller cluster, any two nodes share a large part of the partitions.
         if len(bitmaps) > 2 * view.ring.replicas_in_force:
+            # The partitions of which at least one primary is down.
             self._deferrable = in_at_least(1, (bitmaps[node] for node in bitmaps.keys() - view.up))
             self._late = late
             self.hurried = 0 if is_retry else self._deferrable
 
     def _patience_s(self, node: bytes, kind: type[Message], with_majority: int) -> float:
         """Return the time from the start of a round until ``node`` counts as a straggler."""
+        # A bitmap of the node's partitions that do not have a majority of replies yet.
         needing = self.view.placement.bitmaps.get(node, 0) & ~with_majority
         if needing & ~self._deferrable:
             return math.inf

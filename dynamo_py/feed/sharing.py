@@ -8,6 +8,10 @@
 
 No page is kept, and a request never joins a read that has started. A reader therefore gets a page
 that it could have read by itself, and a reader that stays away costs nothing.
+
+In a position, ``since`` is the time up to which the reader has all changes. ``until`` is the end of
+the sweep in progress, or 0 between two sweeps. The ``backlog`` has the nodes and partitions that an
+earlier sweep could not read.
 """
 
 from __future__ import annotations
@@ -130,6 +134,7 @@ def sharing_key(position: FeedPosition, silent: frozenset[bytes]) -> FeedPositio
     are_all_silent = promises.keys() <= nodes.keys() <= silent
     if has_attendance or not are_all_silent:
         return position
+    # Replace each silent node's time with 0, so that only the set of these nodes is compared.
     return position._replace(backlog=Backlog(tuple((node, 0) for node in nodes)))
 
 
@@ -190,6 +195,7 @@ class _Queue:
             self._timer.cancel()
             self._due_s = due_s
             self._timer = self._node.timers.set(due_s - self._node.monotonic(), self._start)
+        # Replace the watch on the logs unless its prefix already covers these readers.
         if self._watch is None or not _common_prefix(readers).startswith(self._watch.prefix):
             self._watch = AwaitChanges(_common_prefix(self.readers), self.until, WAIT_MS_MAX)
             self._node.watches.wait(self._watch, partial(self._on_change, self._watch))
@@ -233,6 +239,8 @@ class SharedSweeps:
         wait_s = min(asked.wait_ms / 1000, WAIT_MS_MAX / 1000, (deadline - now_s) * WAIT_SHARE)
         reader = _Reader(asked, asked.position, now_s, now_s + wait_s, deadline)
         self._replies[reader] = reply
+        # A reader that is between two sweeps waits for a change. A reader within a sweep gets its
+        # next page immediately, together with all readers at the same position.
         if not asked.position.until:
             self._enqueue(reader)
         elif (place := (asked.prefix, asked.position)) in self._resuming:
@@ -277,7 +285,8 @@ class SharedSweeps:
             for reader in readers:
                 by_position[sharing_key(reader.position, end.silent)].append(reader)
             groups = sorted(by_position.values(), key=len, reverse=True)
-            # The readers that have kept up must not wait for the reads of the others.
+            # Start with the readers that have kept up, which are at the end of the previous sweep.
+            # They must not wait for the reads of the others. Otherwise, large groups come first.
             groups.sort(key=lambda group: group[0].position.since != previous)
             await for_each(groups, partial(self._serve, end), at_once=READS_MAX)
 
@@ -327,6 +336,8 @@ class SharedSweeps:
             asked = ReadChanges(first.prefix, position, False, first.limit, first.size_bytes)
             self._deliver(readers, await self._read(asked, end, readers))
             return
+        # The requests differ, so sweep once for all of them, and split the result. A group that
+        # gets no page in this way is served by a read of its own.
         pages = await self._split(position, end, [_Part(group) for group in alike.values()])
         unserved = []
         for group in alike.values():
@@ -380,6 +391,7 @@ class SharedSweeps:
     async def _read(
         self, asked: ReadChanges, end: SweepEnd | None, readers: list[_Reader]
     ) -> ChangePage | DynamoError:
+        """Read one page with the keys that any of ``readers`` wants, and return it or the error."""
         wanted = tuple({reader.asked.prefix for reader in readers})
         deadline = self._deadline(readers)
         try:
@@ -394,6 +406,8 @@ class SharedSweeps:
     def _deliver(self, readers: list[_Reader], page: ChangePage | DynamoError) -> None:
         """Answer the readers. After a whole sweep without changes, they may wait again instead."""
         if (
+            # Answer now if there is an error or a change, if the sweep has more pages, if a
+            # partition was deferred, or if this page has only finished a sweep.
             isinstance(page, DynamoError)
             or page.offsets
             or page.next.until

@@ -8,6 +8,11 @@ it has read each node that did not answer.
 
 These times say where a log resumes, but not whether the reader has advanced without that log. The
 backlog records this separately, for each node and partition, as the *attendance*.
+
+A node is *skipped* if a sweep leaves its log to the next sweep. A partition is *deferred*, and then
+*waits*, if a sweep could not read it. A node *attends* a read if its log is used for it, and is
+then a *witness* of that partition. A node's *promise* is a time at which it answered the reader.
+``_backlog`` is the backlog that this sweep has received, and ``_next`` is the one that it leaves.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ class LogState(Enum):
     LATE = auto()
     """The replica is in sync, but its log started later."""
     TRIMMED = auto()
+    """The log has lost entries that the reader needs, or has been rolled back."""
     UNKNOWN = auto()
     """The node has not answered, or its replica is not in sync."""
 
@@ -97,6 +103,7 @@ def common_end(ends: Iterable[ListingEnd | None]) -> ListingEnd | None:
         return None
     partition = min(end.partition for end in early)
     first = [end for end in early if end.partition == partition]
+    # A `ceiling` of 0 and a `key` of None mean that the listing has no such limit.
     ceiling = min((end.ceiling for end in first if end.ceiling), default=0)
     key = min((end.key for end in first if end.key is not None), default=None)
     return ListingEnd(partition, ceiling, key)
@@ -119,6 +126,7 @@ def promised_by(node: bytes, position: FeedPosition) -> int:
         return position.until
     if kept := dict(position.backlog.promises).get(node):
         return kept
+    # The two times are equal in a feed's first sweep, which has no previous sweep.
     if position.until == position.since or node in dict(position.backlog.nodes):
         return 0
     return position.since
@@ -150,6 +158,7 @@ class _OpenBacklog:
         self.unwitnessed = set(_members(backlog.unwitnessed))
 
     def encoded(self) -> Backlog:
+        """Return the `Backlog` for a cursor. The attendance is stored among its ``promises``."""
         partitions, last_read = _by_time(self.partitions), _by_time(self.last_read)
         # If the times of the last reads are merged, they name sweeps that a node may have missed.
         is_exact = len(set(self.last_read.values())) <= BACKLOG_TIMES_MAX
@@ -249,11 +258,16 @@ class Sweep:
         reads: Mapping[int, Container[bytes] | None],
         plain: PlainReads,
     ) -> int:
-        """Return the ``partitions`` for which `_attends` holds. Most need no call of it."""
+        """Return a bitmap of the ``partitions`` in whose last read the node has taken part.
+
+        This is `_attends` for each partition, but bitmaps handle the two common cases at once: the
+        ``plain`` reads of this page, and the partitions that earlier pages have read.
+        """
         following = self._next
         attended = plain.partitions
         if plain.usable is not None and node in following.nodes:
             attended &= plain.usable.get(node, 0)
+        # `earlier` has the partitions that earlier pages of this sweep have read, and not deferred.
         passed = range(partitions.start, min(partitions.stop, self.position.offset.partition))
         earlier = bitmap_of(passed) & ~bitmap_of(following.last_read)
         implied = 0 if node in self._missing else -1  # No partition, or all partitions.
@@ -271,20 +285,25 @@ class Sweep:
             return False
         if partition not in reads:
             return self._attended_previous_read(partition, node)
+        # None means that the read needed all primaries. A node that is not skipped counts as
+        # present.
         usable = reads[partition]
         return usable is None or node in usable or node not in self._next.nodes
 
     def _attended_earlier_pages(self, partition: int, node: bytes) -> bool:
+        """Return whether the node took part in the partition's last read before this page."""
         following = self._next
         if node in following.attendance:
             return bool(following.attendance[node] >> partition & 1)
+        # An earlier page has deferred the partition, so its last read was in an earlier sweep.
         if following.last_read.get(partition, self.position.until) < self.position.until:
             return self._attended_previous_read(partition, node)
         return node not in self._missing
 
     def _attended_previous_read(self, partition: int, node: bytes) -> bool:
+        """Return whether the node took part in the partition's last read before this sweep."""
         backlog, time = self._backlog, self.previous_read_of(partition)
-        if not time:
+        if not time:  # The partition has never been read, so the node has missed nothing.
             return True
         if node in backlog.attendance:
             return self.was_present(partition, node)
@@ -342,6 +361,8 @@ class Sweep:
         For the nodes in ``accounted``, the next sweep can tell without help whether they took part
         in the last read.
         """
+        # The next sweep resumes the partition at the earliest time up to which any of these logs
+        # has been read. A skipped node keeps its own time in the backlog.
         times = [self.since(partition, node) for node in answered if node not in self._next.nodes]
         own = self._backlog.partitions.get(partition, self.position.since)
         self._next.partitions[partition] = min(
@@ -353,7 +374,8 @@ class Sweep:
             self._next.last_read[partition] = last_read
         else:
             self._next.last_read.pop(partition, None)
-        # The attendance does not follow a log that moves, and release 0.4 ignores it.
+        # If none of the nodes that answered is a witness, mark the partition. The attendance alone
+        # is not enough, because it does not follow a log that moves, and release 0.4 ignores it.
         doubtful = [node for node in answered if node not in accounted]
         if partition in self._backlog.unwitnessed or (
             doubtful and not self.has_witness(partition, doubtful)
@@ -386,6 +408,7 @@ class Sweep:
         since = self._backlog.partitions.get(partition)
         if since is None:
             return
+        # The partition leaves the backlog, so each silent node inherits its resume time.
         for node in silent:
             self._next.nodes[node] = min(since, self._next.nodes.get(node, since))
         if partition in self.unscanned:

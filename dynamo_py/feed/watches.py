@@ -85,6 +85,7 @@ class LogWatches:
                     self._end(prefix, reply)
 
     def _end(self, prefix: bytes, reply: OnReply) -> None:
+        """Remove one watch, cancel its timer, and send its reply."""
         by_prefix = self._watches[len(prefix)]
         by_prefix[prefix].pop(reply).cancel()
         self._count -= 1
