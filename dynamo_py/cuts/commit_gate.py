@@ -2,6 +2,9 @@
 
 Under a steady load, some key is always held, and no cut would succeed. The pause only serves that
 purpose: a cut is correct without it, because its readers reject held keys.
+
+The delays are limited like a debt: each second of delay takes 1 / `CLOSED_SHARE` seconds to repay,
+and the gate does not close while more than `ADVANCE_S` of repayment is outstanding.
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ class CommitGate:
             return
         now_s = self._monotonic()
         delayed_s = min(max(0.0, now_s - self._delaying_since_s), CLOSED_S_MAX)
+        # Add the time for which commits have really waited to the debt.
         self._repaid_s = max(now_s, self._repaid_s) + delayed_s / CLOSED_SHARE
         self._open_timer.cancel()
         self._opened.set()

@@ -67,12 +67,15 @@ class CutCoordinator:
         }
 
     async def _take(self, asked: TakeCut, user: str) -> TakenCut:
+        """Run the three rounds, and return the new cut. Snapshots that are not needed are freed."""
         if not 0 < len(asked.prefixes) <= PREFIXES_MAX:
             raise InvalidRequest(f"a cut covers 1 to {PREFIXES_MAX} buckets or prefixes")
         view = self._view()
         view.check_open()
         view.require_support(LEVEL_WITH_CUTS, "consistent cuts", if_unknown="allow")
         has_strong_keys = any(map(covers_strong_keys, asked.prefixes))
+        # A *guarded* cut contains each transaction completely or not at all. Only the home region
+        # of strong buckets can ensure that.
         is_guarded = has_strong_keys and view.regions.deciding == view.region
         is_outside_home = has_strong_keys and not is_guarded
         ready = await self._ask(view, view.local_nodes, ProbeSnapshot(user, is_guarded))
@@ -100,6 +103,7 @@ class CutCoordinator:
         return TakenCut(cut, time_ms, is_outside_home, has_transactions)
 
     async def _keep(self, asked: RenewCut | ReleaseCut, user: str) -> Done:
+        """Renew or release a cut on all nodes of the region. A majority has to answer."""
         view, keeps = self._view(), isinstance(asked, RenewCut)
         answered = await self._ask(view, view.local_nodes, KeepSnapshot(asked.cut, user, keeps))
         if len(answered) < (required := majority(len(view.local_nodes))):
@@ -110,6 +114,8 @@ class CutCoordinator:
     async def _ask(
         self, view: ClusterView, nodes: Iterable[bytes], message: Message
     ) -> dict[bytes, SnapshotStatus]:
+        """Send ``message`` to ``nodes`` in one round, and return the replies that arrive in
+        time."""
         # A round takes `ROUND_SHARE` of the remaining time, so this makes its timeout `ROUND_S`.
         rounds = Rounds(self._peers, view, lambda: ROUND_S / ROUND_SHARE)
         requests = dict.fromkeys(nodes, message)
@@ -124,6 +130,7 @@ def _check_majorities(
     for reply in replies.values():
         if reply.refusal:
             raise Overloaded(f"{reply.refusal}; try again later", outcome="not_applied")
+    # For each node, a bitmap of the partitions that it can contribute to the cut.
     counted = {}
     for node, reply in replies.items():
         # A node sends a list while any member runs an older release, and otherwise a bitmap.
