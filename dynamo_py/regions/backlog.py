@@ -40,6 +40,7 @@ class RegionBacklog:
     def confirm(self, partition: int, until_s: float) -> None:
         """Record that the region has all records that were stored before ``until_s``."""
         self._confirmed_s[partition] = until_s
+        # The partition stays in the backlog only if it may have missed a write since `until_s`.
         first_s, last_s = self._missed.pop(partition, (0.0, -math.inf))
         if last_s >= until_s:
             self._missed[partition] = max(first_s, until_s), last_s

@@ -139,6 +139,8 @@ class CatchUp:
         required = majority(placement.ring.replicas_in_force)
         holders: dict[int, list[bytes]] = {at: [] for at in sorted(self._backlog.partitions)}
         roll_call = RollCall(self._peers, self._view)
+        # Offer each partition to its first remote primary, then to its second, and so on, until a
+        # majority has it.
         for turn in range(placement.ring.replicas_in_force):
             unfinished = [at for at, nodes in holders.items() if len(nodes) < required]
             peers = self._choose_peers(view, unfinished, turn)
@@ -148,6 +150,8 @@ class CatchUp:
             for partition in busy:  # Another primary would fetch the same records again.
                 del holders[partition]
         holders = {at: nodes for at, nodes in holders.items() if len(nodes) >= required}
+        # A node may have lost its disk since it replied. The roll call asks these nodes whether
+        # they still have their replicas.
         await roll_call.take({node for nodes in holders.values() for node in nodes})
         current = self._view().remote.get(self._region, placement)
         for partition, nodes in holders.items():
@@ -170,10 +174,12 @@ class CatchUp:
 
         if not peers:
             return
-        # All primaries have the same keys to list, so each starts with different partitions.
+        # All local primaries have the same keys to list. To share the work, each starts with the
+        # partitions of which it is the first primary.
         for is_first in (True, False):
             turn = {at: n for at, n in peers.items() if is_first_primary_up(view, at) == is_first}
             self._listed.update(await self._for_differing(turn, offer))
+        # Wait while the other region is sending its own lists. See `LISTS_PAUSE_S`.
         with trio.move_on_after(LISTS_WAIT_S_MAX):
             while (until_s := self._pulls.listed_at_s + LISTS_PAUSE_S) > trio.current_time():  # noqa: ASYNC110
                 await trio.sleep_until(until_s)
@@ -188,6 +194,7 @@ class CatchUp:
             self._listed.add(partition)
 
     async def _run_check(self, view: ClusterView) -> None:
+        """Compare the partitions for which it is this node's turn. Failures enter the backlog."""
         started_s = trio.current_time()
         own = sorted(view.placement.partitions_of(view.me))
         peers = self._choose_peers(view, (at for at in own if _is_turn(view, at, self._checks)))
@@ -228,6 +235,7 @@ class CatchUp:
         busy: list[int] = []
 
         async def pull(partition: int) -> None:
+            """Have the partition's node fetch the differences, and record the result."""
             if self._is_outdated(view, partition):
                 busy.append(partition)
                 return
@@ -235,7 +243,7 @@ class CatchUp:
             try:
                 # Just after an outage, the node may not have been connected in time for the list.
                 await self._list(partition, peers[partition], started_s)
-                await self._request_pull(peers[partition], partition, [])
+                await self._request_pull(peers[partition], partition, only=[])
                 stored.append(partition)
             except DynamoError:
                 # A late error is probably the timeout, after which the pull continues.
@@ -248,6 +256,7 @@ class CatchUp:
         return equal + stored, busy
 
     async def _request_pull(self, node: bytes, partition: int, only: Digests) -> None:
+        """Have ``node`` fetch a partition's differences, or just the keys in ``only``, if any."""
         view = self._view()
         asked = PullPartition(partition, view.placement_of(node).digest(partition), view.me, only)
         await ask(self._peers, view, node, asked, wait_s=PULL_S)

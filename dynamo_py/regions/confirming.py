@@ -48,6 +48,7 @@ class Confirmations:
         view = self._coordinator.view
         if view.remote and _is_everywhere(view, asked):
             partition = view.partition_of(asked.prefix)
+            # `asked.prefix` is either a whole key, whose record is sent again, or a range of keys.
             if asked.is_key and not self._coordinator.is_admitted(partition):
                 await self._forward(view, partition, asked.prefix, deadline)
             elif asked.is_key:
@@ -86,6 +87,7 @@ class Confirmations:
     async def _send(self, key: bytes, deadline: float) -> None:
         """Store the key's current record on a majority in every region, including this one."""
         coordinator = self._coordinator
+        # A strong get is always decided by a majority, and must not name a quorum.
         get = Get(key, Quorum() if is_strong(key) else Quorum(MAJORITY), 0)
         fetched = await coordinator.carry_out(get, deadline=deadline)
         assert isinstance(fetched, Fetched)
@@ -107,6 +109,7 @@ class Confirmations:
         view = self._coordinator.view
         behind = [region for region in view.regions.filled if region != view.region]
         with trio.move_on_after(REGIONS_SHARE * self._coordinator.left_s(deadline)):
+            # `why_undelivered` returns a reason for as long as a region lacks any of the records.
             while behind and all(map(view.is_reachable, behind)):
                 behind = [
                     to

@@ -2,6 +2,8 @@
 
 A client is waiting, so the records bypass the stream and its window. The limits on client requests
 bound them instead. If a gateway fails or stays silent, the next primary is asked as well.
+
+A *gateway* is the primary in the other region that receives a record and passes it on there.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ Removing a region must not lose any write, so all its nodes have to be up:
 A node may lose its disk after it has replied, so all steps are repeated if nodes have restarted
 meanwhile, unless their regions can spare them (`_are_spare`). The last step is also repeated if it
 has taken long, because this node may be unable to reach every node that has received records.
+
+A region is *filling* until it opens. A *roll call* finds the nodes that have restarted since it
+began. Each ``_why_`` method returns a reason for waiting, or "" if its step is finished.
 """
 
 from __future__ import annotations
@@ -73,6 +76,7 @@ class RegionLifecycle:
         """Advance the regions that are filling or leaving, until cancelled."""
         while True:
             changed, view = self._membership.changed, self._membership.view
+            # Only the live node with the lowest id in the oldest region advances these regions.
             closed = [each for each in view.regions.present if not view.regions.is_open(each.id)]
             if (
                 closed
@@ -101,7 +105,7 @@ class RegionLifecycle:
             why = self._why_outdated(entry) or await self._why_restarted(view, entry)
         if why:
             self.blocked[entry.id] = why
-        elif state.members is view.members:
+        elif state.members is view.members:  # The checks are void if the members have changed.
             finished = entry._replace(state=ACTIVE if is_filling else REMOVED)
             try:
                 await state.decide(regions=[finished])

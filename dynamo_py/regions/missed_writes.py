@@ -61,8 +61,9 @@ class MissedWrites:
         first_s, last_s = period_s
         since = self._timestamp(first_s - EARLIER_S)
         until = self._timestamp(last_s)
-        # This node may have just copied older records from the other region. If that region has
-        # changed them since, it would fetch them back only to discard them.
+        # List only the records that were written in this period. The log also has older records
+        # that this node has just copied from the other region. If that region has changed them
+        # since, it would fetch them back only to discard them.
         written_after = since
         since = max(since, self._listed_until.get(partition, 0))
         entries_left = self._trees.size(partition)[0]

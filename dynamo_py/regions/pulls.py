@@ -85,6 +85,10 @@ class Pulls:
                 await self._work.wait()
 
     async def _serve(self, asked: PullPartition, reply: OnReply) -> None:
+        """Run one pull, and reply with `Done` only if all records have arrived.
+
+        The placement is checked before and after, because the sender counts this node as a primary.
+        """
         answer: Message | DynamoError = Done()
         try:
             self._check_placement(asked)
@@ -101,6 +105,7 @@ class Pulls:
         reply(answer)
 
     async def _pull(self, asked: PullPartition) -> ExchangeOutcome:
+        """Fetch all records that differ, or only those that ``asked.only`` lists with digests."""
         anti_entropy, partition = self._anti_entropy, asked.partition
         if not asked.only:
             return await anti_entropy.pull(partition, asked.source, self)

@@ -102,6 +102,7 @@ class RegionService:
         self._membership.observe(self._on_view)
 
     def _on_view(self, view: ClusterView) -> None:
+        """Start or stop the work for each other region, and record whether it is reachable."""
         if view.remote and not self._has_had_remotes:
             self._has_had_remotes = True
             self._nursery.start_soon(self._run)
@@ -111,7 +112,8 @@ class RegionService:
             backlog, stream, *_ = self._remotes.get(region) or self._add_remote(region)
             stream.on_view(view)
             if view.is_reachable(region):
-                # The first primaries share the work, whichever nodes have coordinated the writes.
+                # After an outage, each partition is compared by its first live primary. That shares
+                # the work, whichever nodes have coordinated the writes.
                 own = sorted(view.placement.partitions_of(view.me))
                 first = filter(partial(is_first_primary_up, view), own)
                 backlog.set_reachable(trio.current_time(), first)
@@ -134,6 +136,7 @@ class RegionService:
                 remote.backlog.miss(partition, now_s, now_s)
 
     def _add_remote(self, region: str) -> _Remote:
+        """Start sending to a region. All local replicas count as missed until they are compared."""
         backlog = RegionBacklog()
         stream = RegionStream(region, backlog, self._context.replica, self._peers, self._view)
         for partition in self._in_sync_replicas.held():
@@ -183,6 +186,8 @@ class RegionService:
         in_flight, started_s = self._peers.in_flight, trio.current_time()
 
         async def write(region: str, backlog: RegionBacklog, ticket: int) -> None:
+            """Store the records on a majority in ``region``. After a failure, leave them to
+            catch-up."""
             is_stored = False
             try:
                 with trio.move_on_after(wait_s):
@@ -202,6 +207,11 @@ class RegionService:
     # --- reports ----------------------------------------------------------------------------------
 
     def _delivered(self, asked: GetDelivered, reply: OnReply) -> None:
+        """Reply with the in-sync partitions whose older records have reached ``asked.region``.
+
+        Records count as older if they were stored at least ``asked.age_ms`` ago. Every other
+        in-sync partition is scheduled for a comparison, so a later request can find it delivered.
+        """
         if self._remote_check.may_be_old:
             raise WrongState("has just started, and has not heard from another region yet")
         view, in_sync = self._view(), sorted(self._in_sync_replicas.voting())

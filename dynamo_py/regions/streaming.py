@@ -145,7 +145,9 @@ class RegionStream:
         self._peers.ask(view, gateway, asked, wait_s=ACK_S, on_reply=on_reply)
 
     def _on_reply(self, batch: _Batch, reply: Message | DynamoError) -> None:
-        if batch not in self._in_flight:
+        """Free a batch's part of the window, and put the unconfirmed partitions into the
+        backlog."""
+        if batch not in self._in_flight:  # `on_view` has already given up on it.
             return
         _, sent_s = self._in_flight.pop(batch)
         is_acked = isinstance(reply, RegionAcks)

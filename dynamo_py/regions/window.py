@@ -42,7 +42,8 @@ class SendWindow:
         was_half_full = 2 * self._used_bytes >= self.size_bytes
         self._used_bytes -= size_bytes
         is_stale = now_s - self._fastest_at_s > FASTEST_KEPT_S
-        # Only the smallest window shows the route's latency without this node's own queue.
+        # `_fastest_s` estimates the latency of the idle link. An old estimate may rise, but only
+        # with the smallest window, because a larger window adds the delay of this node's own queue.
         may_rise = is_stale and self.size_bytes == WINDOW_BYTES_MIN
         if is_acked and (took_s <= self._fastest_s or may_rise):
             self._fastest_s, self._fastest_at_s = took_s, now_s

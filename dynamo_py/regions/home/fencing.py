@@ -1,4 +1,8 @@
-"""Answers the node that is taking over the home, in the old home as well as in the new one."""
+"""Answers the node that is taking over the home, in the old home as well as in the new one.
+
+A *claim* is a region's entry in the cluster state that starts a takeover. A node that knows of a
+claim is *fenced*, which means that it takes no part in Paxos.
+"""
 
 from __future__ import annotations
 
@@ -69,14 +73,17 @@ class ReplicaFencing:
 
     async def fence(self, asked: FenceReplica) -> FencedReplica:
         """Store the claim, and return a page of the state that its region may be missing."""
+        # `age_ms` says how far back the page lists changed records. None asks for no records.
         since_s = math.inf if asked.age_ms is None else trio.current_time() - asked.age_ms / 1000
         await self._store(asked.home)
         view = self._membership.view
         target = asked.home.term.region
+        # A request without a claim only checks, before a planned move, that the nodes can write.
         is_target = not asked.home.claims and asked.home.wanted.region == view.region
         if is_target and (refusal := self._proposals.refusal):
             raise NodeUnavailable(refusal.message)  # This node could not adopt any record.
         is_latest_claim = view.regions.home_state.claims[-1:] == (asked.home.term,)
+        # If this node knows a different latest claim, or none, it only reports its own state.
         if not is_latest_claim:
             return FencedReplica(view.regions.home_state)
         if view.regions.filled != asked.regions:
@@ -98,7 +105,11 @@ class ReplicaFencing:
                 self._stored = merged
 
     async def _delivered_until_s(self, target: str, partition: int, since_s: float) -> float:
-        """Return a time before which all records are delivered, and after which all are known."""
+        """Return the time from which the page has to list the partition's changed records.
+
+        All records from before that time have reached the region ``target``, and `RecentChanges`
+        knows all later changes. Raises `NodeUnavailable` if there is no such time yet.
+        """
         view = self._membership.view
         now_s = trio.current_time()
         known = self._delivered

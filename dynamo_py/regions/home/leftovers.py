@@ -27,6 +27,7 @@ async def has_no_proposals(peers: PeerAsking, view: ClusterView, node: bytes) ->
         nonlocal is_clear
         try:
             # The node replies only once the deletion of its proposals is on disk.
+            # With ballot 0, it promises nothing and only lists the partition's proposals.
             asked = AskPromise(partition, 0, 0, view.me)
             if is_clear and (await ask(peers, view, node, asked)).proposals:
                 is_clear = False
@@ -35,6 +36,7 @@ async def has_no_proposals(peers: PeerAsking, view: ClusterView, node: bytes) ->
 
     try:
         # Ask for the term first, because a node that has missed the move still accepts proposals.
+        # An empty `GetBallots` is enough, because every reply names the home.
         known = (await ask(peers, view, node, GetBallots([]))).home
         if known.opened != view.regions.home_state.opened:
             return False

@@ -1,4 +1,9 @@
-"""Keeps one node in line with the home of strong buckets, as the cluster state records it."""
+"""Keeps one node in line with the home of strong buckets, as the cluster state records it.
+
+The *home* is the region that decides strong requests, and a *term* is one region's period as the
+home. A node is *fenced*, and takes no part in Paxos, unless its region is the home and has *opened*
+its term. A term is *cleared* once all other regions have dropped their Paxos proposals.
+"""
 
 from __future__ import annotations
 
@@ -79,13 +84,15 @@ class HomeService:
         self._membership.observe(self._on_view)
 
     def _on_view(self, view: ClusterView) -> None:
+        """Fence or unfence this node, and start the tasks once there is a second region."""
         proposals, home = self._proposals, view.regions.home_state
         proposals.is_fenced = view.regions.deciding != view.region
         if proposals.is_fenced or home.term != proposals.home.term:
             self._strong.terms.end_all()
         if _has_opened_elsewhere(proposals.home, view):
-            # The next move may have begun already, for example if this node has been rolled back.
-            # It would adopt proposals that the last home has never seen.
+            # Drop the proposals now instead of in `_run`. The next move may have begun already, for
+            # example if this node has been rolled back, and that move would adopt proposals that
+            # the last home has never seen.
             with suppress(DynamoError):
                 self._drop_proposals(view)
         proposals.home = home
@@ -112,6 +119,8 @@ class HomeService:
         reply(answer)
 
     async def _run(self) -> None:
+        """Take the home over whenever that is due, and otherwise do the upkeep of this node's
+        role."""
         while True:
             await self._take_over()
             view = self._membership.view
@@ -166,6 +175,7 @@ class HomeService:
             home = view.regions.home_state
             if home.cleared == home.opened or view.regions.deciding != view.region:
                 continue
+            # Only the live node with the lowest id does this.
             if min(view.local_up, default=None) != view.me:
                 continue
             if term != home.opened:
@@ -180,6 +190,7 @@ class HomeService:
                     cleared.add(node)
 
     def _has_to_take_over(self, view: ClusterView) -> bool:
+        """Return whether this region is to become the home, and this node can work on that."""
         regions = view.regions
         return (
             regions.next_home == view.region
@@ -189,7 +200,12 @@ class HomeService:
         )
 
     async def _announce(self, view: ClusterView) -> None:
-        """Record the ballot for a possible heir, and the age of a loss for restarting nodes."""
+        """Add the home's highest ballot, and the age of the last loss, to the cluster state.
+
+        If this home is lost, its successor has to start above that ballot. The age of a takeover
+        from a lost home tells a restarted node whether it still has to withhold locks. Each is
+        announced only when it has grown enough, so that the state rarely changes.
+        """
         home, news = view.regions.home_state, HomeState()
         ballot = max(self._proposals.promised(at).ballot for at in range(view.ring.partitions))
         if view.remote and ballot > home.ballot + UNANNOUNCED_BALLOTS_MAX:

@@ -9,6 +9,9 @@
 
 Only the claim and the opening are stored, so any node of the region can start again at any time,
 and several nodes may run the steps concurrently.
+
+A step's result is a reason for waiting, or "" if the step has succeeded. A home is *lost* if it has
+been removed from the cluster without handing its state over.
 """
 
 from __future__ import annotations
@@ -119,9 +122,11 @@ class HomeTakeover:
         home = view.regions.home_state
         why = why_no_majorities(view)
         if why:
+            # The home is still deciding, so a later try must compare its newer records too.
             if view.regions.deciding is not None:
                 self._compared_s = trio.current_time()
             return why
+        # This region has already claimed the latest term.
         if home.term.region == view.region:
             return await self._take_over(view)
         old_home = view.regions.deciding
@@ -163,6 +168,7 @@ class HomeTakeover:
 
         A claim cannot be withdrawn, so such a majority would stop strong requests in all regions.
         """
+        # This request adds no claim. It only has each node store the current state, as a test.
         asked = FenceReplica(0, 0, view.regions.home_state, view.regions.filled, None, b"")
         writable: set[bytes] = set()
         reasons: list[str] = []
@@ -173,6 +179,7 @@ class HomeTakeover:
                 writable.add(node)
             except DynamoError as error:
                 reasons.append(f"{view.name_of(node)}: {error.message}")
+            # Stop as soon as every partition of every region has a writable majority.
             if _region_without_majority(view, writable) is None:
                 nursery.cancel_scope.cancel()
 
@@ -201,6 +208,7 @@ class HomeTakeover:
             self._roll_call = self._new_roll_call()
 
         async def fence(item: tuple[str, int]) -> None:
+            """Fence a majority of one region's partition, and adopt the state of those replicas."""
             if self._is_outdated():
                 return
             adopters: set[_Majority] = set()
@@ -234,7 +242,11 @@ class HomeTakeover:
         return ""
 
     async def _why_unconfirmed(self, view: ClusterView) -> str:
-        """Repeat the partitions whose majorities may have lost a fence or a page since replying."""
+        """Repeat the partitions whose majorities may have lost a fence or a page since replying.
+
+        A roll call asks the nodes whether they still have their replicas. Returns the reason for
+        the repetition, or "" if none is needed.
+        """
         roll_call = self._roll_call
         missing: set[bytes] = set()
         majorities = [(item, each) for item, its in self._adopted.items() for each in its]
@@ -274,6 +286,7 @@ class HomeTakeover:
                 age_ms = self._age_ms(view, region)
                 asked = FenceReplica(partition, digest, home, plan.fenced, age_ms, start)
                 page = await ask(self._peers, view, node, asked, wait_s=REPLY_S)
+                # The node knows a different state of the home, so merge it before judging the plan.
                 if page.home != home:
                     self._membership.state.merge((), (), regions=view.regions.with_home(page.home))
                 if self._is_outdated():
@@ -290,6 +303,7 @@ class HomeTakeover:
             self._peers.in_flight.end(ticket)
 
     async def _send_page(self, view: ClusterView, asked: AdoptReplica, node: bytes) -> None:
+        """Have ``node`` adopt a page, and make the tombstone collector wait for its reply."""
         in_flight, reply = self._peers.in_flight, AwaitedReply()
         ticket = in_flight.register(asked.partition)  # It outlasts a cancellation of this task.
 
