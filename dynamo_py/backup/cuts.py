@@ -69,6 +69,7 @@ async def held_cut(
 
 
 async def _take(requests: Requests, asked: TakeCut, wait_s: float) -> Cut:
+    """Ask for a cut, retrying for ``wait_s`` seconds. A failure is a `Cut` without an id."""
     deadline = requests.monotonic() + wait_s
     while True:
         try:

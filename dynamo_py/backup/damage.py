@@ -13,6 +13,7 @@ from dynamo_py.wire.client.cluster import GetRing, GetStatus
 async def _sole_owners(requests: Requests, wait_s: float) -> list[str]:
     """Return the nodes with data in the client's region, if it keeps only one replica."""
     ring = await ask_for(requests, GetRing(), timeout_s=wait_s)
+    # `ring.owners` has indexes into `ring.nodes`.
     owners = sorted({ring.nodes[at].name for at in ring.owners if at >= 0})
     return owners if min(ring.replicas, len(owners)) == 1 else []
 
@@ -37,6 +38,7 @@ async def find_damage(requests: Requests, prefix: bytes, *, wait_s: float) -> li
     if not (owners := await _sole_owners(requests, wait_s)):
         return []
     try:
+        # `bool` serves as a callback that does nothing.
         report = await scrub(requests, owners, prefix=prefix, wait_s=wait_s, on_progress=bool)
     except ProtocolError:  # The node's release cannot scrub.
         return []

@@ -47,6 +47,7 @@ async def raise_tokens_after(
     """
     if manifest.cluster_id == cluster_id:
         return None
+    # A fencing token has its Paxos ballot in the bits above `COUNT_BITS`.
     above = (manifest.token_bound or 0) + (MARGIN_BALLOTS << COUNT_BITS)
     above = min(max(0, above), 2**63 - 1)  # Another program may have written the manifest.
     reason = "this backup does not record them"

@@ -345,6 +345,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
             sibling.expires_ms,
             {name: data_of(content) for name, content in _saved_fields(sibling).items()},
         )
+        # At time 0, no value has expired, so `values(0)` omits only the tombstones.
         for sibling in with_explicit_times(decode_record(record).values(0) if record else ())
     ]
     return BackupRow(bucket.decode(), data_of(key), values)
@@ -371,5 +372,6 @@ def row_from(line: bytes) -> BackupRow:
 def document(content: Any) -> bytes:
     """Encode ``content`` as a JSON object whose first line holds the SHA-256 checksum of the
     remaining lines."""
+    # Drop the first line, which is only the opening brace. The checksum's line replaces it.
     lines = msgspec.json.format(_encode(content), indent=1).partition(b"\n")[2] + b"\n"
     return b'{"sha256": "%s",\n' % hashlib.sha256(lines).hexdigest().encode() + lines

@@ -102,6 +102,7 @@ async def take_increment(
             ) as cut:
                 settings = await read_settings()
                 await trio.to_thread.run_sync(files.store_settings, settings)
+                # `reason` says why all keys are copied. It is empty if the change logs can be used.
                 reason = await trio.to_thread.run_sync(_reason_to_copy_all, chain, settings)
                 if are_of_different_regions(chain.last.manifest.positions, positions):
                     reason = "the previous backup was taken in another region"
@@ -128,6 +129,7 @@ async def take_increment(
 
 
 def _checked_chain(run: BackupRun, place: BackupPlace) -> Chain:
+    """Read the chain. Raises `BackupError` if it is damaged or of another cluster or scope."""
     chain = read_chain(place)
     manifest = chain.last.manifest
     if manifest.cluster_id != run.requests.cluster_id:
@@ -174,6 +176,8 @@ async def _wait_for_replicas(run: BackupRun, pages: RecordPages) -> bool:
     """Wait until each partition has a majority in sync. Return whether the wait timed out."""
 
     async def probe(part: WalkedRange, start: bytes) -> Advance:
+        # A scan waits until the partition's replicas are in sync. Start it after nearly all keys,
+        # so that it reads almost nothing, and stop after its first page.
         last = part.prefix + PAST_MOST_KEYS
         page = await pages.read(part.partition, part.prefix, last, part.further)
         return advance_of(page)._replace(next_start=None)
@@ -217,23 +221,30 @@ class _ChangeReader:
         """The logs that could not be read, by bucket as in `Manifest.positions`."""
 
     async def read(self, save: SavePage) -> None:
-        """Pass the changed keys to ``save``, and then the partitions that have to be copied."""
+        """Pass the changed keys to ``save``, and then the partitions that have to be copied.
+
+        A partition is copied whole if its change logs do not reach back to the previous backup.
+        """
         prefixes = self._run.scope.prefix_by_bucket
         partitions = set(range(self._run.requests.partitions))
+        # The scan's position in each *range*, which is one prefix within one partition. The ranges
+        # are numbered by partition, and then by prefix. None marks a range as complete.
         done: dict[int, bytes | None] = {}
         for index, (bucket, prefix) in enumerate(prefixes.items()):
             to_copy = partitions
             if bucket in self._previous:
+                # If the bucket's logs cannot be read, `to_copy` keeps all partitions.
                 with suppress(CursorExpired, Damaged):
                     to_copy = await self._sweep(bucket, prefix, save)
             if to_copy:
                 self.copied[bucket] = sorted(to_copy)
             for partition in partitions - to_copy:
                 range_number = partition * len(prefixes) + index
-                done[range_number] = None  # The scan skips a range that is marked as complete.
+                # The logs have covered this range, so the scan has to skip it.
+                done[range_number] = None
 
         async def save_rest(page: SavedPage) -> None:
-            # The logs of a partition can expire after some of its keys have been saved.
+            # Omit the keys that were saved from a partition's logs before those logs expired.
             rest = [(key, record) for key, record in page.rows if key not in self._saved]
             await save(page._replace(rows=rest))
 

@@ -86,6 +86,7 @@ class ObjectStore(BackupPlace):
         return [name for name, entry in self._entries().items() if entry["type"] == "directory"]
 
     def _entries(self) -> dict[str, dict[str, Any]]:
+        """Return fsspec's description of each entry by name. A missing folder has no entries."""
         with _as_os_errors(self._shown, self._url):
             self._files.invalidate_cache()
             try:
@@ -99,6 +100,7 @@ class ObjectStore(BackupPlace):
                 return {}
         entries = {}
         for entry in found:
+            # A listing may include the listed path itself.
             path = entry["name"].strip("/")
             if path != self._path.strip("/"):
                 entries[path.rpartition("/")[2]] = entry
@@ -154,6 +156,10 @@ class ObjectStore(BackupPlace):
                     raise
 
     def _upload_and_rename(self, source: str, path: str) -> None:
+        """Upload a new file under a temporary name, so that readers never see a part of it.
+
+        If the server forbids renaming, upload directly to ``path``. Raises `FileExistsError`.
+        """
         self._files.invalidate_cache()
         if self._files.exists(path):
             raise FileExistsError

@@ -127,6 +127,7 @@ def place_of(where: str) -> BackupPlace:
     """Return the backup location for a path or URL that the user has entered."""
     if not where:  # Probably an unset variable in a script.
         raise BackupError("the name of the backup is empty: write . for the current folder")
+    # A file:// or local:// URL names a local folder, even behind fsspec's "name::" prefixes.
     if local := re.fullmatch(r"(?:\w+::)*(?:file|local)://(?:localhost(?=/))?(.+)", where, re.I):
         path = Path(os.path.expanduser(local[1]))
         if len(path.parts) > 1 and not os.path.isdir(path.parts[0]):
@@ -135,6 +136,7 @@ def place_of(where: str) -> BackupPlace:
         from dynamo_py.backup.object_store import ObjectStore
 
         return ObjectStore.at(where)
+    # For example "s3:/bucket", which lacks a slash.
     elif scheme := re.match(r"([a-z][a-z0-9]+):/", where):
         shown = without_secrets(where, where)
         raise BackupError(f"{shown} is no URL: write it as {scheme[1]}://BUCKET/NAME")
@@ -235,6 +237,7 @@ class Folder(BackupPlace):
         """See `BackupPlace.writing`. A file lock detects other commands on this machine."""
         missing = [path for path in (self._path, *self._path.parents) if not path.exists()]
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # Sync the parent of each new folder, so that the folder survives a power failure.
         for path in missing:
             with suppress(PermissionError):  # The parent need not be readable.
                 _sync(path.parent)
@@ -255,6 +258,7 @@ class Folder(BackupPlace):
 
 
 def _sync(path: Path) -> None:
+    """Make the entries of the folder ``path`` durable, if its file system supports that."""
     folder = os.open(path, os.O_RDONLY)
     try:
         sync_file(folder)

@@ -74,6 +74,7 @@ def read_manifest(place: BackupPlace) -> Manifest:
             raise BackupError(
                 "this backup is unfinished: give the command that began it again"
             ) from None
+        # The folders of `backup --keep` have names that start with a year.
         inside = [name for name in sorted(place.folders()) if name[:4].isdecimal()]
         hint = ""
         if inside:
@@ -101,7 +102,7 @@ def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | No
             if file is manifest.settings:
                 settings_of(place, manifest)
             else:
-                deque(rows_of(place, file, manifest.scope), maxlen=0)
+                deque(rows_of(place, file, manifest.scope), maxlen=0)  # Read and discard all rows.
         except DamagedBackupFile as error:
             yield error.fault
         else:

@@ -38,6 +38,7 @@ def _from_list(regions: list[Region]) -> list[OtherRegion]:
     for region in regions:
         if region.is_local or region.state == "waiting":
             continue
+        # A region that is still being filled serves no clients, so no write of it can be missing.
         has_writes = region.state != "filling"
         other = OtherRegion(
             region.name,

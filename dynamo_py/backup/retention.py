@@ -93,6 +93,10 @@ class _Finished:
         return {frozenset(self._gaps_of(link, buckets)) for link in self.chain.links}
 
     def _gaps_of(self, link: ChainLink, buckets: set[str]) -> set[str]:
+        """Return labels for the kinds of content that one state lacks, such as "users".
+
+        ``buckets`` are the buckets that have keys anywhere in the chain.
+        """
         _, folder, manifest = link
         gaps = {f"bucket {name}" for name in manifest.scope.buckets if name not in buckets}
         gaps.update(manifest.lag.gaps if manifest.lag else ())
@@ -194,6 +198,7 @@ class Series:
             self._delete(name)
 
     def _is_own_unfinished(self, name: str) -> bool:
+        """Return whether a folder holds an unfinished backup that this series may delete."""
         files = self._found[name]
         if not is_unfinished(files):
             # Its manifest is lost, or someone is copying the backup here.
@@ -201,6 +206,7 @@ class Series:
             del self._found[name]
             return False
         if UNFINISHED not in files:
+            # No file names the cluster, so delete the folder only if it has no foreign files.
             return all(map(_is_backup_file, files))
         try:
             description = read_document(self._parent.child(name), UNFINISHED, Unfinished)
@@ -236,6 +242,7 @@ class Series:
             kept.append(old)
 
     def _finished(self, name: str) -> _Finished | None:
+        """Read a finished backup. Warn and return None if it is unreadable or of another series."""
         place = self._parent.child(name)
         try:
             chain = read_chain(place)
@@ -257,6 +264,7 @@ class Series:
             self._warn(f"{self.new} cannot be deleted: {_reason(error)}")
 
     def _delete(self, name: str) -> bool:
+        """Delete a backup unless another run is using it, and return whether it was deleted."""
         place = self._parent.child(name)
         try:
             if place.sizes() != self._found[name]:
@@ -311,6 +319,7 @@ def _delete_files(place: BackupPlace) -> None:
 
     def order(name: str) -> tuple[bool, ...]:
         is_marker = bool(DONE.fullmatch(name))
+        # False sorts first: claims and receipts, data, markers, unfinished.json, the manifest.
         return name == MANIFEST, name == UNFINISHED, is_marker, not STATE.fullmatch(name)
 
     for name in sorted(filter(_is_backup_file, place.names()), key=order):

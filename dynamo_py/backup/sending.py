@@ -84,6 +84,7 @@ async def restore_keys(
     """
 
     async def send(pending: dict[bytes, SavedKey]) -> dict[bytes, int | DynamoError]:
+        """Send the keys once, in batches, and return the outcome or the error of each key."""
         outcomes: dict[bytes, int | DynamoError] = {}
         # Regroup on every attempt, because the keys' owners may have changed.
         batches = list(in_batches(requests, pending.values()))
@@ -99,6 +100,7 @@ async def restore_keys(
                 else:
                     outcomes |= {each.key: error for each in batch}
                 continue
+            # An outcome of None stands for the next error in `reply.failures`.
             failures = map(to_error, reply.failures)
             for each, outcome in zip(batch, reply.outcomes, strict=True):
                 outcomes[each.key] = next(failures) if outcome is None else outcome
@@ -109,6 +111,7 @@ async def restore_keys(
 
 async def check_may_write(requests: Requests, keys: Sequence[bytes]) -> None:
     """Raise `PermissionDenied` unless the user may write all these routing keys."""
+    # A dry run of a restore needs the permission to write, but writes nothing.
     saved = [SavedKey(key, 0, bytes(16), []) for key in keys]
     for start in range(0, len(saved), PROBED_KEYS_MAX):
         message = RestoreMany(saved[start : start + PROBED_KEYS_MAX], 0, is_trial=True)
@@ -117,12 +120,14 @@ async def check_may_write(requests: Requests, keys: Sequence[bytes]) -> None:
 
 async def hybrid_time(requests: Requests) -> int:
     """Return the current time of a node's hybrid logical clock."""
+    # An empty dry run changes nothing, and its reply has the time.
     message = RestoreMany([], requests.ring_digest, is_trial=True)
     return (await ask_for(requests, message, timeout_s=MESSAGE_S)).now
 
 
 async def has_transactions(requests: Requests) -> bool:
     """Return whether the cluster has ever run a transaction."""
+    # An empty dry run changes nothing, and its reply has the flag.
     message = RestoreMany([], requests.ring_digest, is_trial=True)
     return (await ask_for(requests, message, timeout_s=MESSAGE_S)).has_transactions
 

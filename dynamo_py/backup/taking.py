@@ -164,10 +164,12 @@ async def take_full(
         files = await trio.to_thread.run_sync(UnfinishedBackup, place, wanted, requests.write_id())
         if not wanted.positions:
             await check_resumable(requests, run.scope, files.description.positions)
+        # The receipts of the intact files that an interrupted run has left.
         adopted = []
         while receipt := await trio.to_thread.run_sync(files.adopt_next):
             adopted.append(receipt)
-        # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
+        # This reader of the current records is used if there is no cut. It is created first, so
+        # that an unsuccessful wait for a cut counts towards its timeout.
         current = RecordPages(requests, wait_s=run.wait_s)
         holding: AbstractAsyncContextManager[Cut]
         if is_damaged:
@@ -254,6 +256,7 @@ class RecordCopier:
         return self.cut.has_transactions
 
     def _cut_problem(self) -> str:
+        """Return the reason that the backup is not a consistent cut, or "" if it is one."""
         if not self.is_cut:
             return self.cut.problem or (
                 "too few replicas kept the cut until all keys were read, or a transaction was"
@@ -274,6 +277,7 @@ class RecordCopier:
         pages.is_degraded = self.is_degraded
 
         async def read(part: WalkedRange, start: bytes) -> Advance | None:
+            """Read and save one page. After a retryable error, give its partition up."""
             try:
                 page = await pages.read(part.partition, part.prefix, start, part.further)
             except DynamoError as error:
@@ -323,6 +327,7 @@ class RecordCopier:
                     await self._complete(current, backup)
                     current = None
                     file_s = min(2 * file_s, FILE_S_MAX)
+            # An empty file is stored only if the backup has no other records file.
             if current is not None and (current.size_bytes or not backup.files):
                 await self._complete(current, backup)
         finally:
@@ -331,6 +336,8 @@ class RecordCopier:
                     current.file.close()
 
     async def _complete(self, current: _RecordFile, backup: UnfinishedBackup) -> None:
+        """Store a records file with its receipt, and report the progress."""
+
         def store() -> Receipt:
             with current.file:
                 receipt = Receipt(current.end(backup.next_name), current.read, self.is_degraded)
@@ -338,6 +345,7 @@ class RecordCopier:
             return receipt
 
         self.count(await trio.to_thread.run_sync(store))
+        # A position of None marks a range that has been read to its end.
         complete_ranges = sum(last_key is None for last_key in self._read.values())
         done = complete_ranges // len(self._run.scope.prefixes)  # One range per prefix.
         self._run.on_progress(BackupProgress(self._requests.partitions, done, self._keys))

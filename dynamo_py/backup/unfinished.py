@@ -176,6 +176,8 @@ class UnfinishedBackup:
         names = self._place.names()
         if self._claim.is_highest(names):
             unused = list(filter(STATE.fullmatch, names))
+            # Another run's marker means that its manifest may still replace this one. The data
+            # files that this manifest does not list are then kept.
             if list(filter(COMMIT_MARKER.fullmatch, names)) == [marker]:
                 unused += [name for name in filter(DATA.fullmatch, names) if name not in listed]
             # Remove the claim last, because it stops earlier runs from cleaning up.
@@ -234,6 +236,7 @@ def _read_receipts(
             receipt = read_document(place, name, Receipt)
         except (BackupError, FileNotFoundError, msgspec.MsgspecError):
             continue
+        # Link a receipt of release 0.3 to the receipt with the preceding number.
         if not receipt.previous:
             receipt.previous = unlinked.get(number - 1, "")
             unlinked[number] = _checksum(receipt)

@@ -32,6 +32,7 @@ def without_secrets(text: str, url: str) -> str:
             values = [pair.split("=", 1)[-1] for pair in query[1].split("&")]
             values += re.findall(r"[^\W_]+", unquote(" ".join(values)))
             secrets |= {query[1], *(each for each in values if len(each) >= DISTINCT_CHARS_MIN)}
+    # A message may show a secret as it is, decoded, percent-encoded, or escaped by `repr`.
     forms = set()
     for secret in secrets:
         escaped = quote(secret, "", errors="replace")

@@ -6,6 +6,8 @@
 
 An increment belongs to the chain as soon as its manifest exists. That manifest contains the digest
 of the previous link, so an increment cannot be applied to another backup by mistake.
+
+A *link* is the full backup or one of its increments.
 """
 
 from __future__ import annotations
@@ -118,6 +120,7 @@ def read_chain(place: BackupPlace, *, tolerates_denial: bool = False) -> Chain:
         folder = place.child(folder_of(number))
         path = f"{folder_of(number)}/{MANIFEST}"
         try:
+            # Only the newest increment can be unfinished. Any other without a manifest is damaged.
             is_last_without_marker = number == started and number > finished
             if is_last_without_marker and is_unfinished(folder.names()):
                 return Chain(links, has_unfinished=True)
@@ -147,6 +150,7 @@ def is_unfinished(names: Collection[str]) -> bool:
 
 
 def _next_link(previous: ChainLink, folder: BackupPlace) -> ChainLink:
+    """Read the increment in ``folder``. Raises `BackupError` unless it follows ``previous``."""
     manifest = read_manifest(folder)
     if (
         manifest.increment is None

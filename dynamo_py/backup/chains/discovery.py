@@ -79,6 +79,8 @@ def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundB
         found.append((0, _without_manifest(place, "")))
     found.sort(key=_preference)
     backups = [backup for _, backup in found]
+    # Several folders can hold the same state. The sort is stable, so it keeps the order above, but
+    # moves the incomplete copies to the front.
     copies = Counter(link.digest for backup in backups for link in backup.chain.links)
     return sorted(backups, key=lambda backup: not _is_partial_copy(backup, copies))
 
@@ -121,6 +123,7 @@ def _search(
             warn(f"{folder} cannot be used: {problem}")
             yield depth, FoundBackup(name, folder, _lost_chain())
             continue
+        # A folder counts as a finished backup if its files or its name say so.
         if _evidence(names) or (NAME.search(name) and not is_unfinished(names)):
             yield depth, _read_or_warn(folder, name, warn)
         elif UNFINISHED in names:
@@ -153,6 +156,7 @@ def _read_or_warn(folder: BackupPlace, name: str, warn: Callable[[str], object])
 
 
 def _without_manifest(folder: BackupPlace, name: str) -> FoundBackup:
+    """Describe a backup whose full backup is unusable, with the increments that are readable."""
     chain = _lost_chain()
     links = _detached(folder, chain)
     with suppress(BackupError, PermissionError):  # The folder may be a copy of one increment.

@@ -87,14 +87,18 @@ class MergedChain:
 
     def _is_newest(self, row: BackupRow, number: int) -> bool:
         """Return whether no link after ``number`` replaces the row, and record the row's key."""
+        # `_oldest` is the last link that has every key, so it replaces all earlier links.
         if number < self._oldest:
             return False
         key = row.routing_key
+        # A link that has copied a whole partition replaces all earlier rows of that partition.
         if self._copied_by:
             bucket = row.bucket if self._scope.buckets else ""
             partition = partition_of(position_of(key), self._partitions)
             if self._copied_by.get((bucket, partition), 0) > number:
                 return False
+        # Only the keys of increments are recorded. A key is already present if a later link has it,
+        # or if this file is being read again.
         if number > self._oldest and self._keys.add(key, number):
             return True
         return not self._keys.is_after(key, number)

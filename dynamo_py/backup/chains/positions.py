@@ -55,6 +55,8 @@ async def current_positions(
     positions = {}
     try:
         for bucket, prefix in scope.prefix_by_bucket.items():
+            # Start a new feed that skips the existing keys, and read to the end of its first sweep,
+            # at which `until` becomes 0.
             position = (await read(prefix, FeedPosition())).next
             while position.until:
                 position = (await read(prefix, position)).next

@@ -4,6 +4,10 @@ There are three kinds of evidence for the order, and each can be wrong. The time
 the cluster's clock, and a backup's start and end come from the clock of its machine. Serial numbers
 survive a wrong clock, but restart in an empty folder. If the evidence conflicts, each of two states
 counts as later than the other, so that a restore never undoes a revocation.
+
+A *state* is the content of a chain up to one of its links. A *cut* is a state that was read at a
+single moment. A *revocation* is the removal of a user or a right. The *detached* links of a backup
+are the increments that follow a lost or damaged manifest.
 """
 
 from __future__ import annotations
@@ -62,6 +66,7 @@ def state_at(
     if earlier[-1].link is not link:
         skipped = earlier[-1].link.manifest.time
         warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
+    # The fault of a damaged backup that may hold a state closer to `at`, if there is one.
     hiding = None
     for each in backups:
         if (fault := each.chain.fault) and _may_hide_revocations(each, chosen):
@@ -88,6 +93,7 @@ def _may_hide_state(damaged: FoundBackup, chosen: _State, at: datetime) -> bool:
         return False
     if any(chosen.time < _time_of(link) <= at for link in damaged.detached):
         return True
+    # A lower bound on the time of the unusable states, or None if there is none.
     earliest = _time_of(damaged.chain.last) if damaged.chain.links else damaged.named_time
     starts = map(_start_of, damaged.detached)
     if earliest and not damaged.chain.links and any(start < earliest for start in starts):
@@ -130,6 +136,7 @@ def later_links(backups: Sequence[FoundBackup], chosen: Chain) -> list[ChainLink
     is_set_back = any(_contradicts_serial(each, own) for each in others)
     later = own.links[state.number + 1 :]
     for each in others:
+        # After the clock was set back, a higher serial number alone makes a backup later.
         if is_set_back and _has_higher_serial(each, own):
             later += each.links
         elif _contradicts_serial(own, each) and all(

@@ -132,11 +132,13 @@ class Planner:
             if new_type in types:
                 inherited = types[new_type].after
             wanted = self._saved.get(old, {})
-            # A merge keeps the properties that were set on the type after the backup, just as it
-            # does for a bucket.
+            # Set on the bucket itself the properties that it used to inherit, and no longer would.
+            # The exception is a merge into the same type, if that type has properties. It keeps the
+            # properties that were set on the type after the backup, just as it does for a bucket.
             if replaces or old_type != new_type or not self._is_set(new_type):
                 wanted = _not_in(inherited, saved_type) | wanted
             plan = self._plan(old, new, wanted, inherited, replaces=replaces)
+            # The bucket's type is not restored, so report how it differs from the backup.
             if new_type not in types:
                 plan.failures.extend(self._unreadable_lines(old_type, old_type))
                 was = saved_type | self._saved.get(old, {})
@@ -165,7 +167,11 @@ class Planner:
     def _plan(
         self, source: str, bucket: str, wanted: Properties, inherited: Properties, *, replaces: bool
     ) -> BucketPlan:
-        """Plan the change of ``bucket``, whose name in the backup is ``source``, to ``wanted``."""
+        """Plan the change of ``bucket``, whose name in the backup is ``source``, to ``wanted``.
+
+        ``inherited`` are the properties of the bucket's type. Unless ``replaces`` is set, a bucket
+        that already has properties keeps them, and the plan only gets a note.
+        """
         before = self._current.get(bucket, {})
         plan = BucketPlan(bucket, before, dict(before), self._unreadable_lines(source, bucket), [])
         unreadable = self._unreadable.get(source, {})
@@ -181,6 +187,8 @@ class Planner:
         for name in names:
             if name in wanted:
                 self._add(plan, name, wanted[name], inherited)
+            # The backup lacks this property, so unset it. The indexes are kept if the backup's
+            # `http`, which contains them, is unreadable.
             elif name not in _INSIDE_HTTP or HTTP not in unreadable:
                 del plan.after[name]
         return plan
@@ -199,6 +207,7 @@ class Planner:
             plan.failures.append(f"{left_out}: an index needs a codec, and the bucket has none")
         else:
             try:
+                # These calls only validate the value, in the same way as a node would.
                 if name == INDEX:
                     check_index(bucket, value)
                 elif name != ENSURED:  # Nodes ignore the names that are not in the index list.
@@ -244,6 +253,8 @@ def _parse(saved: Mapping[str, object]) -> tuple[Properties, dict[str, str]]:
         if name not in BucketProperties._fields:
             unreadable[name] = "this release does not know it"
             continue
+        # Check this property's type on its own: decode a `BucketProperties`, which is encoded as a
+        # list, in which all other properties are unset. `split` turns it back into a dict.
         fields = list((NO_PROPERTIES._asdict() | {name: value}).values())
         try:
             properties |= split(msgspec.convert(fields, BucketProperties))
@@ -259,12 +270,16 @@ def split(properties: BucketProperties) -> Properties:
     """
     index = properties.indexed
     rest = properties.with_indexed("") if index else properties
+    # `with_member` and `member` write and read one item inside `http`.
     own = rest.with_member(ENSURED, None)._asdict() | {INDEX: index, ENSURED: rest.member(ENSURED)}
     return {name: value for name, value in own.items() if value}
 
 
 def change_message(bucket: str, properties: Properties, names: Collection[str]) -> SetBucket:
-    """Return the request that sets each property in ``names`` to its value in ``properties``."""
+    """Return the request that sets each property in ``names`` to its value in ``properties``.
+
+    The indexes are stored inside ``http``, so a change of either sends both.
+    """
     index = properties.get(INDEX, "")
     own = {name: value for name, value in properties.items() if name not in _INSIDE_HTTP}
     whole = BucketProperties(**own).with_member(ENSURED, properties.get(ENSURED))
@@ -290,6 +305,7 @@ def listed(properties: Properties, names: Collection[str]) -> str:
 
 
 def _assignment(name: str, value: Any) -> str:
+    """Format one property as ``name=value``. A ttl is shown in seconds."""
     if name == "ttl_ms":
         name = "ttl"
         if value:  # Show seconds, without trailing zeros.

@@ -23,6 +23,7 @@ async def expire_cursors(
     """
 
     async def expire(prefix: bytes) -> bool:
+        """Expire the cursors of ``prefix``. Return False if the user may not do that."""
         ask = partial(ask_for, requests, ExpireCursors(prefix), timeout_s=MESSAGE_S)
         try:
             await until_answered(requests, ask, wait_s=wait_s)
@@ -33,6 +34,7 @@ async def expire_cursors(
                 raise
         return True
 
+    # The empty scope selects everything, and the empty prefix expires all cursors at once.
     if target == Scope() and await expire(b""):
         return []
     denied = []

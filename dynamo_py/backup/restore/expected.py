@@ -188,6 +188,7 @@ class ExpectedKeys:
         ``after`` is exclusive and ``until`` is inclusive. If ``until`` is None, there is no upper
         bound.
         """
+        # Appending a zero byte gives the smallest key that follows `after`.
         low = max(prefix, after + b"\0")
         for each in self._select("partition = ? AND key >= ?", (partition, low)):
             if not each.key.startswith(prefix) or (until is not None and each.key > until):

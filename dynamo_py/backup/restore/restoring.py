@@ -206,6 +206,7 @@ class Restoration:
     def _recording_faults(
         self, link: ChainLink, file: BackupFile, skips_unreadable: bool
     ) -> Iterator[None]:
+        """Add a damaged or unreadable ``file`` to `faults`, instead of raising its error."""
         try:
             yield
         except DamagedBackupFile as error:
@@ -259,6 +260,7 @@ class Restoration:
             is_ahead = bool(record.siblings) and record.timestamp() > began
             self._statuses[key.number] = status + _AHEAD if is_ahead else status
 
+        # Record all extra keys for deletion if the restore is exact. -1 records none.
         until = math.inf if self.is_exact else -1
         self._survey = await self._compare("compared", remember, saves_extra_until=until)
         return self._survey
@@ -286,6 +288,7 @@ class Restoration:
         """
         assert self._survey is not None, "the survey comes first"
         statuses = self._survey.strong_statuses
+        # There is no risk if the restore changes no strong key.
         if statuses.isdisjoint(self.differences(self._survey)):
             return []
         ask = partial(has_transactions, self._requests)
@@ -313,6 +316,7 @@ class Restoration:
             if not record.siblings or record.timestamp() <= self._survey_started:
                 self._statuses[key.number] = status
 
+        # Record for deletion only the extra keys from before the first survey. -1 records none.
         until = self._survey_started if self.is_exact else -1
         await self._compare("compared", remember, saves_extra_until=until)
 
@@ -326,6 +330,7 @@ class Restoration:
             before = self._statuses[key.number] & ~_AHEAD
             restored[key.number] = status in _EQUAL and before not in _EQUAL
 
+        # If the backup has few of the cluster's keys, a get for each is faster than a scan.
         is_sparse = self._survey.counts[KeyStatus.EXTRA] > SCANNED_PER_GET * len(self._statuses)
         scans = self.is_exact or not is_sparse
         result = await self._compare("verified", mark, scans=scans, is_written=True)
@@ -381,6 +386,7 @@ class Restoration:
         target = self._target
         if target.buckets:
             return [sorted(set(target.prefixes))]
+        # `own` has one prefix for each bucket in the backup. The empty prefix scans all buckets.
         own = Scope(tuple(self._bounds), target.prefix).prefixes if self._bounds else []
         widest = [b""] if self.is_exact or self._counts_all else prefixes_for(own)
         return [widest] if widest == own else [widest, own]
@@ -398,7 +404,8 @@ class Restoration:
         await expire(wait_s=self._wait_s)
         await self._write_keys()
         self.unexpired_buckets = await expire(wait_s=self._wait_s)
-        # The survey omits the keys that an earlier run has written in this region only.
+        # With w="everywhere", wait until all regions have the keys. An earlier run may have written
+        # some of them in this region only, and the survey has found those to be equal.
         scans = self._scans()
         widest, narrowest = scans[0], scans[-1]
         prefixes = widest if self.is_exact and self.has_seen_all_buckets else narrowest
@@ -407,6 +414,11 @@ class Restoration:
             await until_answered(self._requests, confirm, wait_s=self._wait_s)
 
     async def _write_keys(self) -> None:
+        """Send the keys that the survey found to differ, and delete extra keys if replacing.
+
+        A status plus `_AHEAD` marks a key whose timestamp was later than the start of the survey.
+        With ``since=0``, the nodes keep every value that is newer than the backup.
+        """
         assert self._survey is not None, "the survey comes first"
         due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
         if not self.replaces:
@@ -423,6 +435,11 @@ class Restoration:
         await self._delete_extra()
 
     async def _send(self, statuses: set[int], *, since: int) -> None:
+        """Restore the keys whose status in the survey is one of ``statuses``.
+
+        The nodes keep the values that were written after the timestamp ``since``, or, if it is 0,
+        the values that are newer than the backup.
+        """
         requests, sent = self._requests, 0
         batches = in_batches(requests, self._saved(statuses))
 
@@ -450,6 +467,7 @@ class Restoration:
                     yield SavedKey(key, timestamp, self._requests.write_id(), values)
 
     async def _delete_extra(self) -> None:
+        """Delete the keys that the backup does not have, unless they changed after the survey."""
         requests, extra = self._requests, self._expected.extra()
 
         async def delete_batches() -> None:

@@ -2,6 +2,8 @@
 
 Restoring an empty selection with ``--replace`` deletes all of its keys, which is right for a queue
 that was empty, and wrong if the user has named the wrong backup. So some state must know the name.
+
+A *state* is a full backup or one of its increments.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ def check_buckets(wanted: Scope, chosen: ChainLink, states: Sequence[ChainLink])
     else:
         known = set(with_keys)
         if not known.issuperset(wanted.buckets):
+            # An unreadable settings file only means that it cannot vouch for a bucket.
             with suppress(DamagedBackupFile, OSError):
                 settings = settings_of(chosen.place, chosen.manifest)
                 known |= {each.bucket for each in settings.buckets}

@@ -152,14 +152,16 @@ class _PropertyRestore:
                     f"{title(plan.bucket)}: set {listed(plan.after, names)}"
                     f" (before: {listed(plan.before, names)})"
                 )
+        # Plan again as if with --replace. Any change in that plan is a remaining difference.
         report.differences.extend(
             f"{title(plan.bucket)} has {listed(plan.before, plan.changed)}, but the backup has"
             f" {listed(plan.after, plan.changed)}"
-            for plan in plans(await self._planner(), True)
+            for plan in plans(await self._planner(), replaces=True)
             if plan.changed
         )
 
     async def _planner(self) -> Planner:
+        """Return a `Planner` for the cluster's current properties and its number of replicas."""
         ring = await ask_for(self._requests, GetRing(), timeout_s=TIMEOUT_S)
         entries = {each.bucket: each for each in ring.buckets}
         # The node that answers may not have received the latest changes yet.
@@ -186,6 +188,7 @@ class _PropertyRestore:
         sizes = await count_buckets(
             self._requests, timeout_s=TIMEOUT_S, names_only=True, on_progress=None
         )
+        # An uncounted partition may hold another bucket of these types.
         if sizes.uncounted_partitions:
             return set()
         known = await _properties(self._requests)
@@ -233,6 +236,7 @@ class _PropertyRestore:
         return applied
 
     async def _set(self, change: SetBucket, plan: BucketPlan) -> None:
+        """Send one change of properties, and record the bucket's new entry."""
         requests = self._requests
         # Each request may go to a different node, and a node rejects an index until it has learned
         # the codec of the bucket's type. Releases before 0.5 confirm a change before it has spread.

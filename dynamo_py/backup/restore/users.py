@@ -43,7 +43,7 @@ async def has_security(requests: Requests) -> bool:
     except (WrongState, ProtocolError):
         return False
     except PermissionDenied:
-        pass
+        pass  # Only a cluster with security denies access.
     return True
 
 
@@ -61,6 +61,7 @@ async def restore_users(
         try:
             outcomes = (await ask_for(requests, message, timeout_s=TIMEOUT_S)).outcomes
         except ProtocolError:
+            # The node runs release 0.3, which does not know `RestoreUsers`.
             outcomes = await _missing_in_older_cluster(requests, saved, manifest)
     except PermissionDenied:
         return UsersReport([], [], [all_left_out(saved, "that needs an admin of everything")])
@@ -125,6 +126,7 @@ async def _missing_in_older_cluster(
     """
     given = (await ask_for(requests, GetAccess(), timeout_s=TIMEOUT_S)).entries
     here = {(entry.user, entry.kind, entry.scope) for entry in given}
+    # In the backup's own cluster, a missing entry was removed on purpose.
     is_failure = manifest.cluster_id != requests.cluster_id
     reason = (
         "that needs a node of release 0.4; upgrade, then restore again with --merge"
@@ -149,6 +151,7 @@ def _ms(text: str) -> int:
 
 
 def _subject(outcome: AccessOutcome | AccessEntry) -> str:
+    """Describe an access entry for a message, such as "password of user alice"."""
     user, kind, scope = f"user {shown(outcome.user)}", outcome.kind, outcome.scope
     if kind == USER:
         return user

@@ -82,6 +82,7 @@ def with_merged_states(values: Sequence[SavedValue]) -> list[SavedValue]:
     except DynamoError:  # A client has stored a value that is not a valid state of this type.
         return list(values)
     times_ms = [each.expires_ms for each in values]
+    # Keep the fields of the value with the latest `expire`, or of the newest value if tied.
     fields = max(reversed(values), key=lambda each: stamp_in(each.fields)).fields
     expires_ms = 0 if min(times_ms) == 0 else max(times_ms)  # 0 means that a value never expires.
     return [SavedValue(encode_state(state), expires_ms, fields)]
