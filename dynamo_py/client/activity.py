@@ -141,7 +141,8 @@ def busiest_clients(nodes: Iterable[NodeActivity]) -> list[ClientRates]:
         if not node.window_ms:
             continue
         for load in node.clients:
-            # In the order of `ClientRates`. Busy seconds per second are the requests in flight.
+            # These follow the order of the fields of `ClientRates`. The last becomes `in_flight`:
+            # three seconds of request time per second mean three requests in flight on average.
             totals = (
                 load.gets,
                 load.puts,
@@ -172,6 +173,7 @@ def held_locks(nodes: Iterable[NodeActivity]) -> list[HeldLock]:
     locks = [lock for node in nodes for lock in node.locks]
     by_key: dict[bytes, HeldLock] = {}
     for lock in sorted(locks, key=lambda lock: (-lock.longest_wait_ms, -lock.age_ms)):
+        # Several nodes may report one lock. Keep its first report, with the most waiters of any.
         first = by_key.get(lock.key, lock)
         by_key[lock.key] = first._replace(waiters=max(first.waiters, lock.waiters))
     return list(by_key.values())[:ROWS_MAX]

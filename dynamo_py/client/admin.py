@@ -192,6 +192,7 @@ class Admin:
                 if on_progress is not None:
                     on_progress(last.delivering)
                 last = await ask_for(requests, message, timeout_s=timeout)
+        # Only the first reply tells whether the node was already drained before this call.
         return msgspec.structs.replace(last, already=first.already)
 
     async def commit(self, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
@@ -390,6 +391,7 @@ class Admin:
             strong.refuse_quorums(**{name: getattr(message, name) or None for name in quorums})
             strong.refuse_resolver(message.resolver or None)
         done = await ask_for(self._requests, message, timeout_s=timeout)
+        # Use the new properties in this store now, without waiting for its next fetch of the ring.
         (entry,) = done.entries
         self._requests.bucket_set(entry)
         return properties_from(entry.properties)

@@ -123,9 +123,11 @@ def checked_access(
     """
     addresses = _checked_addresses(addresses, environment)
     defaults = options_from(environment)
+    # An explicit ``tls=False`` also ignores ``DYN_CREDENTIAL``, which would need TLS.
     if credential is None and tls is not False:
         credential = defaults["credential"]
-    # A credential implies TLS, so a default that turns TLS off does not apply to it.
+    # A credential implies TLS. If there is one, ``DYN_TLS`` may name a CA file, but it cannot turn
+    # TLS off.
     if tls is None and (defaults["tls"] or not credential):
         tls = defaults["tls"]
     return addresses, access_of(credential, tls)
@@ -136,6 +138,7 @@ def _checked_addresses(
 ) -> tuple[str, ...]:
     """Return each ``host:port`` in ``addresses``, or in ``DYN_NODES`` if there are none."""
     if not all(isinstance(address, str) for address in addresses):
+        # Recognize ``connect("host", 7700)``, and show the correct call.
         if list(map(type, addresses)) == [str, int]:
             raise InvalidRequest(
                 'write host and port as one text: connect("{}:{}")'.format(*addresses)
@@ -204,6 +207,7 @@ def access_of(credential: object, tls: object) -> ClientSecurity:
 
     from dynamo_py.client.tls import ClientTls
 
+    # None selects the system's certificate authorities.
     trusted = None if tls in (None, True) else tls
     if isinstance(trusted, PathLike):
         trusted = str(trusted)

@@ -59,11 +59,11 @@ class TypedKey:
         message = wire.Put(
             self._key,
             encode_change(change),
-            b"",
-            b"",
-            0,
-            wire.Quorum(),
-            self._requests.ring_digest,
+            context=b"",
+            write_id=b"",  # `Writes.put` assigns the id.
+            attempt=0,
+            quorum=wire.Quorum(),
+            ring=self._requests.ring_digest,
             ttl_ms=ttl_ms(ttl),
             data_type=self._data_type,
             bounds=bounds,
@@ -71,6 +71,7 @@ class TypedKey:
         try:
             return await self._requests.writes.put(self._requests.ask, message, timeout_s)
         except ConditionFailed as error:
+            # A counter would have left its bounds. Attach its current value to the error.
             if (now := strong.found_by(error)) is not None:
                 key = text_or_bytes(self._key.partition(SEPARATOR)[2])
                 error.found = fetched(key, now, bytes)
@@ -314,6 +315,7 @@ class MapField:
         self._changes.drop(self._field(name))
 
     def _field(self, name: Any) -> str:
+        """Validate a field's name, and return its full path. Fails outside the ``with`` block."""
         if not self._changes.is_open:
             raise WrongState(
                 "this change would not be sent: make it inside of `with ...change() as fields:`, in"
@@ -423,6 +425,7 @@ def _amount(amount: Any, name: str = "amount") -> int:
 
 
 def _members(members: Iterable[Any]) -> tuple[bytes, ...]:
+    """Validate the members of a set, and return them in their encoded form."""
     encoded = []
     for member in members:
         if not isinstance(member, Member) or isinstance(member, bool):

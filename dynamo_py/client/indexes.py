@@ -33,8 +33,9 @@ async def change_index(
     else:
         requests.bucket_set(done.entries[0])
         return
-    # An application can start without the admin right, and with older nodes, if an administrator
-    # has already made the change. An unreadable bucket shows no codec.
+    # The user is no admin, or the nodes are too old for this request. That is no error if an
+    # administrator has already made the change. A bucket that the user may not read appears without
+    # properties, so a missing codec means that the change cannot be confirmed.
     current = await fetch_properties(requests, bucket, left())
     is_indexed = change.name in current.indexes
     if not current.codec or is_indexed != exists:

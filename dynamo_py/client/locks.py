@@ -112,6 +112,11 @@ class _PollingPace:
         self._since_s = 0.0
 
     def pause_s(self, holder: Claim | None, waiters_ahead: int, now_s: float) -> float:
+        """Return the maximum pause before the next poll. ``holder`` is None for a free lock.
+
+        The pause grows with the position in the queue, and with the time for which this waiter has
+        seen the same holder.
+        """
         holder_id = "" if holder is None else holder.id
         if holder_id != self._holder_id:
             self._holder_id, self._since_s = holder_id, now_s
@@ -188,9 +193,11 @@ class Lease:
         self._check_held()
         while True:
             try:
+                # The token is 0 if the reply came too late to prove that the lock is held.
                 if await self._store(self._claim(), time_left()):
                     return
             except ConditionFailed as error:
+                # If another write of this same lease came first, retry with its context.
                 if not self._adopt_own_claim(error) and not self._is_releasing:
                     self._is_lost = True
             self._check_held()
@@ -215,6 +222,7 @@ class Lease:
                 await self._locks.delete(self._name, context=self._context, timeout=time_left())
                 break
             except ConditionFailed as error:
+                # If a concurrent renewal of this lease came first, delete that claim instead.
                 if self._adopt_own_claim(error):
                     continue
                 if is_retry or (was_valid and error.outcome == "unknown"):
@@ -273,8 +281,8 @@ class Lease:
         started_s = monotonic()
         time_left = Countdown(self._requests, self._wait_s)
         pace = _PollingPace()
-        is_stored = False  # If the key already holds this lease's claim, it need not queue.
-        may_be_stored = False
+        is_stored = False  # Whether the key holds this lease's claim, which then need not queue.
+        may_be_stored = False  # Whether an attempt with an unknown outcome may have stored it.
         while True:
             will_retry = time_left() > 0
             waited_s = None if is_stored else round(monotonic() - started_s, 3)
@@ -295,6 +303,7 @@ class Lease:
                 if is_stored or self._may_replace(holder, found, error):
                     self._context = found
                     continue
+                # Without a context, the next put succeeds only if the lock is free.
                 self._context = None
                 if not will_retry:
                     raise _locked(self._name, holder) from None
@@ -310,13 +319,16 @@ class Lease:
     def _may_replace(self, holder: Claim | None, found: Fetched, error: ConditionFailed) -> bool:
         """Return whether the lock is free or expired, and it is this waiter's turn to take it."""
         if holder is not None:
+            # The claim has expired if it is older than its ttl, as timed by this client or by the
+            # node. Both ages are reduced, in case a clock runs fast.
             seen_s = self._claim_ages.held_s(self._name, found.siblings[0].dot)
             age_by_client_s = seen_s / (1 + DRIFT)
             age_by_node_s = error.age_ms / 1000 / (1 + NODE_DRIFT)
             if max(age_by_client_s, age_by_node_s) <= holder.ttl_s:
                 return False
-        # A node of release 0.3 that forwards a rejection drops `waiters_ahead`. Then only the
-        # unchanged key shows that it is another waiter's turn.
+        # If the key is unchanged since this waiter's own attempt, the node has rejected that
+        # attempt in favour of another waiter. This check is needed because a node of release 0.3
+        # that forwards a rejection drops `waiters_ahead`.
         return not error.waiters_ahead and found.context.data != context_bytes(self._context)
 
     async def _withdraw(self) -> None:
@@ -330,7 +342,7 @@ class Lease:
             await self._store(Claim(self._id, TTL_S_MIN, self._holder, waited_s=0.0), time_left())
         except ConditionFailed as error:
             if not self._adopt_own_claim(error):
-                return
+                return  # This lease does not hold the lock, so there is nothing to release.
         await self.release(timeout=time_left())
 
     # --- holding the lock -------------------------------------------------------------------------
@@ -358,6 +370,7 @@ class Lease:
             )
         finally:
             self._write_s = self._requests.monotonic() - sent_s
+        # The fencing token is the number that consensus has given to this write.
         number = decode_context(stored.context.data).vector.number
         if not number:  # Release 0.3 replies like this to the retry of a replaced write.
             return 0
@@ -378,6 +391,7 @@ class Lease:
         return True
 
     def _check_held(self) -> None:
+        """Raise an error if the lock was lost, was released, or has not been acquired yet."""
         if self._is_lost:
             raise _lost(self._name)
         if self._is_releasing:

@@ -157,6 +157,7 @@ def _fields(names: object) -> str:
 
 
 def _quorum(number: int) -> QuorumLike:
+    """Convert a quorum from its wire format, in which 0 means that it is not set."""
     match number:
         case 0:
             return None

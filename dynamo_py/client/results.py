@@ -235,8 +235,8 @@ def fetched(
     values = live_values(record, now_ms) if has_siblings else record.values(now_ms)
     siblings: tuple[Sibling, ...] = ()
     for value in values:  # There is nearly always only one.
-        is_plain = type(value) is not SiblingWithFields or not data_type_of(value)
-        if is_plain:
+        is_not_crdt = type(value) is not SiblingWithFields or not data_type_of(value)
+        if is_not_crdt:
             ttl = (value.expires_ms - now_ms) / 1000 if value.expires_ms else None
             written_s = milliseconds(value.timestamp) / 1000
             decoded = decode(value.value or b"")
@@ -245,12 +245,15 @@ def fetched(
     if len(siblings) < len(values):  # The other values are CRDTs.
         siblings += _merged_by_type(values, now_ms)
     elif is_last_write_wins:
+        # Choose the newest write, or nothing if that write is a delete.
         visible = visible_values(record, now_ms, True) if has_siblings else values
         chosen = (siblings[values.index(visible[0])],) if visible else ()
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings, are_same)
     elif not values and record.vector.number:
-        record = Record(record.vector)  # Drop the tombstone from one replica of a strong key.
+        # Only a strong key has a number. A read of one replica may still find its tombstone, which
+        # the context should not include.
+        record = Record(record.vector)
     return Fetched(
         key,
         siblings,
@@ -285,10 +288,13 @@ def _are_equal(
 
 def _merged_by_type(values: Sequence[RecordSibling], now_ms: int) -> tuple[Sibling, ...]:
     """Merge the CRDT siblings in ``values``, and return one sibling for each CRDT type."""
+    # ``values`` is ordered oldest first, so the newest sibling of each type supplies the metadata.
+    # A plain value has the type "", and is skipped.
     latest = {data_type_of(sibling): sibling for sibling in values}
 
     def ttl_of(data_type: str) -> float | None:
         times_ms = [each.expires_ms for each in values if data_type_of(each) == data_type]
+        # An expiry time of 0 means never.
         return (max(times_ms) - now_ms) / 1000 if all(times_ms) else None
 
     return tuple(

@@ -27,10 +27,11 @@ async def scrub(
     is reported as silent. ``on_progress`` receives the share of the rows that has been verified.
     """
     latest: dict[str, NodeScrub] = {}
-    older: set[str] = set()
+    nodes_too_old: set[str] = set()
     heard_s = requests.monotonic()
     backoff = Backoff(POLL_S, POLL_S_MAX)
     while True:
+        # The first request starts the scrubs. Later requests name each node's run, to poll it.
         asked = Scrub(prefix, list(nodes), [(name, each.run) for name, each in latest.items()])
         try:
             report = await ask_for(requests, asked, timeout_s=wait_s)
@@ -39,14 +40,14 @@ async def scrub(
                 raise
         else:
             latest |= {each.node: each for each in report.nodes}
-            older.update(report.older)
+            nodes_too_old.update(report.older)
             running = [each.node for each in report.nodes if not each.is_finished]
-            nodes = running + report.silent
+            nodes = running + report.silent  # Only these are asked again.
             if running:
                 heard_s = requests.monotonic()
             if not nodes or requests.monotonic() >= heard_s + wait_s:
                 finished = sorted(each for each in latest.values() if each.is_finished)
-                return ScrubReport(finished, sorted(older), report.silent)
+                return ScrubReport(finished, sorted(nodes_too_old), report.silent)
             verified = sum(each.rows for each in latest.values())
             total = sum(each.rows_total for each in latest.values())
             on_progress(min(1, verified / max(1, total)))

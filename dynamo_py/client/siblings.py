@@ -57,9 +57,11 @@ def without_unreadable_losers(encoded: Fetched, decode: Callable[[bytes], Any]) 
     decoded = {}
     for sibling in encoded.siblings:
         try:
+            # A sibling with a type is a CRDT, whose value is already decoded.
             value = sibling.value if sibling.type else decode(sibling.value)
             decoded[sibling.dot] = replace(sibling, value=value)
         except UnreadableValue as error:
+            # `chosen` holds the winner, or is None if no rule has picked one.
             if encoded.chosen is None or sibling in encoded.chosen:
                 raise naming_key(error, encoded.key) from error.__cause__
     chosen = encoded.chosen and tuple(decoded[each.dot] for each in encoded.chosen)

@@ -62,6 +62,7 @@ class ClientTls:
         return stamps
 
     def _read(self) -> ssl.SSLContext:
+        """Load the CA file and the user's certificate into a context, or raise `InvalidRequest`."""
         context, certificate = self._trusted, self._certificate
         if not isinstance(context, ssl.SSLContext):
             try:

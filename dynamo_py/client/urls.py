@@ -102,6 +102,7 @@ def without_secrets(url: str) -> str:
 
 
 def _named_store(url: object, environment: Mapping[str, str]) -> ClusterUrl | EmbeddedUrl:
+    """Parse ``url``. If it is None, use ``DYN_URL``, and then the cluster in ``DYN_NODES``."""
     if isinstance(url, str):
         return parse_url(url)
     if url is not None:
@@ -114,6 +115,7 @@ def _named_store(url: object, environment: Mapping[str, str]) -> ClusterUrl | Em
 
 
 def _parse(url: str) -> ClusterUrl | EmbeddedUrl:
+    """Implement `parse_url`. The errors do not yet say where the URL came from."""
     if url.startswith(("'", '"')):  # `docker run --env-file` keeps them.
         raise InvalidRequest("remove the quotation marks, which have become part of the value")
     scheme, colon, rest = url.partition(":")
@@ -139,6 +141,7 @@ def _parse(url: str) -> ClusterUrl | EmbeddedUrl:
 
 
 def _directory(path: str) -> str:
+    """Return the directory that the part of a URL after ``file:`` names."""
     forms = 'write "file:relative/path" or "file:///absolute/path"'
     if path.startswith("//"):
         host, slash, rest = path[2:].partition("/")
@@ -158,9 +161,11 @@ def _directory(path: str) -> str:
 
 
 def _cluster(text: str, *, requires_tls: bool) -> ClusterUrl:
+    """Parse the part of a cluster's URL after ``dynamo://`` or ``dynamos://``."""
     if re.search(r"[,; ]dynamos?://", text, re.IGNORECASE):
         raise InvalidRequest('write one URL for all nodes, as in "dynamo://a:7700,b:7700"')
     login, at, rest = text.rpartition("@")
+    # The last "@" then either belongs to an option, or follows an unencoded password.
     if "/" in login or "?" in login:
         raise InvalidRequest(
             "percent-encode '/' (%2F) and '?' (%3F) in a password, and '@' (%40) in an option"
@@ -183,6 +188,7 @@ def _cluster(text: str, *, requires_tls: bool) -> ClusterUrl:
 
 
 def _address(text: str, position: int) -> str:
+    """Return ``host:port`` for one host of a URL. An error names only its ``position``."""
     found = _ADDRESS.fullmatch(text)
     port = int(found["port"] or DEFAULT_PORT) if found else 0
     if not found or not 0 < port <= 65535:
@@ -190,10 +196,12 @@ def _address(text: str, position: int) -> str:
             f"address {position} is invalid: write HOST, HOST:PORT or [IPV6]:PORT, with a port from"
             " 1 to 65535"
         )
+    # In a URL, the "%" before the zone of an IPv6 address is written as "%25".
     return f"{found['host'].replace('%25', '%')}:{port}"
 
 
 def _credential(login: str) -> str:
+    """Convert the part of a URL before the "@" to the ``credential`` argument of `connect`."""
     user, _, password = login.partition(":")
     user = _decoded(user, "the user")
     if not user or not password or ":" in user:
@@ -204,6 +212,7 @@ def _credential(login: str) -> str:
 
 
 def _node_options(query: str) -> dict[str, Any]:
+    """Convert the query of a ``memory:`` or ``file:`` URL to arguments for `open_node`."""
     if not query:
         return {}
     from dynamo_py.config import SETTINGS  # Loads slowly, and clients of a cluster do not need it.

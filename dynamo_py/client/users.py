@@ -46,6 +46,8 @@ def scope_of(bucket: str | None, prefix: str | bytes, *, everything: bool) -> by
         raise InvalidRequest("say what the right is for: everything, or a bucket and a prefix")
     if bucket is None:
         return b""
+    # A name such as ``strong/`` stands for all buckets of that type. Its scope omits the separator
+    # that ends a bucket's name, so that it matches all longer names.
     start = bucket_prefix(bucket)
     if not bucket.endswith(TYPE_END):
         return start + key_bytes(prefix)

@@ -145,6 +145,7 @@ class _Connection(asyncio.BufferedProtocol):
         return self._view
 
     def buffer_updated(self, nbytes: int) -> None:
+        """Pass the ``nbytes`` that asyncio has just read to the link, decrypting them if needed."""
         arrived = self._view[:nbytes]
         try:
             data = bytes(arrived) if self._session is None else self._session.decrypt(arrived)
@@ -236,6 +237,7 @@ class AsyncioLinks(OutgoingLinks[_Link]):
                 await event.wait()
 
     async def _connect(self, address: str, endpoint: str) -> _Link:
+        """Open a socket to ``endpoint``, perform the handshake, and hand the socket to asyncio."""
         connected = await self._open_socket(endpoint)
         with ExitStack() as on_failure:
             on_failure.callback(connected.close)

@@ -5,6 +5,10 @@ concurrent threads send them on one borrowed link (`dynamo_py.client.backends.sh
 
 In a large cluster, links that stay idle are closed. Calls do that as they end. A thread does it too
 if the pool has many links, so a program that connects and then forks has no such thread yet.
+
+A *link* is a connection that has completed its handshake, and to *dial* is to open one. A *large
+cluster* has so many nodes that the client opens links only on demand. `Pool._limits` is set only in
+such a cluster.
 """
 
 from __future__ import annotations
@@ -87,7 +91,8 @@ class Call:
             return False
         return (
             self.is_simple
-            # A finalizer can start a call while its thread holds the lock of a shared link.
+            # This call must not run inside another call. A finalizer can start one while its thread
+            # holds the lock of a shared link.
             and self._outer.old_value is Token.MISSING
             # Signal handlers run in the main thread, and would disturb the other threads' calls.
             and threading.get_ident() != threading.main_thread().ident
@@ -120,11 +125,12 @@ class Call:
         if self.sweep_at != math.inf:
             return  # A timeout has to be watched, which only `wait` does.
         for link in self.links.values():
+            # `flush` and `read` both return whether the link still waits for a reply.
             if not link.flush():
                 continue
             is_unanswered = link.is_blocked or link.read()
             if is_unanswered:
-                self.sweep_at = 0.0
+                self.sweep_at = 0.0  # Make `wait` check the timeouts, starting now.
 
     def wait(self, wait: Wait) -> None:
         """Block until ``wait`` is over."""
@@ -135,9 +141,11 @@ class Call:
 
     def _step(self, wait: Wait) -> None:
         """Send queued data, and block until a socket is ready or a timer is due."""
+        # `flush` returns whether the link still waits for a reply.
         waiting = [link for link in self.links.values() if link.flush()]
         now = self.pool.monotonic()
         if now >= self.sweep_at:
+            # A sweep fails the link's overdue requests, and returns when to sweep again.
             times = [at for link in waiting if (at := link.sweep(now)) is not None]
             self.sweep_at = min(times, default=math.inf)
             return
@@ -149,7 +157,7 @@ class Call:
         elif waiting:
             _serve_any(waiting, wait_s)
         else:
-            self.pool.closing.wait(wait_s)
+            self.pool.closing.wait(wait_s)  # Sleep, unless the store is closed meanwhile.
 
 
 def _serve_any(links: list[BlockingLink], wait_s: float) -> None:
@@ -240,11 +248,14 @@ class Pool:
             except NodeUnavailable as error:
                 on_reply(error)
                 return
-            # gevent often interrupts calls, and each interruption would close the shared link.
+            # A gevent ("green") socket is never shared: gevent often interrupts calls, and each
+            # interruption would close the shared link.
             if is_shared and not link.connection.is_green:
                 self._share(address, link, message, wait_s, on_reply)
                 return
             call.links[address] = link
+        # A simple call first blocks for up to `RECEIVE_S` without checking any timeout. Other
+        # calls, and shorter timeouts, need the check from the start.
         if not call.is_simple or wait_s <= RECEIVE_S:
             call.sweep_within(wait_s)
         link.request(message, wait_s=wait_s, on_reply=on_reply)
@@ -330,6 +341,7 @@ class Pool:
             return True
         call = current_call.get(None)
         is_own = call is not None and address in call.links
+        # Without a ``reason`` for a failure, the node is connected, but its links are borrowed.
         return destination.reason is None and (is_own or not self.is_full())
 
     def connected(self) -> list[str]:
@@ -345,6 +357,7 @@ class Pool:
     def is_new(self, address: str) -> bool:
         """Return whether a connection to ``address`` is still pending, with no failure so far."""
         destination = self._destination(address)
+        # In a large cluster, most nodes are never dialed, so only a running dial counts.
         if self._limits is not None and not destination.is_dialing:
             return False
         return destination.is_new or (destination.is_dialing and destination.reason is None)
@@ -360,13 +373,15 @@ class Pool:
     def take_over_from(self, before: Pool) -> None:
         """Replace the pool inherited in a fork: close its sockets, and copy its nodes' states."""
         for connected, identity in list(before._sockets.items()):
-            # A daemon closes all its file descriptors, and may since have reused their numbers.
+            # A child that turns into a daemon closes all file descriptors, and may since have
+            # reused their numbers. Close a descriptor only if it is still this socket.
             descriptor = connected.detach()
             with suppress(OSError):
                 if os.path.samestat(os.fstat(descriptor), identity):
                     os.close(descriptor)  # The parent's connection stays open.
         for address, known in before._destinations.items():
-            # In a large cluster, a node without a failure would count as linked.
+            # In a large cluster, copy only failures. `is_connected` would take any other copied
+            # node for connected, although the child has no link to it.
             if before._limits is None or known.reason is not None:
                 destination = self._destination(address)
                 destination.is_new, destination.reason = known.is_new, known.reason
@@ -411,14 +426,16 @@ class Pool:
         others: Mapping[str, BlockingLink],
     ) -> BlockingLink:
         """Continue `_take` for an address that has no idle link."""
+        # `reason` says why the node has no link. It is None if the last dial succeeded.
         if self._limits is not None and (destination.is_new or destination.reason is None):
             for other in others.values():
-                other.flush()  # Their nodes can work in the meantime.
+                other.flush()  # Send the call's other requests before blocking.
             return self._await_dial(address, destination, min(wait_s, self._limits.dial_s))
         is_first_link = destination.is_new and not self._sockets
-        is_promising = destination.reason is None or is_first_link
-        if is_promising and not self._has_working_link(others):
+        is_worth_blocking = destination.reason is None or is_first_link
+        if is_worth_blocking and not self._has_working_link(others):
             return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
+        # Dial in the background, unless a dial is running or backing off after a failure.
         if not (destination.is_dialing or destination.pause_s):
             self._start_redial(address, destination)
         raise no_connection(address, destination.reason or "connecting")
@@ -432,6 +449,7 @@ class Pool:
     def _await_dial(self, address: str, destination: _Destination, wait_s: float) -> BlockingLink:
         """Borrow a new link if it opens within ``wait_s``. If it opens later, the pool gets it."""
         now = self.monotonic()
+        # A running dial gets ``wait_s`` in total, so later calls do not each wait for a dead node.
         if destination.is_dialing:
             wait_s -= now - destination.dialing_since_s
         if wait_s > 0 and not destination.pause_s:
@@ -442,6 +460,7 @@ class Pool:
             if thread is None:  # No thread can be started.
                 return self.dial(address, wait_s, ends_s=now + wait_s)
             thread.join(wait_s)
+            # A successful dial has added its link to the idle links.
             with suppress(IndexError):
                 return destination.idle.pop()
         raise no_connection(address, destination.reason or "connecting")
@@ -466,11 +485,13 @@ class Pool:
         return [(at, link) for at in list(self._destinations.values()) for link in list(at.idle)]
 
     def _close_unused_since(self, since_s: float) -> None:
+        """Close the idle links that were last used at or before the time ``since_s``."""
         for destination, link in self._idle_links():
             if link.unused_since_s <= since_s:
                 with suppress(ValueError):  # Another thread has just borrowed the link.
                     destination.idle.remove(link)
                     self._close(link)
+                    # The node has not failed, so treat it like a node that was never dialed.
                     if not destination.idle:
                         destination.renew()
 
@@ -509,6 +530,7 @@ class Pool:
                 return
             except NodeUnavailable:
                 destination = self._destination(address)
+                # An address stays new for as long as its first dial should be retried.
                 if not destination.is_new or self.closing.is_set():
                     raise
             self.closing.wait(destination.pause_s)
@@ -556,6 +578,7 @@ class Pool:
             raise no_handshake(endpoints[0]) from None
 
     def _dial_endpoint(self, endpoint: Endpoint, ends_s: float) -> BlockingLink:
+        """Connect to one endpoint and perform the handshake, both before the time ``ends_s``."""
         left_s = max(ends_s - self.monotonic(), 0.001)  # A timeout of 0 would mean non-blocking.
         connected = self._connect(endpoint, min(left_s, CONNECT_S))
         with ExitStack() as on_failure:
@@ -576,7 +599,7 @@ class Pool:
         if not destination.is_dialing:
             destination.dialing_since_s = self.monotonic()
         thread = None
-        dial = object()
+        dial = object()  # Stands for this dial in `_dials`, where it counts towards `is_full`.
         try:
             self._dials.add(dial)
             destination.start_attempt()  # Do this first, because the thread may finish immediately.
@@ -616,9 +639,11 @@ class Pool:
         # If the node is unreachable, a new link would not help.
         with suppress(NodeUnavailable):
             self.give_back(address, self.dial(address, CONNECT_S))
+            # The node answers a new connection. Give the old link a last chance to show progress.
             unacknowledged = link.connection.unacknowledged_bytes()
             self.closing.wait(PROBE_GRACE_S)
             if link.is_silent_since(received, unacknowledged):
+                # `_on_silent` has kept a large cluster's idle links until this result.
                 if self._limits is not None:
                     self._close_unused_since(started_s)
                 shut_down(link.connection.socket)

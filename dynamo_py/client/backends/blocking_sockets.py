@@ -51,6 +51,7 @@ def look_up(address: str, timeout_s: float, monotonic: Callable[[], float]) -> S
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
         return places(address, found)
 
+    # A numeric address resolves without blocking. This attempt fails for a host name.
     with suppress(NodeUnavailable):
         return find(socket.AI_NUMERICHOST)
     try:

@@ -71,7 +71,8 @@ def in_background(work: Callable[[], None]) -> threading.Thread | None:
     try:
         thread.start()
     except RuntimeError as error:
-        # `start` waits for a `threading.Event`, which can turn an interruption into this error.
+        # If Ctrl-C interrupts `start` while it waits for a `threading.Event`, the event's lock can
+        # raise `RuntimeError`. Raise the interruption, which is then that error's context.
         if error.__context__ is not None and error.__context__ is not already_handled:
             raise error.__context__ from None
         return None
@@ -135,6 +136,7 @@ def _raise(error: Exception) -> NoReturn:
 
 
 def _drop_late(ended: queue.SimpleQueue[Callable[[], T]], drop: Callable[[T], None]) -> None:
+    """Empty the queue ``ended``, and pass each successful result in it to ``drop``."""
     with suppress(queue.Empty):
         while True:
             result = ended.get_nowait()

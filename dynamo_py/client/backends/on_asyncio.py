@@ -139,6 +139,7 @@ class AsyncioRequests(RemoteRequests):
 
     async def aclose(self) -> None:
         """Close all connections. Safe to call more than once."""
+        # If the event loop has already closed, its connections and tasks can no longer be used.
         if self._process != process_id():
             self._links = ClosedLinks()  # The connections belong to the parent process.
         if isinstance(self._links, ClosedLinks):
@@ -179,6 +180,7 @@ class AsyncioRequests(RemoteRequests):
         try:
             await asyncio.shield(running)
         except asyncio.CancelledError:
+            # The caller was cancelled. Give the task `GRACE_S` to finish, and then cancel it too.
             timer = running.get_loop().call_later(GRACE_S, running.cancel)
             while not running.done():
                 # anyio, and therefore Starlette, cancels a task again each time that it waits.
@@ -186,7 +188,8 @@ class AsyncioRequests(RemoteRequests):
                     await asyncio.wait([running])
             timer.cancel()
             if not running.cancelled():
-                # Retrieve it, so that asyncio does not log it. The cancellation is raised instead.
+                # Retrieve the task's exception, so that asyncio does not log it as unhandled. The
+                # caller gets the cancellation instead.
                 running.exception()
             raise
 
@@ -231,7 +234,8 @@ class AsyncioRequests(RemoteRequests):
             except DynamoError:
                 self._is_stale = True  # No node replied, so retry after the pause.
             await asyncio.sleep(REFRESH_S * self._router.refresh_factor)
-            # Wait for a node that is down in steps, so that a stale ring ends the wait early.
+            # While a node is down, wait `REFRESH_DOWN_S` times `refresh_factor`, which grows with
+            # the ring. Sleep in steps, so that a stale ring ends the wait early.
             for _ in range(round(self._router.refresh_factor)):
                 if not self._is_stale and self._router.has_down:
                     await asyncio.sleep(REFRESH_DOWN_S)

@@ -168,6 +168,7 @@ class ThreadedRequests(RemoteRequests):
 
         Raises `NodeUnavailable` if no node replies.
         """
+        # Each address gets a thread, which reports its error, or None once it has connected.
         outcomes: queue.SimpleQueue[NodeUnavailable | None] = queue.SimpleQueue()
 
         def try_one(address: str) -> None:
@@ -190,6 +191,7 @@ class ThreadedRequests(RemoteRequests):
                 break
             if error is None:
                 connected_s = self.monotonic()
+                # Let the other threads finish, because the program may fork next (see `OTHERS_S`).
                 for thread in threads:
                     if thread is not None:
                         thread.join(max(0.0, connected_s + OTHERS_S - self.monotonic()))
@@ -211,11 +213,13 @@ class ThreadedRequests(RemoteRequests):
             self._start_refresh()
         call = Call(self._pool, is_simple=is_simple)
         try:
+            # The coroutine yields a `Wait` whenever it has to block. Resume it when that is over.
             wait: Wait = task.send(None)
             while True:
                 try:
                     call.wait(wait)
-                    # A call that follows a change feed can outlast all the nodes that it knows.
+                    # Refresh the ring during the call too. A call that follows a change feed can
+                    # run for so long that all the nodes it knows are replaced.
                     if self.monotonic() >= self._refresh_at:
                         self._start_refresh()
                 except DynamoError:
@@ -290,6 +294,8 @@ class ThreadedRequests(RemoteRequests):
         return stopped.set
 
     def _probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
+        """Measure a node's latency in a background thread, so that the caller does not wait."""
+
         async def ask() -> None:
             answer = self._answer()
             self._request(address, message, PROBE_S, now, measured, answer)
@@ -301,7 +307,8 @@ class ThreadedRequests(RemoteRequests):
     # --- the ring ------------------------------------------------------------------------------
 
     def _on_stale_ring(self) -> None:
-        # A large ring needs a longer pause between fetches, but no longer delay after a change.
+        # Fetch after `REFRESH_S`. A large ring may be fetched only less often, but that longer
+        # pause counts from the previous fetch, so it rarely delays the reaction to a change.
         allowed_at = self._fetched_at + REFRESH_S * self._router.refresh_factor
         self._refresh_at = min(self._refresh_at, max(allowed_at, self.monotonic() + REFRESH_S))
 
@@ -360,7 +367,8 @@ def as_async(
     """Adapt a user's blocking callback for an async method. Its argument gets a ``wrapper``."""
 
     async def call(argument: A) -> T:
-        current_call.get().release_links()  # The function's own calls need them.
+        # Return this call's links to the pool, because ``function`` may make calls of its own.
+        current_call.get().release_links()
         result = function(wrapper(argument, runner))
         if iscoroutine(result):
             result.close()
@@ -369,5 +377,6 @@ def as_async(
             raise InvalidRequest("function: a generator would never run: return instead of `yield`")
         return result
 
+    # Pass a non-callable argument on unchanged, so that the async method reports the mistake.
     unchecked: Any = function
-    return call if callable(unchecked) else unchecked  # The async method rejects anything else.
+    return call if callable(unchecked) else unchecked

@@ -74,6 +74,7 @@ class TrioRequests(RemoteRequests):
         owner = LinkOwner(
             environment.clock.monotonic, probe=GetRing(), on_stale_ring=self._on_stale_ring
         )
+        # `Links` also serves nodes. A client does not need its last three callbacks.
         links = Links(
             environment,
             owner,
@@ -129,6 +130,7 @@ class TrioRequests(RemoteRequests):
             self._stale.set()  # `_refresh` started to wait before a node was known to be down.
 
     async def _refresh(self) -> None:
+        """Fetch the ring whenever it is stale, and periodically while a node is down."""
         while True:
             down_s = REFRESH_DOWN_S * self._router.refresh_factor
             with trio.move_on_after(down_s if self._router.has_down else math.inf):

@@ -81,6 +81,7 @@ class SharedLink:
         started_s = self._monotonic()
         with self._lock:
             waited_s = self._monotonic() - started_s
+            # Update the moving average that `is_congested` uses.
             self._lock_wait_s += (waited_s - self._lock_wait_s) / WAITS_AVERAGED
             if self._is_given_back or not link.answers:
                 return None
@@ -88,6 +89,8 @@ class SharedLink:
             try:
                 link.request(message, wait_s=wait_s, on_reply=partial(self._on_reply, caller))
                 reply = self._wait(caller, started_s + wait_s)
+                # Send the requests that other threads have queued. If a woken thread is about to
+                # run, leave that to it, so that the requests go out together.
                 if self._callers > 1 and not self._waking:
                     link.flush()
             except BaseException:
@@ -108,11 +111,13 @@ class SharedLink:
             if now >= deadline:
                 self._link.has_timed_out = True
                 return DeadlineExceeded(f"{self._link.connection.remote} did not answer in time")
+            # Delay sending while woken threads are about to add their next requests.
             if not self._waking:
                 self._link.flush()
             if self._has_reader:
                 self._sleep(caller, min(deadline - now, SILENCE_STEP_S))
             elif now >= self._sweep_at:
+                # A sweep fails overdue requests, and returns when to sweep again.
                 self._sweep_at = self._link.sweep(now) or now + SILENCE_STEP_S
             else:
                 self._read(deadline - now)
@@ -121,9 +126,11 @@ class SharedLink:
     def _sleep(self, caller: _Caller, wait_s: float) -> None:
         """Block until another thread wakes ``caller``, or until ``wait_s`` has passed."""
         wake_up = self._sleeping[caller] = threading.Lock()
-        wake_up.acquire()
+        wake_up.acquire()  # The second `acquire` below then blocks until `_wake` releases it.
         try:
-            self._lock.release()  # Inside the block, because an interruption can follow any call.
+            # Release inside the `try`, so that `finally` reacquires the lock even if an exception
+            # interrupts this thread right after the release.
+            self._lock.release()
             wake_up.acquire(True, wait_s)
         finally:
             self._lock.acquire()
@@ -138,8 +145,9 @@ class SharedLink:
             self._has_reader = True
             try:
                 self._lock.release()
-                is_worth_it = wait_s >= RECEIVE_S or connection.wait(wait_s)
-                data = connection.receive_raw() if is_worth_it else None
+                # `receive_raw` blocks for up to `RECEIVE_S`, so a shorter wait polls first.
+                may_receive = wait_s >= RECEIVE_S or connection.wait(wait_s)
+                data = connection.receive_raw() if may_receive else None
             finally:
                 self._lock.acquire()
                 self._has_reader = False
@@ -152,9 +160,11 @@ class SharedLink:
         self._wake(caller)
 
     def _wake(self, caller: _Caller) -> None:
+        """Wake the thread of ``caller`` if it sleeps, and count it in `_waking` until it runs."""
         wake_up = self._sleeping.get(caller)
         if wake_up is not None:
-            # An interruption can follow any call, so `pop` could leave `_waking` too low forever.
+            # An exception can interrupt this thread after any function call. Using `del` instead of
+            # `pop` leaves no call between the removal and the count, so they stay consistent.
             del self._sleeping[caller]
             self._waking += 1
             wake_up.release()

@@ -26,9 +26,11 @@ class TrioWakeup:
 
 
 async def run_to_end(task: Task) -> None:
-    """See `Requests.run_to_end`."""
+    """Run ``task``. If the caller is cancelled, the task first gets `GRACE_S` to finish."""
     scope = trio.CancelScope(shield=True)
 
+    # The shield hides a cancellation from ``task``. This unshielded watcher notices it, and sets
+    # the task's deadline.
     async def watch_for_cancellation() -> None:
         try:
             await trio.sleep_forever()

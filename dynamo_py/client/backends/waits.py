@@ -50,6 +50,7 @@ class ReplyWait(Wait):
 
     @coroutine
     def wait(self) -> Generator[Wait, None, Message]:
+        """Return the reply, or raise it if it is an error. Suspends until it has arrived."""
         if self._reply is None:
             self._receive()  # This nearly always gets the reply, so the call need not suspend.
         while self._reply is None:
@@ -123,6 +124,7 @@ def run_all(tasks: list[Coroutine[Wait, None, None]]) -> Generator[Wait, None, N
 
     The first exception closes the other tasks, and is raised.
     """
+    # The wait on which each unfinished task is suspended, or None if it has not started.
     waits: dict[Coroutine[Wait, None, None], Wait | None] = dict.fromkeys(tasks)
     try:
         while waits:

@@ -74,8 +74,10 @@ class Changes(Generic[V_co]):
             found = self._reader.take()
         if found is None:
             return None
+        # Remove the bucket's name from the routing key, and decode the record as a get would.
         key = text_or_bytes(found.key.partition(SEPARATOR)[2])
-        fetched = self._decode(key, wire.Fetched(found.record, found.now_ms, [], False, 0))
+        reply = wire.Fetched(found.record, found.now_ms, replied=[], degraded=False, primaries=0)
+        fetched = self._decode(key, reply)
         fields = (*astuple(fetched), found.cursor)  # A `Change` is a `Fetched` with a cursor.
         return Change(*fields)
 

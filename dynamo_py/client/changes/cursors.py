@@ -1,4 +1,8 @@
-"""The text form of a position in the change feed."""
+"""The text form of a position in the change feed.
+
+A position's *backlogs* list the partitions that the feed has yet to catch up on, as bitmaps. With
+many partitions, they make up most of a cursor.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,7 @@ class CursorCodec:
         """Return a cursor, which contains only letters, digits, ``-`` and ``_``."""
         marker = _MARKER
         packed = _encode((self._cluster, self._prefix, position))
+        # A short cursor cannot hold a large bitmap, so it needs no check for compression.
         is_long = len(packed) > _OLD_BITMAP_BYTES_MAX
         if is_long and (backlogs := _compressed(position.backlog, position.next_backlog)):
             rest = position._replace(backlog=Backlog(), next_backlog=Backlog())

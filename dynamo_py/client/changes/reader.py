@@ -1,5 +1,9 @@
 """Pulls the pages of a change feed, waits for more, and drops repeated states.
 
+A *sweep* is one pass over all partitions, which returns the keys that have changed since the
+previous sweep, in one or more pages. A partition that cannot be read is *deferred* to a later
+sweep, and is listed in the position's backlog until then.
+
 Replicas store a write at slightly different times, so two sweeps can report the same key. A node
 that catches up after a restart even reports every key that it has missed. The reader therefore
 remembers a fingerprint of the states that it has returned recently.
@@ -112,6 +116,7 @@ def decode_page(page: ChangePage, cursors: CursorCodec) -> DecodedPage:
     end = cursors.encode(page.next)
     for offset, record in zip(page.offsets, page.records, strict=True):
         position = FeedPosition(since, until, offset, backlog, next_backlog, region)
+        # The last change resumes after the whole page.
         cursor = end if offset is page.offsets[-1] else cursors.encode(position)
         change = ChangedRecord(offset.key, record, page.now_ms, cursor)
         changes.append((mmh3.hash128(offset.key), _state_of(record, page.now_ms), change))
@@ -119,6 +124,7 @@ def decode_page(page: ChangePage, cursors: CursorCodec) -> DecodedPage:
 
 
 def _state_of(record: bytes | None, now_ms: int) -> int:
+    """Return a fingerprint of a key's values, and of whether last-write-wins hides them."""
     # Version vectors are left out, because repair and trimming change them but no value.
     decoded = EMPTY if record is None else decode_record(record)
     values = decoded.values(now_ms)
@@ -214,7 +220,8 @@ class FeedReader:
     async def start(self) -> None:
         """Fetch the first page, which fixes the start of a new feed and validates a cursor."""
         monotonic = self._requests.monotonic
-        # A long timeout is split into requests, so that one silent node cannot use up much of it.
+        # Each request gets at most `REQUEST_S`, so that one silent node cannot use up a long
+        # timeout. Retry for as long as another request fits. Without a timeout, do not retry.
         retry_s = self._timeout_s - REQUEST_S if self._timeout_s < math.inf else 0.0
         retry_until_s = monotonic() + retry_s
         while not self._is_started:
@@ -245,6 +252,7 @@ class FeedReader:
                     await self._read_own_page(wait_s)
             except DynamoError as error:
                 self._has_failed = True
+                # The node that makes the shared sweeps may be the cause, so avoid it for a while.
                 self._alone_until_s = monotonic() + ALONE_S
                 if not error.retryable:
                     raise
@@ -260,6 +268,7 @@ class FeedReader:
             self._stuck_s = 0.0
             return
         self._stuck_s += took_s
+        # Let a sweep that still makes progress finish before reporting deferred partitions.
         if self._stuck_s >= self._timeout_s and (failure or not self._is_in_sweep):
             self._stuck_s = 0.0
             raise failure or QuorumNotMet(self._problem, required=0, outcome="not_applied")
@@ -273,6 +282,7 @@ class FeedReader:
         return self._has_finished_sweep and wait_s > 0
 
     async def _read_shared_page(self, wait_s: float) -> None:
+        """Read the next page of a shared sweep, or of an own sweep if the node cannot share."""
         requests, limits = self._requests, self._limits
         wait_ms, timeout_s = self._wait_and_timeout(wait_s)
         asked = FollowChanges(
@@ -288,6 +298,7 @@ class FeedReader:
         except ProtocolError as error:
             if not is_unknown_message(error, FollowChanges):
                 raise
+            # The node's release does not know shared sweeps.
             self._alone_until_s = requests.monotonic() + ALONE_S
             await self._read_own_page(wait_s)
             return
@@ -305,7 +316,8 @@ class FeedReader:
 
     def _wait_and_timeout(self, wait_s: float) -> tuple[int, float]:
         """Return how many milliseconds a request may wait at a node, and its timeout in seconds."""
-        # A hung node looks like a quiet bucket until the request times out, after three waits.
+        # The timeout must exceed the wait, and is at least three times as long. A hung node goes
+        # unnoticed until then, so wait for only about a third of the reader's own timeout.
         wait_s = min(wait_s, WAIT_MS_MAX / 1000, max(RETRY_S, self._timeout_s / 3))
         return math.ceil(wait_s * 1000), max(min(self._timeout_s, REQUEST_S), 3 * wait_s)
 
@@ -315,11 +327,14 @@ class FeedReader:
         if (early_s := swept_s + SWEEP_S - requests.monotonic()) > 0:
             # The pause is random, and lasts half of its maximum on average.
             await requests.pause(min(wait_s, 2 * early_s))
+        # Deferred partitions are retried soon, even if no key changes.
         if position.backlog.partitions:
             wait_s = min(wait_s, RETRY_S)
         wait_ms, timeout_s = self._wait_and_timeout(wait_s)
         if self._is_idle and wait_ms:
-            self._is_idle = False  # If waiting is not possible, the next attempt reads instead.
+            # The last sweep found nothing, so let a node wait for a change. Reset the flag first:
+            # if that request fails, the next attempt reads a page instead of waiting.
+            self._is_idle = False
             await self._ask(AwaitChanges(self._prefix, position.since, wait_ms), timeout_s)
 
     async def _read_page(self, timeout_s: float) -> None:
@@ -342,7 +357,8 @@ class FeedReader:
             self._swept_s = started_s
             self._is_idle = True
         if not self._position.since:  # A page of a new feed's first sweep.
-            # A reader that resumes from here must also see the deletions of the first keys.
+            # Fix the cursor to this sweep now. Otherwise, a reader that resumes would start afresh,
+            # and miss the deletion of a key that it has already been given.
             self.cursor = self._cursors.encode(page.base)
         if page.offsets:
             self._is_idle = False
@@ -356,12 +372,13 @@ class FeedReader:
         self._buffer_changes(page)
 
     async def _ask(self, message: Request[M], timeout_s: float) -> M:
+        """Send a feed request. Raises `WrongState` if the nodes are too old to know it."""
         try:
             return await ask_for(self._requests, message, timeout_s=timeout_s)
         except ProtocolError as error:
             if not is_unknown_message(error, type(message)):
                 raise
-        # Only a node of this release could tell which members are older, and none has answered.
+        # Every node that answered is too old, so name all nodes that are not down.
         ring = await ask_for(self._requests, GetRing(), timeout_s=TIMEOUT_S)
         names = ", ".join(sorted(node.name for node in ring.nodes if node.state != "down"))
         raise WrongState(f"change feeds need release 0.4 on every node: upgrade {names}")

@@ -88,6 +88,7 @@ def fields_of(value: Any) -> Mapping[Any, Any] | None:
         return value
     if (attributes := _attributes_by_column(kind)) is None:
         return None
+    # A pydantic root model only wraps another value.
     if root := root_field(kind):
         return fields_of(getattr(value, root))
     if is_pydantic_1(kind):
@@ -105,6 +106,7 @@ def plain_column(values: list[Any]) -> list[Any]:
 
 
 def _plain(value: Any) -> Any:
+    """Convert one value, and everything in it, to the scalars, lists and dicts that Arrow takes."""
     if type(value) in _PLAIN:
         return value
     if isinstance(value, list | tuple):
@@ -153,6 +155,11 @@ def widened(known: Any, values: list[Any]) -> Any:
 
 
 def _widened_struct_or_map(known: Any, dicts: list[dict[Any, Any]]) -> Any:
+    """Extend a struct or map type to hold ``dicts`` too.
+
+    A column of dicts starts as an empty struct. It becomes a map if its first key is not a string,
+    because only strings can name the fields of a struct.
+    """
     names = list(dict.fromkeys(chain.from_iterable(dicts)))
     has_non_string_keys = bool(names) and type(names[0]) in SCALARS.keys() - {str}
     if known == pyarrow.struct([]) and has_non_string_keys:
@@ -175,6 +182,8 @@ def _widened_decimal(known: Any, values: list[Any]) -> Any:
     for value in values:
         if type(value) is Decimal and value.is_finite() and value != 0:
             _, digits, exponent = value.as_tuple()
+            # Trailing zeros need no places: 1.50 fits into one. ``digits`` holds the numbers 0 to
+            # 9, so as bytes, its zeros can be stripped.
             trailing_zeros = len(digits) - len(bytes(digits).rstrip(b"\0"))
             whole = max(whole, value.adjusted() + 1)
             places = max(places, -int(exponent) - trailing_zeros)
@@ -183,6 +192,7 @@ def _widened_decimal(known: Any, values: list[Any]) -> Any:
 
 
 def _type_of(value: Any) -> Any:
+    """Return the Arrow type of a value. `widened` fills in the content of a list or a dict."""
     if type(value) is list:
         return pyarrow.list_(NULL)
     if type(value) is dict:
@@ -207,6 +217,7 @@ def _check(values: list[Any], field: Any) -> None:
             raise ValueError(f"{field.name!r} is missing, but is not nullable")
         kinds.remove(NoneType)
         values = [each for each in values if each is not None]
+    # Skip the costly checks if pyarrow converts these values exactly anyway.
     if not kinds or kinds == _EXACT.get(wanted):
         return
     if kinds == {dict} and types.is_struct(wanted):
@@ -221,6 +232,7 @@ def _check(values: list[Any], field: Any) -> None:
         _check([item for each in values for item in each.values()], wanted.item_field)
     elif kinds == {list} and hasattr(wanted, "value_field") and not types.is_map(wanted):
         _check(list(chain.from_iterable(values)), wanted.value_field)
+    # A bool needs its own test, because True == 1.0 would pass for an exact conversion.
     elif bool in kinds or types.is_nested(wanted) or not _survive(values, wanted):
         found = " and ".join(sorted(kind.__name__ for kind in kinds))
         raise ValueError(f"{wanted} cannot hold this {found} exactly")

@@ -61,6 +61,8 @@ class WorkerRequests(ThreadedRequests):
 
     async def _distance_s(self, address: str) -> float:
         """Return the shortest of a few round trips to a node, or infinity if one fails."""
+        # `GetRing` serves as a ping, because a node answers it without asking other nodes.
+        # `_request` records each round trip in the stats.
         for _ in range(TRIALS):
             answer = self._answer()
             self._request(address, GetRing(), PROBE_S, self.monotonic(), self._stats.gets, answer)

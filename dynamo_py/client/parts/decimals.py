@@ -36,6 +36,7 @@ class Sizing(NamedTuple):
         digits = narrow if is_narrow else max(DIGITS_128_MAX, whole + places)
         has_256_bits = self.is_for_engine or digits > DIGITS_128_MAX
         decimal = pyarrow.decimal256 if has_256_bits else pyarrow.decimal128
+        # Use spare digits for up to `PLACES` places, in case other values need more than these.
         scale = max(places, min(PLACES, digits - whole))
         return decimal(digits, scale)
 

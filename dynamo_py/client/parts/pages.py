@@ -60,6 +60,7 @@ class ReadAhead:
                     self._keep(partition, await self._read(partition, prefix, after, wait_s))
                 else:
                     with suppress(DynamoError):  # It is retried when it is the current partition.
+                        # A timeout of 0: do not wait for this partition's replicas yet.
                         self._keep(partition, await self._read(partition, prefix, after, 0))
 
             self._may_read_ahead = True
@@ -75,14 +76,17 @@ class ReadAhead:
         starts = []
         for partition in later[:AHEAD_PARTITIONS_MAX]:
             buffered = self._pages[partition]
+            # An empty key is the start of a partition, and None means that it is finished.
             start = buffered[-1].next_start if buffered else b""
             if start is not None:
                 starts.append((partition, start))
         return starts
 
     def _keep(self, partition: int, page: ScanPage) -> None:
+        """Buffer a page, and stop reading ahead if the node has cut the page short."""
         self._pages[partition].append(page)
         self._buffered_bytes += sum(map(len, page.records))
         if page.next_start is not None and len(page.keys) < RECORDS_PAGE_KEYS // 2:
-            # Nodes shorten pages of large values. Up to 0.4, they also do so beside other clients.
+            # A short page means that the values are large, or that a node of release 0.4 or earlier
+            # is busy with other clients.
             self._may_read_ahead = False

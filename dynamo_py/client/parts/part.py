@@ -3,6 +3,9 @@
 A part holds no connection and no position. Each iteration connects, reads the part's partitions
 page by page, and disconnects. Unchanged keys therefore always arrive in the same order, which
 engines rely on when they retry a task.
+
+An *arc* is a run of consecutive partitions that one request reads together. A request's ``further``
+is the number of partitions after the first. Arcs save requests if a bucket has few keys.
 """
 
 from __future__ import annotations
@@ -99,6 +102,7 @@ class BucketPart(Generic[V_co]):
 
     def _reader(self) -> _Reader:
         # Workers of different releases may share a job, so this assignment must never change.
+        # Part i of n reads the partitions i, i + n, i + 2n, and so on.
         return _Reader(self._selection, self._selection.partitions[self._number :: self._count])
 
     def schema(
@@ -154,6 +158,7 @@ def split(
     if requests.is_closed:
         raise store_closed()
     partitions = range(requests.partitions)
+    # The keys of one group of a sorted bucket all lie in one partition.
     if keys.is_in_group:
         only = requests.partition_of(keys.prefix)
         partitions = range(only, only + 1)
@@ -225,6 +230,7 @@ class _Reader:
             if not self._partitions:
                 raise StopAsyncIteration
             source = self._selection.bucket.source
+            # An async store in this process is awaited directly. Other sources would block.
             if isinstance(source, LocalSource) and source.is_async:
                 self._accept(await self._page(self._open()))
             else:
@@ -257,7 +263,7 @@ class _Reader:
                 record = decode_record(found.record)
                 live = record.values(found.now_ms)
                 has_one_value = len(record.siblings) == len(live) == 1
-                # Testing the class first saves a call for nearly every record.
+                # A plain `Sibling` is never a CRDT. That test saves a call for most records.
                 if has_one_value and (type(live[0]) is Sibling or not data_type_of(live[0])):
                     try:
                         yield found, decode(live[0].value or b"")
@@ -268,11 +274,12 @@ class _Reader:
                     yield found, result.one()
 
     def _pages(self, reads_ahead: bool) -> Iterator[ScanPage]:
-        """Yield the remaining pages. The caller must accept each page."""
+        """Yield the remaining pages. The caller must pass each to `_accept`, which advances."""
         _, keys, _, timeout_s = self._selection
         if not self._partitions:
             return
         requests = self._open()
+        # Read one page at a time while arcs are in use. After that, read ahead if possible.
         is_sequential = isinstance(requests, LocalSource) or not reads_ahead
         while self._partitions and (is_sequential or self._is_sparse):
             yield self._read_page()
@@ -288,6 +295,7 @@ class _Reader:
             self._requests.close()
 
     def _next_buffered(self) -> Fetched | None:
+        """Decode and return the next buffered key that has a value, or None if there is none."""
         while self._found:
             found = self._found.popleft()
             result = self._selection.bucket.decode(self._bucket, found)
@@ -324,8 +332,9 @@ class _Reader:
             for key, record in zip(page.keys, page.records, strict=True)
             if not page.further or requests.partition_of(key) in self._partitions
         ]
-        # A part has every `step`-th partition, so only some partitions of an arc are its own.
+        # A part has only every `step`-th partition. Count those that the page covers.
         covered = 1 + page.further // self._partitions.step
+        # Keep reading arcs only while they hold so few keys that discarding some is cheap.
         self._is_sparse = page.further > 0 and len(page.keys) <= SPARSE_KEYS_MAX * covered
         self._start = page.next_start or b""
         if page.next_start is None:

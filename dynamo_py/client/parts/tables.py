@@ -59,11 +59,11 @@ def infer_schema(
     """Return a schema that fits all of ``chunks``. See `BucketPart.schema` for the arguments."""
     _check_names(columns, key)
     try:
-        given = {field.name: field.type for field in pyarrow.schema(types or {})}
+        given_types = {field.name: field.type for field in pyarrow.schema(types or {})}
     except (TypeError, ValueError) as error:
         raise InvalidRequest(f"types: pass a dict of names and Arrow types ({error})") from None
-    renaming = _Renaming(model, {*given, *(columns or ())} - {key})
-    renaming.check(given.keys() - {key})
+    renaming = _Renaming(model, {*given_types, *(columns or ())} - {key})
+    renaming.check(given_types.keys() - {key})
     declared = renaming.declared_columns()
     declared.pop(key, None)
     column_types = {key: SCALARS[str], **declared}
@@ -78,16 +78,17 @@ def infer_schema(
             if name == key or (columns is not None and name not in columns):
                 continue
             known = column_types.setdefault(name, NULL)
-            if name in given:
-                kind = given[name]
+            if name in given_types:
+                kind = given_types[name]
             else:
                 column_types[name] = widened(known, rows.column(name))
                 kind = decimals.sized(column_types[name], sizing)
             rows.array(pyarrow.field(name, kind))  # Fail before any worker starts.
+    # A sample that has ended before its limit has covered the whole bucket.
     if rows_count and (sample is None or rows_count < sample):
         sizing = decimals.Sizing(is_for_engine, has_seen_all_keys=True)
     inferred = {name: decimals.sized(kind, sizing) for name, kind in column_types.items()}
-    return _selected(pyarrow.schema(inferred | given), columns)
+    return _selected(pyarrow.schema(inferred | given_types), columns)
 
 
 def column_names(shape: TypeShape) -> set[str]:
@@ -108,6 +109,7 @@ class _Renaming:
         """For each class, the attribute for each name that was asked for and is no default name."""
         self._replaced: set[str] = set()
         """The default names of the fields that were asked for only under their other name."""
+        # A model that is a union has several members.
         for member in self._model.members():
             not_default = asked - column_names(member) - {""}
             for field, _ in member.fields:
@@ -123,8 +125,10 @@ class _Renaming:
     def check(self, names: set[str]) -> None:
         """Warn of columns that are always null, and reject those that name a property."""
         members = [each for each in self._model.members() if each.kind is not NoneType]
+        # Nothing can be checked if a value may have fields that the model does not declare.
         if not all(each.fields and not each.is_open for each in members):
             return
+        # Keep only the names that belong to no field.
         for member in members:
             names = names - {member.tag_field}
             names -= {name for f, _ in member.fields for name in (f.attribute, f.stored)}
@@ -144,6 +148,7 @@ class _Renaming:
             return {}
         columns = {}
         for field, shape in model.fields:
+            # A field gets its default column, unless it was asked for only by its other name.
             default = column_name(model.kind or object, field)
             if default in self._asked or (default and default not in self._replaced):
                 columns[default] = _declared_type(shape)
@@ -159,6 +164,7 @@ class _Renaming:
             return {VALUE: value}
         if not self._others:
             return fields
+        # Add the fields that were asked for by their other name. Root models only wrap a value.
         while root := root_field(type(value)):
             value = getattr(value, root)
         if not (others := self._others.get(type(value))):
@@ -169,6 +175,7 @@ class _Renaming:
 
 
 def _declared_type(shape: TypeShape, depth: int = 0) -> Any:
+    """Return the Arrow type for a field's annotation, or `NULL` if the values must decide."""
     members = [each for each in shape.members() if each.kind is not NoneType]
     if len(members) != 1 or depth > LISTS_NESTED_MAX:
         return NULL
@@ -227,6 +234,7 @@ class _Rows:
         self.keys = list(chunk)
         values = list(chunk.values())
         self._rows: list[Any] = values
+        # Dicts with string keys can serve as rows without a conversion.
         are_rows = set(map(type, values)) == {dict} and set(map(type, self._names())) <= {str}
         if renaming.is_needed or not are_rows:
             self._rows = list(map(renaming.row_of, values))
@@ -245,6 +253,7 @@ class _Rows:
                 raise self._error(at, name, f"has a field {name!r} without a column. {_ADVICE}")
 
     def array(self, field: Any) -> Any:
+        """Return one column as an Arrow array. Raises `UnreadableValue` if a value does not fit."""
         name = field.name
         values = self._key_values(field.type) if name == self._key_column else self.column(name)
         try:

@@ -67,6 +67,7 @@ def more_informative(one: DynamoError | None, other: DynamoError) -> DynamoError
         and other.reasons
     ):
         return no_node_answered(one.reasons | other.reasons)
+    # On a tie, `min` returns its first argument, which is the later error.
     return min(other, one, key=_information_rank)
 
 
@@ -79,6 +80,7 @@ def _information_rank(error: DynamoError) -> tuple[int, int]:
     kinds = enumerate(_INFORMATIVE)
     rank = next((rank for rank, kind in kinds if isinstance(error, kind)), len(_INFORMATIVE))
     if isinstance(error, NodeUnavailable):
+        # Only a failure to connect has ``reasons``, so a node's own reply sorts first.
         return rank, len(error.reasons)
     if isinstance(error, QuorumNotMet):
         return rank, -len(error.acked)

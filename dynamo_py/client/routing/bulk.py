@@ -63,8 +63,10 @@ async def overwrite_in_bulk(
     batches = by_node(requests, writes, _partition_and_size)
     lanes = requests.writes.lanes
 
+    # Several instances of this task draw from the same iterator of batches.
     async def send_batches() -> None:
         for batch in batches:
+            # Each write takes its id from a lane (see `lanes`), which it occupies until its reply.
             entered = [(write, lanes.enter(write.key)) for write in batch]
             try:
                 values = [
@@ -98,10 +100,12 @@ async def _send(
             return error
         return Attempted(value.write_id, started_s) if error.outcome == "unknown" else None
 
-    message = OverwriteMany(values, 0, requests.ring_digest, ttl_ms)
+    message = OverwriteMany(values, attempt=0, ring=requests.ring_digest, ttl_ms=ttl_ms)
     try:
         reply = await ask_for(requests, message, timeout_s=timeout_s)
-    except DynamoError as error:  # A retryable error means that all nodes were tried.
+    except DynamoError as error:
+        # After a retryable error, `ask_for` has already tried all nodes, so the error is final.
+        # Any other error may concern only the batch, so its values are sent individually.
         return [failed(value, error, is_final=error.retryable) for value in values]
     failures = map(to_error, reply.failures)  # One for each value that was not stored, in order.
     outcomes: list[Stored | DynamoError | Attempted | None] = []

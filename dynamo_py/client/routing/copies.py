@@ -28,6 +28,7 @@ class FirstTwoEqual:
     def __call__(self, reply: Message | DynamoError, /) -> None:
         """Handle the reply of one replica."""
         answer = self._answer
+        # `_answer` is cleared once it has been called, so that later replies are ignored.
         if answer is None:
             return
         self._left -= 1
@@ -48,6 +49,8 @@ class FirstTwoEqual:
 
 def agreed(one: Copy, other: Copy) -> Fetched | None:
     """Return the result of a get if the replies of two replicas form a quorum, otherwise None."""
+    # Both nodes must have the same view of where the key belongs, and the same record. A
+    # `placement_digest` of 0 means that the node's replica cannot count towards a quorum.
     is_quorum = (
         one.node != other.node  # Two addresses may lead to one node.
         and one.placement_digest == other.placement_digest != 0
@@ -57,4 +60,4 @@ def agreed(one: Copy, other: Copy) -> Fetched | None:
         return None
     if one.record is None:  # This replica may have sent only the digest.
         one, other = other, one
-    return Fetched(one.record, one.now_ms, [one.node, other.node], False, 2)
+    return Fetched(one.record, one.now_ms, [one.node, other.node], False, 2)  # Two primaries.

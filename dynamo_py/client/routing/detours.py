@@ -73,6 +73,8 @@ class Detours:
         """Return ``order``, but with a linked node first if a detour is needed."""
         if links.is_connected(order[0]):
             return order
+        # With room for another link, take a detour only for a while after failed dials, and dial
+        # the best node in the background meanwhile.
         if not links.is_full():
             if now >= self._until_s:
                 return order
@@ -89,6 +91,8 @@ class Detours:
         if misses < MISSES_MAX and not links.is_full():
             return untried
         first: Sequence[str] = self._linked(links, untried)
+        # Start detours for later requests too. If no link is open, try the addresses that the user
+        # gave, which may be reachable although the advertised addresses are not.
         if misses == MISSES_MAX:
             self._until_s = now + DETOURS_S
             first = first or self._given[:GIVEN_MAX]

@@ -76,13 +76,14 @@ class Distances(Latencies[str]):
     def end(
         self, name: str, began: float, now: float, *, is_answered: bool, count: int = 1
     ) -> None:
-        """See `Latencies.end`."""
+        """Record the end of requests that were sent at ``began``, and update the node's floor."""
         Latencies.end(self, name, began, now, is_answered=is_answered, count=count)
         node = self._floors.get(name) or self._add_floor(name, now)
         node.asked_s = now
         took_s = now - began
         if not is_answered:
-            # An immediate failure costs nothing, and may only mean that the link is not up yet.
+            # Stop the trials of a node that fails slowly, because each would delay a request. An
+            # immediate failure costs nothing, and may only mean that the link is not up yet.
             if took_s > SLOW_S:
                 node.trials = TRIALS
             return
@@ -102,9 +103,10 @@ class Distances(Latencies[str]):
             self._set_floor(name, node, min(node.floor_s, took_s))
 
     def _end_window(self, name: str, node: _Floor, now: float) -> None:
+        """Make the window's lowest latency the node's floor, and start a new window."""
         if node.window_s > _far_above_s(node.floor_s):
             # The latency has risen: routes have changed, or the client has moved. Another node may
-            # be nearer now.
+            # be nearer now, so make each of them due for one more trial.
             for other in self._floors.values():
                 if other is not node:
                     other.trials = min(other.trials, TRIALS - 1)
@@ -115,7 +117,10 @@ class Distances(Latencies[str]):
         node.trials = TRIALS
 
     def _set_floor(self, name: str, node: _Floor, floor_s: float) -> None:
-        """Update `far`. The other nodes matter only if the lowest floor may have changed."""
+        """Set a node's floor, and update `far`.
+
+        All nodes are compared again only if this node had the lowest floor, or has it now.
+        """
         before_s, node.floor_s = node.floor_s, floor_s
         if before_s <= self._lowest_s or floor_s < self._lowest_s:
             self._compare()
@@ -132,6 +137,7 @@ class Distances(Latencies[str]):
         return node
 
     def _compare(self) -> None:
+        """Recompute the lowest floor and the set of far nodes from the floors of all nodes."""
         self._lowest_s = min(node.floor_s for node in self._floors.values())
         bound_s = _far_above_s(self._lowest_s)
         self.far = frozenset(
@@ -197,6 +203,7 @@ class Distances(Latencies[str]):
                 return name
             if node.asked_s <= oldest_s:
                 oldest, oldest_s = name, node.asked_s
+        # Repeat a trial at most once in `RETRIAL_ANSWERS` replies.
         if oldest is None or self._answers < self._retrial_answers:
             return None
         self._retrial_answers = self._answers + RETRIAL_ANSWERS

@@ -23,12 +23,12 @@ async def confirm_key(requests: Requests, key: bytes, w: int, *, timeout_s: floa
 
     ``w`` is the call's `Quorum.answers`. Raises `QuorumNotMet` if a region does not confirm.
     """
-    await _confirm(requests, ConfirmEverywhere(key, True, w), timeout_s)
+    await _confirm(requests, ConfirmEverywhere(key, is_key=True, w=w), timeout_s)
 
 
 async def confirm_prefix(requests: Requests, prefix: bytes, *, timeout_s: float = PREFIX_S) -> None:
     """Like `confirm_key`, for all routing keys that start with ``prefix``."""
-    await _confirm(requests, ConfirmEverywhere(prefix, False), timeout_s)
+    await _confirm(requests, ConfirmEverywhere(prefix, is_key=False), timeout_s)
 
 
 async def _confirm(requests: Requests, asked: ConfirmEverywhere, timeout_s: float) -> None:

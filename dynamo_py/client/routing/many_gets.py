@@ -131,6 +131,7 @@ class GetWindow:
                 reply = error
             self._replies.append((key, reply))
             await self._slide()
+        # All gets have ended. Wake the waiting tasks, so that they return too.
         while self._idle:
             self._wake_one()
 
@@ -186,6 +187,7 @@ class SentGets:
         self._window.on_reply(key, reply)
 
     def _measure(self, *, is_answered: bool) -> None:
+        """Record the latency of the gets that have ended since the previous measurement."""
         if not self._counted:
             return
         ended = self._counted - self._unanswered
@@ -218,5 +220,6 @@ async def get_separately(requests: _SingleRequests, gets: ManyGets) -> None:
                 reply = error
             gets.take([(key, reply)])
 
+    # Start one task for each of the first keys. The tasks then share the remaining keys.
     first_keys = deque(islice(gets.keys, GETS_IN_FLIGHT_MAX))
     await requests.in_parallel(lambda: work(first_keys.popleft()), len(first_keys))

@@ -61,6 +61,8 @@ class RegionGuard:
 
     def mismatch(self, addresses: Iterable[str]) -> WrongState | None:
         """Return an error if one of the addresses has only led to another region."""
+        # An address that was accepted once counts as being in this client's region. An address
+        # without any handshake is left out.
         regions = {}
         for address in addresses:
             region = self.name if address in self._accepted else self._rejected.get(address)

@@ -68,6 +68,8 @@ class Routing:
         self.has_other_regions = ring.has_other_regions
         self._address = {n.node: n.client_address for n in ring.nodes}
         self._down = {n.client_address for n in ring.nodes if n.state in ("down", "drained")}
+        # `ring.owners` holds an index into `ring.nodes` for each partition. An invalid index gets a
+        # node id that has no address.
         unknown = bytes(16)
         owners = tuple(
             ring.nodes[i].node if 0 <= i < len(ring.nodes) else unknown for i in ring.owners
@@ -210,6 +212,7 @@ class Router:
 
     def learn(self, ring: Ring) -> None:
         """Use ``ring`` for routing from now on. Raises `ProtocolError` if the ring is invalid."""
+        # Ignore the node's time, which differs in every reply.
         routed_by = (replace(ring, now_ms=0), self._stats.salt)
         if routed_by != self._routed_by:  # Otherwise keep the routes that have been computed.
             self.routing = Routing(ring, self._stats.salt, self._given)
@@ -237,6 +240,11 @@ class Router:
         self._use_properties()
 
     def _use_properties(self) -> None:
+        """Rebuild the cached lookups of bucket properties.
+
+        Properties that this client has set override those of the ring, until the ring has caught up
+        with their version.
+        """
         versions = {entry.bucket: entry.version for entry in self._in_ring}
         self._set_here = {
             name: entry
@@ -297,6 +305,7 @@ class Router:
         return self._least_busy_first(partition, order, measured)
 
     def _least_busy_first(self, partition: int, order: list[str], measured: Distances) -> list[str]:
+        """Move a primary with room for another request to the front, or else the least busy one."""
         usable = sorted(self._usable(partition), key=order.index) or order
         # All primaries below the limit rank equally, so `min` chooses the first of them.
         chosen = min(
@@ -352,16 +361,18 @@ class Router:
             primaries = gets.nearest_first(primaries)
         is_hedged = may_hedge and now < self._stats.hedged_until_s
         if gets.in_flight(primaries[0]):
-            # A stalled primary still owes the reply to an earlier get.
+            # Other gets are in flight, so prefer a coordinator. The exception is a single leftover
+            # request that a stalled primary has not answered yet.
             is_only_stalled_get = is_hedged and sum(map(gets.in_flight, primaries)) == 1
             if not is_only_stalled_get:
                 return []
         quick = []
         for address in primaries:
             if address in gets.far and gets.floor_s(address) >= SLOW_S:
-                # A far node's latency expires while it gets no requests. A direct read would lower
-                # its floor to the level of a near coordinator, and the next gets would then take
-                # two long round trips.
+                # Skip a far node, even if it no longer looks slow because its measured latency has
+                # expired. A direct read takes only one long round trip, which would make the node
+                # look as near as a local coordinator. Later gets would then choose it as their
+                # coordinator, and take two long round trips.
                 continue
             if gets.expected_s(address, now) < SLOW_S and avoid_until.get(address, now) <= now:
                 quick.append(address)
@@ -371,7 +382,7 @@ class Router:
             return quick
         usable = [address for address in primaries if avoid_until.get(address, now) <= now]
         free = [address for address in usable if not gets.in_flight(address)][:3]
-        # With three primaries, the get need not wait for the slowest. Two must both be fast.
+        # With three primaries, the get need not wait for the slowest. With two, both must be fast.
         if len(free) == 3 or all(address in quick for address in free):
             return free
         return []

@@ -32,6 +32,7 @@ class _Steps:
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """See `Asker.ask`."""
+        # Count a change before it is sent, so that it also counts if the call is cancelled.
         is_change = changes_state(message) and not isinstance(message, _ABOUT_CUTS)
         if is_change:
             self.changes += 1

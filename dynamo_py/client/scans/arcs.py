@@ -70,12 +70,18 @@ class ArcWidth:
             # A short arc, such as the last of a scan, says little about the density of keys.
             is_remnant = covered >= len(asked) and 2 * covered < self.partitions
             if not is_remnant:
+                # Scale the width so that a page is `WANTED_FILL` full, by at most `GROWTH_MAX`.
                 growth = WANTED_FILL / max(advance.fill, WANTED_FILL / GROWTH_MAX)
                 self.partitions = max(1, int(covered * growth))
 
     def unread(self, partitions: range, read: Mapping[int, int]) -> Iterator[range]:
-        """Yield the arcs between the pages in ``read``, which maps partitions to ``further``."""
+        """Yield arcs that cover the ``partitions`` that have not been read yet.
+
+        ``read`` maps the first partition of each page that was read to the number of further
+        partitions that the page covers.
+        """
         first = partitions.start
+        # The extra last entry yields the arcs after the last page.
         for stop, further in [*sorted(read.items()), (partitions.stop, 0)]:
             while first < stop:
                 arc = range(first, min(first + self.partitions, stop))
@@ -112,8 +118,10 @@ class ArcQueue:
 
     def put_back(self, arc: range, start: bytes, advance: Advance) -> None:
         """Queue everything that the page for a result of `take` has not covered."""
+        # A later page of a single partition says nothing about how many fit into a page.
         if len(arc) > 1 or not start:
             self._width.adapt(arc, advance)
+        # The covered partitions continue at `next_start`, and the others still at ``start``.
         reached = min(arc.stop, arc.start + 1 + advance.further)
         if advance.next_start is not None:
             heappush(self._waiting, (arc.start, reached, advance.next_start))

@@ -1,4 +1,9 @@
-"""Converts the arguments of `Bucket.find` to the request for a node."""
+"""Converts the arguments of `Bucket.find` to the request for a node.
+
+An index sorts values by their *terms*: byte strings that start with a letter for the type. A
+*reading* tells the node how to interpret a stored field, for example as a time instead of as text.
+A *compound* index, such as ``state+created``, has several fields.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +81,7 @@ def find_message(
     """
     if not isinstance(field, str) or not field:
         raise InvalidRequest(f'field: the name of an indexed field, such as "city", not {field!r}')
-    count = len(fields_of(field))
+    fields_count = len(fields_of(field))
     if codec == "cbor":
         _reject_naive_times((value, to))
     if to is ANY:
@@ -86,10 +91,11 @@ def find_message(
     if prefix is not None:
         if not isinstance(prefix, str):
             raise InvalidRequest(f"prefix: must be a str, not {type(prefix).__name__}")
-        if to is not ANY or len(lows) == count:
+        if to is not ANY or len(lows) == fields_count:
             raise InvalidRequest(
                 "prefix: cannot be combined with a range or a value for the same field"
             )
+        # A prefix is the range from itself to just after all texts that start with it.
         first = _bound(prefix)
         last = first.term + b"\xff"  # UTF-8 never contains this byte.
         lows = [*lows, first]
@@ -98,7 +104,7 @@ def find_message(
     if [each.term for each in highs[:common]] < [each.term for each in lows[:common]]:
         call = f"find({field!r}, {to!r}, {value!r})"
         raise InvalidRequest(f"the lesser value comes first, also in reverse: {call}")
-    undeclared = [None] * (count - len(declared))
+    undeclared = [None] * (fields_count - len(declared))
     types = [*declared, *undeclared]
     conditions = _conditions(lows, highs, types)
     return Find(bucket, field, *_range_of(lows, highs), reverse=reverse, conditions=conditions)
@@ -117,10 +123,11 @@ def filters_of(where: object, *, codec: str = "", model: object = None) -> list[
 
 
 def _filter(name: str, value: object, codec: str, model: object) -> FieldFilter:
+    """Convert one entry of ``where``. Its value is treated like that of a query of the field."""
     if name.encode(errors="replace").decode() != name:
         raise InvalidRequest(f"where: the name {name!r} is not valid Unicode")
     if (value := _plain(value)) is None:
-        return FieldFilter(name, [])
+        return FieldFilter(name, [])  # Without conditions, it matches a missing field.
     if isinstance(value, bytes) and codec == "json" and not name.startswith(HEADER_INDEX):
         raise InvalidRequest(
             f"where: JSON has no bytes, so compare {name} with the stored text, such as its base64"
@@ -176,6 +183,7 @@ def _plain(value: object) -> object:
 
 
 def _bound(value: object) -> _Bound:
+    """Convert one value of a query to a bound. A time without a zone counts as UTC."""
     value = _plain(value)
     if isinstance(value, datetime) and value.utcoffset() is None:
         value = value.replace(tzinfo=UTC)
@@ -197,9 +205,12 @@ def _conditions(
 ) -> list[Condition]:
     """Return a condition for each field of the index."""
     conditions: list[Condition] = []
-    is_pinned = True  # All earlier fields have a single value, so this field decides alone.
+    # True while every earlier field is restricted to one value. Only then do this field's bounds
+    # decide a match by themselves.
+    is_pinned = True
     for declared, low, high in zip_longest(types, lows, highs):
         readings = {each.reading for each in (low, high) if each is not None}
+        # JSON stores decimals as text, so a number must be read as a decimal to match them.
         if "number" in readings and ("decimal" in readings or declared is Decimal):
             readings = readings - {"number"} | {"decimal"}
         if not readings:
@@ -215,8 +226,9 @@ def _conditions(
 
 def _order_of(declared: object, *, is_first: bool) -> str:
     """Choose how texts are sorted in a field that has no bounds."""
-    # Without a model, "10" may be a code. Release 0.3 sorts it as text, even in a field named
-    # "a+b", so only the later fields of a compound index can default to numbers.
+    # "parsed" sorts "9" before "10", whereas "times" leaves such texts in text order. Without a
+    # model, "10" may be a code. Release 0.3 sorts it as text, even in a field named "a+b", so only
+    # the later fields of a compound index can default to numbers.
     is_numeric = declared is Decimal or (not is_first and declared is not str)
     return "parsed" if is_numeric else "times"
 

@@ -111,6 +111,7 @@ class IndexScan(Scanned):
         return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
     async def _fetch_next(self) -> None:
+        """Fetch and buffer the next page. While the index is being built, buffer nothing."""
         left = Countdown(self._requests, self._left_s)
         try:
             await self._read_postponed(left)
@@ -119,7 +120,8 @@ class IndexScan(Scanned):
                 await self._refresh(left())
                 self._refresh = None
         except (DeadlineExceeded, QuorumNotMet) as error:
-            # A node that is given almost no time reports that its replicas have not answered.
+            # The wait for the index has used up the timeout. That can also appear as a missed
+            # quorum, because the last request leaves the replicas no time to answer.
             are_replicas_down = isinstance(error, QuorumNotMet) and error.down
             if self._is_building and not are_replicas_down:
                 raise self._still_building() from error
@@ -150,7 +152,9 @@ class IndexScan(Scanned):
             matches = self._resolved.page(matches, page.next_start)
         self._found += matches
         self._start = page.next_start
-        if self._start and not self._found:  # A cursor skips the values that were rejected.
+        # If the page has no result, advance the cursor anyway, so that a resumed query does not
+        # read the rejected values again.
+        if self._start and not self._found:
             self._last = self._start
         self._is_degraded |= page.degraded
         is_large = sum(map(len, page.records)) >= LARGE_PAGE_BYTES
@@ -158,7 +162,11 @@ class IndexScan(Scanned):
         self._page_keys = min(PAGE_KEYS, wanted_keys)
 
     async def _read_postponed(self, left: Countdown) -> None:
-        """Read the keys that the cursor names, because the nodes will not return them again."""
+        """Read the keys that the cursor names, because the nodes will not return them again.
+
+        The nodes returned these keys before the cursor, but their resolved values belong after it
+        (see `ResolvedMatches`).
+        """
         resolved, requests = self._resolved, self._requests
         if resolved is None:
             self._unread = []
@@ -195,8 +203,9 @@ class IndexScan(Scanned):
         try:
             return await ask_for(self._requests, asked, timeout_s=left())
         except ProtocolError:
-            is_known = is_top_level(asked.field) and _is_known_to_0_3(asked, self._codec)
-            if asked.start or asked.where or not is_known:
+            suits_old_nodes = is_top_level(asked.field) and _is_known_to_0_3(asked, self._codec)
+            # Dropping the conditions can change the order, so do it only before the first page.
+            if asked.start or asked.where or not suits_old_nodes:
                 raise
         self._asked = _without_conditions(self._asked)
         page = await self._page(left)

@@ -84,6 +84,7 @@ class PartitionWalk:
 
     async def run(self, step: Step, positions: Positions = MappingProxyType({})) -> None:
         """Call ``step`` for each page after ``positions``. Its first error ends the walk."""
+        # A range's number is its partition times the number of prefixes, plus its prefix's index.
         starts_by_prefix: list[dict[int, bytes | None]] = [{} for _ in self._prefixes]
         for number, start in positions.items():
             partition, prefix_index = divmod(number, len(self._prefixes))
@@ -106,20 +107,26 @@ class PartitionWalk:
     async def _round(
         self, step: Step, queues: dict[int, ArcQueue], errors: list[DynamoError]
     ) -> None:
-        """Run steps concurrently, until there is new work for a task that has run out of work."""
+        """Run steps concurrently, until the queues are empty or more tasks are needed.
+
+        A task ends when it finds no work. If a step then puts partitions back into a queue, the
+        round ends early, so that `run` starts the next round with all tasks.
+        """
         has_idle_task = is_over = False
 
         async def walk_in_turn() -> None:
             nonlocal has_idle_task, is_over
             while not (errors or is_over):
-                index = next((at for at, queue in queues.items() if queue), None)
-                if index is None:
+                prefix_index = next((at for at, queue in queues.items() if queue), None)
+                if prefix_index is None:
                     has_idle_task = True
                     return
-                arc, start = queues[index].take()
-                number = arc.start * len(queues) + index
+                arc, start = queues[prefix_index].take()
+                range_number = arc.start * len(queues) + prefix_index
                 further = len(arc) - 1
-                keys = WalkedRange(number, arc.start, self._prefixes[index], further, len(queues))
+                keys = WalkedRange(
+                    range_number, arc.start, self._prefixes[prefix_index], further, len(queues)
+                )
                 try:
                     reached = await step(keys, start)
                 except DynamoError as error:
@@ -128,7 +135,7 @@ class PartitionWalk:
                     errors.append(error)
                     return
                 advance = reached if isinstance(reached, Advance) else Advance(reached)
-                queues[index].put_back(arc, start, advance)
+                queues[prefix_index].put_back(arc, start, advance)
                 has_requeued_partitions = advance.further < further
                 if has_idle_task and has_requeued_partitions:
                     is_over = True

@@ -97,6 +97,8 @@ class ResolvedMatches:
         resolution = self._resolve(found)
         if resolution is None:
             return found
+        # Run the node's own search on the resolved values, to get their position in the index. The
+        # index of an HTTP header is not declared in the bucket's properties.
         field = self._asked.field
         indexed = "" if field.startswith(HEADER_INDEX) else field
         fields = indexed_fields(BucketProperties(codec=self._codec()).with_indexed(indexed))

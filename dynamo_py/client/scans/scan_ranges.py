@@ -77,6 +77,7 @@ def scan_range(
             "start is the lesser key, also of a scan in reverse:"
             f" scan(start={_shown(high)}, stop={_shown(low)})"
         )
+    # In a sorted bucket, the bounds must lie in one group, which narrows the prefix.
     if bounds and is_sorted(bucket):
         key_prefix = max(key_prefix, _group_of(*bounds.values()), key=len)
     if len(bounds) == 2:  # Every key between the two bounds starts with their common prefix.
@@ -157,7 +158,7 @@ def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple
     if digest != crc32(_encode(asked)):
         raise _of_another_scan()
     if not key:
-        return 0, b""
+        return 0, b""  # The scan has not returned any key yet.
     last = asked.bucket + key
     partition = requests.partition_of(last)
     if partitions == requests.partitions or asked.is_in_group:

@@ -106,12 +106,14 @@ class Scanned(ABC, Generic[V_co]):
         return cast(V_co, key_of(found) if self._show is None else self._show(found))
 
     async def _next(self) -> Found | None:
+        """Return the next item, fetching pages as needed, or None at the end or at the limit."""
         if self._keys_left == 0:
             return None
         # Buffer one extra item, so that `cursor` knows whether more items follow.
         while len(self._found) < 2 and not self._is_exhausted:
             is_looking_ahead = bool(self._found)
             await self._fetch_next()
+            # With a filter, the extra item could be any number of pages away.
             if is_looking_ahead and self._is_filtered:
                 break
         if not self._found:

@@ -3,6 +3,9 @@
 Several pages are prefetched concurrently, but their keys are returned in partition order, so a
 single key identifies the scan's position. Requests are sent only while the caller is waiting for
 the next key.
+
+One request can read an *arc* of consecutive partitions (see `arcs`). Its ``further`` is the number
+of partitions after the first.
 """
 
 from __future__ import annotations
@@ -115,8 +118,10 @@ class BucketScan(Scanned):
         limits."""
         left = Countdown(self._requests, self._left_s)
         current = self._partition
-        count = 1 if self._has_enough else self._concurrency
-        keeps_prefetching = count > 1 and count == CONCURRENT_PARTITIONS_MAX
+        tasks_count = 1 if self._has_enough else self._concurrency
+        # Below full concurrency, each task reads only one page, and the concurrency is then
+        # adapted. A page has "queued" if it was so slow that it probably waited at its node.
+        keeps_prefetching = tasks_count > 1 and tasks_count == CONCURRENT_PARTITIONS_MAX
         arcs = self._unread_arcs()
         pages = queued = 0
 
@@ -140,8 +145,8 @@ class BucketScan(Scanned):
                     break
 
         try:
-            if count > 1:
-                await self._requests.in_parallel(read_in_turn, count)
+            if tasks_count > 1:
+                await self._requests.in_parallel(read_in_turn, tasks_count)
             else:
                 await read_in_turn()
         finally:
@@ -171,6 +176,7 @@ class BucketScan(Scanned):
         return self._ahead_keys >= wanted or self._ahead_bytes >= AHEAD_BYTES_MAX
 
     async def _page(self, arc: range, start: bytes, timeout_s: float) -> _Page:
+        """Fetch the page of the partitions ``arc`` that follows the key ``start``."""
         asked = self._range
         message = wire.Scan(
             arc.start,
@@ -185,9 +191,11 @@ class BucketScan(Scanned):
             reverse=asked.reverse,
             further=len(arc) - 1,
         )
+        # Without a timeout from the user, a page of whole records gets more than the default.
         if self._left_s is None and message.with_records:
             timeout_s = RECORDS_PAGE_S
         page = await ask_for(self._requests, message, timeout_s=timeout_s)
+        # Size the next arcs for the next pages, which may hold twice as many keys.
         if not start:
             self._width.adapt(arc, advance_of(page, min(PAGE_KEYS, 2 * self._page_keys)))
         self._is_degraded |= page.degraded
@@ -203,9 +211,10 @@ class BucketScan(Scanned):
 
 
 def _deleted_last(page: wire.ScanPage) -> set[int]:
-    """Return the indexes of the keys that last-write-wins hides.
+    """Return the indexes of the keys that last-write-wins hides: their last write is a delete.
 
-    Nodes before release 0.5 do not list them, so the records decide if the page has any.
+    Nodes before release 0.5 do not list these keys. If the list is empty, they are therefore found
+    from the page's records, if it has any.
     """
     return set(page.deleted_last) or {
         number

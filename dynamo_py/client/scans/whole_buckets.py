@@ -146,6 +146,8 @@ class RecordPages:
                 if not error.retryable or self._is_over:
                     raise
             else:
+                # A degraded page may be missing writes. Read it again while its replicas may still
+                # catch up.
                 may_improve = page.degraded and not page.is_damaged and not self.is_degraded
                 if not may_improve or self._is_over:
                     records_in(page)  # Rejects the page of a node that is too old.
@@ -174,8 +176,9 @@ async def await_commits(
 ) -> None:
     """Wait for the transactions that hold keys with ``prefixes``. ``ask`` fetches one page.
 
-    This must precede a walk that changes keys. A commit's anchor is never held, so that walk could
-    pass the anchor before the decision, and reach the other keys after it.
+    This must precede a walk that changes keys. A commit is decided at one of its keys, the
+    anchor, and holds only the others. The walk could therefore pass the anchor before the decision,
+    and reach the other keys after it.
 
     Before the cluster's first transaction, this costs only empty pages.
     """
@@ -192,7 +195,8 @@ async def await_commits(
             further=part.further,
         )
         if not start:
-            # Ask the replicas, because other nodes learn of the first transaction only by gossip.
+            # Skip the range if its replicas have never seen a transaction. Ask them with a scan
+            # that starts after nearly all keys, because other nodes learn this only by gossip.
             probe = await ask(msgspec.structs.replace(scan, start=part.prefix + PAST_MOST_KEYS))
             if not (probe.has_transactions or probe.degraded):
                 return advance_of(probe)._replace(next_start=None)

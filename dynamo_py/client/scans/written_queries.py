@@ -39,14 +39,16 @@ def written_range(field: str, value: str | None, start: str | None, to: str | No
     low = [] if low_text is None else _values(field, low_text)
     high = [] if high_text is None else _values(field, high_text)
     if len(low) == len(high) == 1 and (_is_plain(low[0]) or _is_plain(high[0])):
-        # In a range such as 01000 to 19999, both ends are texts.
+        # If one end is a text, so is the other. For example, 01000 is no number, so the range from
+        # 01000 to 19999 compares texts.
         if _starts_with_decimal_text(low):
             low[0] = low_text
         if _starts_with_decimal_text(high):
             high[0] = high_text
     _convert_times(low, high)
     is_exact = start is None and to is None
-    # A large number stands for a decimal and for a slightly different float. Cover both.
+    # A number such as 1e23 may be stored as a decimal, or as a float with a slightly different
+    # value. Widen the query to a range that covers both.
     if is_exact and _starts_with_decimal_text(low) and _as_float(low[0]) != low[0]:
         is_exact = False
         high = list(low)
@@ -90,6 +92,7 @@ def written_where(
 
 
 def _pairs(text: str) -> list[tuple[str, str]]:
+    """Split ``FIELD=VALUE`` or a JSON object into field names and the texts of their values."""
     name, equals, value = text.partition("=")
     if equals and not text.lstrip().startswith("{"):
         return [(name, value)]

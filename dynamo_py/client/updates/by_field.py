@@ -2,6 +2,11 @@
 
 Siblings are merged as stored JSON, before the codec decodes the result. Changes, in contrast, are
 found by comparing values as the codec shows them, so that a model's defaults are not changes.
+
+A *digest* is the hash of one field's content. A *baseline* holds the digests and change times of
+the fields that a client has read. It travels in the context, so that a put can tell which fields it
+changes. A value's *form* is the way in which its library stores bytes and durations, and its *mark*
+records that form (see `dynamo_py.client.values.stored_forms`).
 """
 
 from __future__ import annotations
@@ -54,10 +59,11 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
     """Build the result of a get, with the merged value and a context that has its baseline."""
     record = _record_in(reply)
     values = live_values(record, reply.now_ms)
+    # Siblings in different forms are converted to the model's form before they are merged.
     has_one_form = codec.mark is None or _have_one_form(values)
     split = members_of if has_one_form else partial(_in_own_form, codec)
     merged = merged_by_field(values, split)
-    found = None
+    found = None  # Stays None unless the siblings merge into a value that the codec accepts.
     if len(merged) < len(values):
         data = merged[0].value or b""
         if not has_one_form and codec.mark is not None:
@@ -66,7 +72,7 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
         with suppress(UnreadableValue):
             found = _with_value(fetched(key, reply, bytes), codec.decode(data), codec)
     if found is None:
-        found = fetched(key, reply, codec.decode, False, codec.are_same)
+        found = fetched(key, reply, codec.decode, False, codec.are_same)  # No last-write-wins.
     if len(found.values) > 1:
         return found
     baseline = baseline_of(record, merged, partial(digests_as_read, codec, found.one()))
@@ -87,7 +93,10 @@ def _with_value(encoded: Fetched, value: Any, codec: Codec) -> Fetched:
 
 
 def _in_own_form(codec: Codec, data: bytes) -> Members | None:
-    """Split a value, and convert the fields that the model knows to the model's stored form."""
+    """Split stored JSON into its fields, and convert those that the model knows to its form.
+
+    Returns None if the value is not a JSON object, or does not fit the model.
+    """
     try:
         stored = members_of(data)
         own = members_of(codec.encode(codec.decode(data))) or {}
@@ -134,7 +143,7 @@ async def prepared_put(
     During a deployment, the stored value, the context and ``value`` can each come from a different
     model. A field that the user could not see must then keep its stored content.
     """
-    if members_of(data) is None:
+    if members_of(data) is None:  # Only a JSON object has fields.
         return data, None
     _, before = split_context(context)
     if before is None:
@@ -147,19 +156,21 @@ async def prepared_put(
     # new fields that the model has filled in with their defaults.
     stored_ids = {*before.times.by_id, *before.digests}
     unknown = _unknown_to(codec.model, stored_ids - digests.keys())
-    unset = set(_defaults(codec, data, digests, before.digests))
-    hides_stored_field = not unset.isdisjoint(before.times.by_id)
+    defaulted = set(_defaults(codec, data, digests, before.digests))
+    # In these cases, ``data`` may lack stored content, so read the key and copy that content.
+    hides_stored_field = not defaulted.isdisjoint(before.times.by_id)
     if unknown or hides_stored_field or _has_nested_class(codec.model):
-        data = _with_stored_fields(codec, data, merged_data(await read()), unset)
+        data = _with_stored_fields(codec, data, merged_data(await read()), defaulted)
     before = before._replace(digests=_without(before.digests, unknown))
-    return data, change_of(before, _without(digests, unset), data)
+    return data, change_of(before, _without(digests, defaulted), data)
 
 
 async def _read_baseline(context: bytes, codec: Codec, read: ReadKey) -> Baseline:
     """Return the version from which a put starts. Without a ``context``, it creates the key."""
     if context:
         return recovered_baseline(context, await read(), codec)
-    # The read only dates an earlier delete, so a creation can succeed without it.
+    # If the key was deleted, the new value must count as later than that delete. The read serves
+    # only this purpose, so a creation can succeed without it.
     with suppress(PermissionDenied, QuorumNotMet):
         if deleted := baseline_of(_record_in(await read()), (), digests_of):
             return deleted

@@ -43,8 +43,18 @@ async def confirm_deletion(
     if must_repeat(key, found, quorum, bucket):
         assert found.record is not None
         context = encode_context(decode_outline(found.record).context())
-        put = Put(key, None, context, b"", 0, quorum, requests.ring_digest, repeats_delete=True)
-        # If the key's primaries run an older release, another node may still ask the regions.
+        put = Put(
+            key,
+            None,
+            context,
+            write_id=b"",
+            attempt=0,
+            quorum=quorum,
+            ring=requests.ring_digest,
+            repeats_delete=True,
+        )
+        # Primaries of an older release reject this put. `confirm_key` is then still worth trying,
+        # because another node may be able to ask the other regions.
         with suppress(ProtocolError):
             await requests.writes.put(requests.ask, put, timeout_s)
             return

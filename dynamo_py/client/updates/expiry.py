@@ -42,12 +42,12 @@ def expiry_change(key: bytes, ttl_ms: int, quorum: wire.Quorum, ring: int) -> wi
     """Return the request for `change_expiry`. A ``ttl_ms`` of 0 removes the expiry time."""
     return wire.Put(
         key,
-        b"",
-        b"",
-        b"",
-        0,
-        quorum,
-        ring,
+        value=b"",
+        context=b"",
+        write_id=b"",
+        attempt=0,
+        quorum=quorum,
+        ring=ring,
         ttl_ms=ttl_ms,
         data_type=EXPIRE,
         if_unchanged=True,
@@ -62,14 +62,14 @@ async def change_expiry(
 
     ``left`` returns the seconds that are left of the call's timeout.
     """
-    if not put.is_decided:
+    if not put.is_decided:  # Only strong buckets decide puts by consensus.
         return await _change_ordinary(ask, writes, put, left, is_last_write_wins=is_last_write_wins)
     try:
         await writes.put(ask, put, left())
     except ConditionFailed as error:
         if error.outcome == "unknown":
             raise
-        return False
+        return False  # The put's only condition is that the key has a value.
     return True
 
 
@@ -86,11 +86,15 @@ async def _change_ordinary(
     may_be_applied = False
     while visible_values(record := _record_in(found), found.now_ms, is_last_write_wins):
         seen = seen.merge(record.context())
+        # The put's value is the timestamp of the change. It must be later than the previous
+        # attempt, the values that were read, and any earlier change of the expiry time.
         latest = max(timestamp, seen.timestamp, record.expiry_timestamp())
         timestamp = later(timestamp_at(found.now_ms), latest)
         value = timestamp.to_bytes(TIMESTAMP_BYTES, "big")
         context = seen
         if conflicts >= EXACT_ATTEMPTS:
+            # The key keeps changing. Extend the context into the near future, so that it also
+            # covers the values that are written before this attempt arrives.
             elapsed_ms = max(0, found.now_ms - started_ms)
             until = timestamp_at(found.now_ms + elapsed_ms + 1)
             context = replace(seen, timestamp=max(seen.timestamp, until))

@@ -81,6 +81,7 @@ class CommitTurn:
                 queue.turns[self] = None
             commits_before = {key: queue.commits for key, queue in queues.items()}
             self._start_if_first()
+        # Wake up regularly, to end the turn of a transaction ahead that has stalled.
         while (check_s := self._skip_stalled()) is not None:
             if (now_s := monotonic()) >= deadline:
                 return None
@@ -95,6 +96,7 @@ class CommitTurn:
         with table.lock:
             queues, self._queues = self._queues, {}
             self._ends_s = math.inf
+            # Waiting transactions compare these counts to learn which keys have changed.
             for key in written:
                 if key in table.queues:
                     table.queues[key].commits += 1

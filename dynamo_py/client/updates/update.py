@@ -3,6 +3,9 @@
 Updates of one client take turns and share reads and writes
 (`dynamo_py.client.updates.update_queue`). Different clients compete, and the loser backs off
 (`dynamo_py.client.updates.backoff`).
+
+The updates that share one read and one write form a *round*. Its *draft* is the value to be
+written, which each update changes in turn. A *ticket* is an update's place in the key's queue.
 """
 
 from __future__ import annotations
@@ -157,7 +160,7 @@ class Update:
         ticket = self._ticket
         outer = _changing.get()
         # An update called from inside another update's function must not queue, because the outer
-        # update holds the turn.
+        # update holds the turn. `changing_since_s` is finite only while that function runs.
         is_nested = outer is not None and outer.changing_since_s != math.inf
         self._queues.join(self._target.routing_key, ticket, is_private=is_nested)
         unwritten = None  # The read, if the update ends without a write.
@@ -175,7 +178,7 @@ class Update:
         except BaseException:
             ticket.queue.leave(ticket)
             raise
-        if self._kept is not None:
+        if self._kept is not None:  # The function has returned `UNCHANGED`.
             return nothing_deleted(self._kept)
         if unwritten is not None:  # The function has deleted a key that has no value.
             key, properties = self._target.routing_key, self._target.properties
@@ -185,6 +188,7 @@ class Update:
             return nothing_deleted(self._target.undecoded(self._target.key, unwritten))
         done = self._result()
         if not ticket.has_changed or self._deletes_nothing:
+            # Report that this update changed no value, although its round has written.
             return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)
         if not merges_siblings or done.siblings_count < 2 or self._field_change:
             return done
@@ -195,6 +199,7 @@ class Update:
             raise with_final_outcome(error, has_earlier_attempt=True) from None
 
     def _result(self) -> Stored:
+        """Return the result of the round's write, or raise the write's or the function's error."""
         result, error = self._ticket.result, self._error
         try:
             if isinstance(result, DynamoError):
@@ -208,9 +213,11 @@ class Update:
             result = error = self._ticket.result = self._error = None
 
     async def _wait(self) -> None:
+        """Wait a while for the queue to set the next step, or raise `DeadlineExceeded`."""
         ticket, left_s = self._ticket, self._left()
         if ticket.wakeup is None:
-            # The caller checks the step again, because another thread may just have set it.
+            # Return without waiting. Another thread may have set the next step before there was a
+            # wakeup to signal, so the caller has to check the step again.
             ticket.wakeup = self._requests.wakeup()
         elif not left_s and ticket.queue.expire(ticket):
             raise self._timed_out()
@@ -230,6 +237,7 @@ class Update:
         if not is_first_attempt_in_queue:
             await self._back_off(current)
         if current.read is None:
+            # Only updates that have arrived before the read starts may use its result.
             arrivals = queue.arrivals
             current.started_s = self._requests.monotonic()
             current.read = await self._read()
@@ -254,7 +262,7 @@ class Update:
                 changed = self._change_draft(draft)
         finally:
             _changing.reset(token)
-        if queue.is_inherited:
+        if queue.is_inherited:  # The function has forked, and this is the child.
             self._queues.adopt(ticket)
         ticket.queue.changed(ticket, changed)
         return None
@@ -262,7 +270,7 @@ class Update:
     async def _back_off(self, current: Round) -> None:
         """Pause after a conflict. Raises `DeadlineExceeded` if no time is left for an attempt."""
         queue = self._ticket.queue
-        if current.draft is not None:
+        if current.draft is not None:  # The round's first update has already backed off.
             return
         if self._left() <= backoff.reserve_s(queue.attempt_s):
             raise self._timed_out()
@@ -298,8 +306,9 @@ class Update:
         self._deletes_nothing = value is DELETE and not found.exists
         if self._deletes_nothing and not has_expired_value(read):
             return None
-        # If the key is unchanged after a rejection, this read has confirmed the value. The node
-        # that writes may have missed an `expire`, or its clock may be ahead.
+        # Normally, the write must fail if the value has expired since this read. The writing node
+        # may, however, have missed an `expire`, or its clock may be ahead, so it could reject every
+        # attempt. Drop the check if a read after a rejection finds the key unchanged.
         context, baseline = split_context(found.context.data)
         is_confirmed = self._ticket.queue.conflicts and context == self._context_read
         self._context_read = context
@@ -326,6 +335,7 @@ class Update:
             replaced = () if draft.data is None else (draft.data,)
             return self._draft(value, draft, replaced, baseline)
         except Exception as error:
+            # The function saw a value that is not stored yet, so its error is raised only later.
             self._error = error
             return None
 
@@ -353,7 +363,7 @@ class Update:
     ) -> Draft:
         """Return the draft that stores ``value``. Without a new TTL, it keeps the expiry time."""
         if value is DELETE:
-            return Draft(None, 0, before.context)
+            return Draft(data=None, ttl_ms=0, context=before.context)
         data = self._target.encoded(value, replaced)
         self._value = self._decoded(data)
         change = None
@@ -363,6 +373,7 @@ class Update:
         draft = replace(before, data=data, change=change)
         has_new_ttl = self._ttl_ms or self._target.properties.ttl_ms
         if has_new_ttl:
+            # This special `expiry_seen` makes the put fail if the value has expired meanwhile.
             seen = IF_NOT_EXPIRED if draft.checks_expiry else None
             return replace(draft, ttl_ms=self._ttl_ms, expiry_seen=seen, expires_ms=None)
         return draft
@@ -385,10 +396,12 @@ class Update:
         except DynamoError as error:
             queue.failed(partial(copy, error), is_applied_maybe=error.outcome == "unknown")
         else:
-            # A caller must not get a context that covers later changes, which it has not seen.
+            # Only the update with the last change gets the new context. The others get the context
+            # of the read, because they must not replace later changes that they have not seen.
             queue.stored(done, lambda: replace(done, context=Context(draft.context)))
 
     def _put(self, draft: Draft, *, is_change: bool) -> Awaitable[Stored]:
+        """Send ``draft``. With ``is_change``, fail if the key was written since the read."""
         return self._target.write(
             self._target.key,
             draft.data,
@@ -422,7 +435,9 @@ class Update:
                     " call more time, or use a counter, a set or a map",
                     count=done.siblings_count,
                 )
-            merged = self._draft(value, unchanged_draft(found, read), self._replaced(read), None)
+            merged = self._draft(
+                value, unchanged_draft(found, read), self._replaced(read), baseline=None
+            )
             done = await self._put(merged, is_change=False)
             if done.siblings_count > 1:
                 await self._requests.pause(merge_backoff.take_pause_s())

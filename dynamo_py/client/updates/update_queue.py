@@ -200,6 +200,7 @@ class KeyQueue:
             ticket.has_changed = draft is not None
             current.members.append(ticket)
             if draft is not None:
+                # The round's first change chooses the waiting updates that may join it.
                 if current.draft is None and self._waiting and not ticket.is_solitary:
                     self._invite(ticket)
                 current.draft = draft
@@ -244,6 +245,7 @@ class KeyQueue:
                 self._close()
                 return
             self.conflicts = 0
+            # After a success, let rounds grow again. Conflicts and cancellations shrink them.
             self._members_max = min(2 * self._members_max, MEMBERS_MAX)
             self._end_round()
 
@@ -263,6 +265,7 @@ class KeyQueue:
             following = Round()
             following.backs_off = self.conflicts > 1  # One conflict is no sign of contention.
             if not following.backs_off:
+                # Retry immediately from the state in the rejection, which saves a read.
                 following.read, following.started_s = found, now_s
                 following.arrivals_before_read = arrivals_before_write
             self._end_round(following)
@@ -278,6 +281,7 @@ class KeyQueue:
                 for ticket in changers:
                     ticket.is_solitary = True
             else:
+                # The updates with a change get the error. The others run again in the next round.
                 current.members = [each for each in current.members if not each.has_changed]
                 for ticket in changers:
                     ticket.result = error()
@@ -299,6 +303,7 @@ class KeyQueue:
             return
         with self._table.lock:
             ticket.changing_since_s = math.inf
+            # An update whose function stalled has been moved to a private queue.
             if ticket.queue is not self:
                 return
             self._waiting.pop(ticket, None)
@@ -310,6 +315,7 @@ class KeyQueue:
             if self.round.sent_s is None:
                 self._pass_turn()
             else:
+                # This update was sending the round's write, so no member will learn its outcome.
                 self.failed(_interrupted, is_applied_maybe=True)
 
     def skip_stalled(self) -> None:
@@ -325,6 +331,7 @@ class KeyQueue:
         self._members_max = max(1, len(self.round.members) // 2)
 
     def _end_round(self, following: Round | None = None) -> None:
+        """Record the round's durations, and start the round ``following``, or a fresh one."""
         now_s = self._table.monotonic()
         self.attempt_s = now_s - self.round.started_s
         if self.round.sent_s is not None:

@@ -66,6 +66,7 @@ _BYTES = (bytes, bytearray, memoryview)
 
 
 def _only_bytes(value: Any) -> bytes:
+    """Encode a value for the raw codec. If it is not bytes, suggest a suitable codec."""
     if not isinstance(value, _BYTES):
         refuse_non_value(value)
         why = "" if _is_json_encodable(value) else _why_no_json(value)
@@ -139,6 +140,7 @@ _decode_start = json.JSONDecoder().raw_decode
 
 
 def _from_json(data: bytes) -> Any:
+    """Decode JSON. The usual case, UTF-8 without surrounding whitespace, takes a fast path."""
     try:
         text = data.decode()
         value, end = _decode_start(text)
@@ -254,6 +256,7 @@ def codec_from(given: str | ValueCodec[Any]) -> Codec:
     def recipe() -> tuple[object, ...]:
         return codec_from, (given,)
 
+    # Nothing is known about a custom codec's values, so only equal bytes count as the same.
     return Codec("custom", encode, decode, are_same=lambda first, second: False, recipe=recipe)
 
 
@@ -270,6 +273,7 @@ def value_of(data_type: str, state: TypeState) -> Any:
         return state.amount()
     if data_type == "set":
         return _members_of(state, "")
+    # The state lists all fields by their full paths. Rebuild the nested dicts from them.
     found: dict[str, Any] = {}
     for name, types in sorted(state.types.items()):  # Sorting puts each map before its fields.
         *maps, last = name.split(PATH_SEPARATOR)

@@ -43,6 +43,7 @@ class Library(NamedTuple):
 
 
 def _pydantic_check(constraints: Sequence[object], kind: type) -> Check:
+    """Return a function that makes pydantic check ``constraints`` on a value of class ``kind``."""
     import pydantic
 
     base = kind if kind in _SCALARS + _CONTAINERS else Any
@@ -59,6 +60,7 @@ def _pydantic_check(constraints: Sequence[object], kind: type) -> Check:
 
 
 def _msgspec_check(constraints: Sequence[object], kind: type) -> Check:
+    """Return a function that makes msgspec check ``constraints`` on a value of class ``kind``."""
     base = next((each for each in (*_SCALARS, *_CONTAINERS) if issubclass(kind, each)), kind)
     constrained = Annotated[base, *constraints]  # type: ignore[valid-type]
 
@@ -113,6 +115,11 @@ class _Checker:
         return not self._checks.keys().isdisjoint(shape.all_shapes())
 
     def check(self, shape: TypeShape, value: Any) -> None:
+        """Raise `BrokenConstraint` if ``value``, or any part of it, violates a constraint.
+
+        ``shape`` describes the value's type. Its ``options`` are the members of a union, and its
+        ``items`` are the type arguments of a container.
+        """
         if value is None or value is msgspec.UNSET or not self.is_needed(shape):
             return
         if shape in self._checks:

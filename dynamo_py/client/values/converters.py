@@ -4,6 +4,9 @@ msgspec converts structs, dataclasses, attrs classes and TypedDicts. pydantic is
 model that uses its types or validators, or for a value that such a model has written. The choice
 affects neither the constraints that apply (`constraints`) nor the data that is read
 (`stored_forms`).
+
+A value's *form* is the way in which a library stores bytes and durations. A *mark* at the end of
+the JSON records the form.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ class Converters:
     def __init__(self, model: Any) -> None:
         """Raises the library's error if the model is not supported."""
         self._model, self._shape = model, shape_of(model)
+        # A model cannot use pydantic unless the program has imported it.
         types = list(_types_in(model, set())) if "pydantic" in sys.modules else []
         self._form = Form.PYDANTIC if any(map(is_from_pydantic, types)) else Form.MSGSPEC
         if is_pydantic_1(model):
@@ -82,7 +86,8 @@ class Converters:
         kinds = set() if is_pydantic_1(model) else kinds_with_forms(self._shape)
         self._has_forms = bytes in kinds or timedelta in kinds
         self._warns_of_base64 = bytes in kinds and self._form is Form.PYDANTIC
-        # Both libraries read the durations of msgspec.
+        # Bytes always need a mark. Durations need one only in pydantic's form, because both
+        # libraries can read msgspec's.
         is_marked = bytes in kinds or (timedelta in kinds and self._form is Form.PYDANTIC)
         self.mark = self._form if is_marked else None
         """The form with which the model's values are marked, if they need a mark."""
@@ -112,6 +117,7 @@ class Converters:
         return value
 
     def _warn_once_of_base64(self, data: bytes, value: Any) -> None:
+        """Warn if an unmarked value would be read differently with its bytes taken as base64."""
         with suppress(Exception):  # The bytes are not base64, or a validator rejects them.
             if not are_alike(value, self.converter(Form.MSGSPEC).load(data)):
                 self._warns_of_base64 = False
@@ -128,6 +134,7 @@ def _pydantic_converter(model: Any, form: Form, *, writes_aliases: bool = True) 
 
 
 def _msgspec_converter(model: Any) -> Converter:
+    """Return msgspec's converter for ``model``. Raises `TypeError` for an unsupported class."""
     if isinstance(msgspec.inspect.type_info(model), msgspec.inspect.CustomType):
         raise TypeError(
             "pass the class of a pydantic model, dataclass, attrs class, msgspec struct or"
@@ -160,6 +167,7 @@ def _with_pydantic_rules(plain: Converter, model: Any) -> Converter:
     shapes = shape_of(model).all_shapes()
     is_computing = any(field.is_computed for shape in shapes for field, _ in shape.fields)
     dump = checked.dump if is_computing else plain.dump
+    # If a dataclass has a field with ``init=False``, pydantic only validates, and msgspec loads.
     classes = filter(dataclasses.is_dataclass, (shape.kind for shape in shapes))
     if all(field.init for kind in classes for field in dataclasses.fields(kind)):
         return Converter(dump, checked.load)
@@ -218,6 +226,7 @@ _MSGSPEC_FIELD = re.compile(r"Object (?:missing required|contains unknown) field
 
 def explain(error: Exception) -> tuple[str, str]:
     """Return the path of the field that an error is about, which may be empty, and the reason."""
+    # msgspec reports the path only in its message: "Expected `int` - at `$.address.zip`".
     parts = _MSGSPEC_ERROR.fullmatch(str(error))
     if parts is None or not isinstance(error, msgspec.MsgspecError):
         return _explain_pydantic(error)

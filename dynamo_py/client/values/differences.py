@@ -34,6 +34,7 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
         return path, "the model has no such field or key, or does not store it"
     if isinstance(written, set | frozenset) and written == read:
         return _difference_in_equal_sets(written, read, path)
+    # The parts are the fields or elements of a value. A scalar has None.
     before, after = _parts(written), _parts(read)
     if before is None or after is None:
         return None if _is_equivalent(written, read) else (path, _reason(written, read))
@@ -172,6 +173,7 @@ def fill_in_defaults(value: Any) -> None:
     if is_dataclass(value) and hasattr(value, "__dict__"):
         for name in parts.keys() - vars(value).keys():
             if parts[name] is getattr(type(value), name, _ABSENT):
+                # Unlike `setattr`, this also works for a frozen dataclass.
                 object.__setattr__(value, name, parts[name])
     for each in parts.values():
         if type(each) not in _PLAIN:
@@ -197,6 +199,7 @@ def unordered(document: Any) -> Any:
 
 
 def _reason(written: Any, read: Any) -> str:
+    """Explain why ``written`` would be read back as the different value ``read``."""
     if hasattr(written, "get_secret_value"):
         return (
             "pydantic would store asterisks instead of the secret. Add a field_serializer that"

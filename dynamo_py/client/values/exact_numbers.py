@@ -52,6 +52,8 @@ def load_exact_decimals(
     stored = parse_exactly(data)
     if not any(map(_rounded, _leaves(stored))):
         return value
+    # The model's own output shows which numbers became decimals: pydantic writes those as strings,
+    # and floats as numbers.
     read = parse_exactly(dump(value))
     decimals = _decimals_in(read)
     floats = _count_floats(read)
@@ -60,6 +62,7 @@ def load_exact_decimals(
         """Return the numbers that the model also accepts as strings, without keeping the string."""
         # The rounded text is used because the exact number may violate a constraint of its field.
         texts = {id(each): str(_rounded(each)) for each in numbers}
+        # If quoting the numbers changes the count of floats, one of them is not a `Decimal`.
         with suppress(Exception):  # A validator may raise anything.
             if _count_floats(parse_exactly(dump(load(_quoted(stored, texts))))) == floats:
                 return numbers

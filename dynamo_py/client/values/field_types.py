@@ -23,6 +23,7 @@ def declared_types(model: object, index: object) -> tuple[type | None, ...]:
 
 @lru_cache(maxsize=1024)
 def _declared_types(model: TypeShape, index: str) -> tuple[type | None, ...]:
+    """Implement `declared_types`. A name such as ``a.b`` may be one field or a nested path."""
     found: list[type | None] = []
     for field in fields_of(index):
         paths = ((field,), *paths_of(field))

@@ -3,6 +3,10 @@
 Every write decodes its own result and compares it with the instance. This one check rejects values
 of the wrong type, invalid mutations, and anything that the library would drop or mask, such as the
 fields of a subclass or a pydantic secret.
+
+A value's *form* is the way in which a library stores bytes and durations, and a *mark* at the end
+of the JSON records it (see `stored_forms`). An *unknown* field is a stored field that the model
+does not declare.
 """
 
 from __future__ import annotations
@@ -45,6 +49,7 @@ def model_codec(model: object) -> Codec:
 
 
 def _new_codec(model: object) -> Codec:
+    """Build the codec for ``model``, without the cache."""
     typed, recipe = _Model(model), partial(model_recipe, model_codec, model)
     return Codec(
         "json",
@@ -80,6 +85,7 @@ class _Model:
         self._aliases = shape.aliases()
         has_sets = any(each.is_a(AbstractSet) for each in shape.all_shapes())
         self._sort_sets = partial(with_sorted_sets, [shape]) if has_sets else None
+        # Whether any dataclass in the model has a default, which `_complete` has to fill in.
         self._has_class_defaults = any(
             field.default is not MISSING
             for each in shape.all_shapes()
@@ -111,8 +117,9 @@ class _Model:
         try:
             read = load(dump(value))
             difference = first_difference(value, read)
+            # Store the instance that was read back, so that indexes see the same values as readers.
             # The caller's instance may hold an outdated cached computed field, or an int in place
-            # of a `Decimal`. Indexes must see the same values as readers.
+            # of a `Decimal`.
             data = dump(self._complete(read))
         except Exception as error:
             raise self._rejection(value, *explain(error)) from error
@@ -129,9 +136,10 @@ class _Model:
         )
 
     def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
-        """See `Codec.keep_unknown`."""
+        """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added."""
         form_of = self._converters.form_of
         own = self.mark
+        # If the siblings differ in form, only those with unknown fields determine the result's.
         if len(set(map(form_of, replaced))) > 1:
             replaced = list(filter(self._has_unknown_fields, replaced))
         form = merged_form(map(form_of, replaced)) or own
@@ -142,10 +150,12 @@ class _Model:
         try:
             converted = with_mark(self._checked(self.decode(data), converter), form)
         except InvalidRequest:
+            # The value cannot be converted, which matters only if there are unknown fields.
             if self._with_unknown_fields(data, replaced, own) == data:
                 return data
             raise
         kept = self._with_unknown_fields(converted, replaced, form)
+        # If no unknown field was added, use the model's own form after all.
         return data if kept == converted else kept
 
     def _has_unknown_fields(self, stored: bytes) -> bool:
@@ -157,7 +167,7 @@ class _Model:
     def _with_unknown_fields(
         self, data: bytes, replaced: Sequence[bytes], form: Form | None
     ) -> bytes:
-        """``data`` has ``form`` and its mark, and so has the result."""
+        """Add the unknown fields of ``replaced`` to ``data``, which has and keeps ``form``."""
         dump, load = self._converters.converter(form)
 
         def are_read_alike(first: bytes, second: bytes) -> bool:
@@ -181,6 +191,7 @@ class _Model:
             return None
 
     def are_same(self, first: Any, second: Any) -> bool:
+        """Return whether two decoded siblings hold the same data, whatever their ``==`` says."""
         if not are_alike(first, second):
             return False
         first, second = self._complete(first), self._complete(second)

@@ -67,6 +67,7 @@ def prepare_classes(model: object) -> None:
         if "__msgspec_cache__" in vars(kind):
             with suppress(AttributeError):  # Another thread may have been faster.
                 del kind.__msgspec_cache__
+        # pydantic has already resolved the annotations of its own classes.
         is_compiled = hasattr(kind, "__pydantic_validator__") or is_pydantic_1(kind)
         if kind.__module__ == "__main__" and not is_compiled:
             _resolve_annotations(kind)
@@ -88,6 +89,7 @@ def _classes_in(model: object) -> list[Any]:
 
 
 def _resolve_annotations(kind: Any) -> None:
+    """Replace the string annotations of a class by the types that they name, if all resolve."""
     own, resolved = inspect.get_annotations(kind), annotations_of(kind)
     if not own.keys() <= resolved.keys() or all(own[name] == resolved[name] for name in own):
         return
@@ -97,7 +99,11 @@ def _resolve_annotations(kind: Any) -> None:
 
 
 def model_recipe(build: Callable[[Any], Any], model: object) -> tuple[object, ...]:
-    """Return the result of ``__reduce__`` for an object that ``build(model)`` creates."""
+    """Return the result of ``__reduce__`` for an object that ``build(model)`` creates.
+
+    cloudpickle cannot copy a msgspec struct that a script defines. A model with such a struct is
+    pickled here, both by name and by value, and the receiver uses whichever works.
+    """
     module = next((sys.modules[name] for name in _PICKLERS if name in sys.modules), None)
     if module is None or not any(map(_is_script_struct, _classes_in(model))):
         return build, (model,)
@@ -113,7 +119,7 @@ def model_recipe(build: Callable[[Any], Any], model: object) -> tuple[object, ..
     try:
         by_name = pickle.dumps(model)
     except (pickle.PicklingError, AttributeError):
-        by_name = b""
+        by_name = b""  # Loading this fails, so the receiver uses ``by_value``.
     return _build_from_pickles, (build, by_name, by_value.getvalue())
 
 
@@ -144,6 +150,7 @@ def _struct_recipe(kind: Any) -> tuple[object, ...]:
     }
     config = kind.__struct_config__
     options = {name: getattr(config, name) for name in _STRUCT_OPTIONS}
+    # msgspec does not record this option, but keyword-only fields are missing from the positions.
     options["kw_only"] = not fields.keys() <= set(kind.__match_args__)
     attributes = {
         name: each
@@ -153,6 +160,7 @@ def _struct_recipe(kind: Any) -> tuple[object, ...]:
     }
     bases = vars(kind).get("__orig_bases__", kind.__bases__)
     arguments = kind.__name__, bases, options, fields, attributes
+    # pickle sets the attributes in the last item after it has created the class.
     return _new_struct, arguments, (None, {"__annotations__": annotations})
 
 
@@ -173,6 +181,7 @@ def _new_struct(
     fields: dict[str, dict[str, Any]],
     attributes: dict[str, Any],
 ) -> type:
+    """Create a msgspec struct class from the description that `_struct_recipe` has pickled."""
     body = attributes | {field: msgspec.field(**each) for field, each in fields.items()}
     body["__annotations__"] = dict.fromkeys(fields, Any)
     return types.new_class(name, bases, options, lambda namespace: namespace.update(body))

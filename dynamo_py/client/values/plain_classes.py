@@ -1,6 +1,8 @@
 """Makes pydantic read and write plain dataclasses and TypedDicts in msgspec's form.
 
 See `stored_forms` for the differences between the forms.
+
+A *core schema* is the nested dict in which pydantic describes how to validate and serialize a type.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ def _accept_names(fields: list[Any]) -> None:
     If an alias is the name of another field, it would read that field's value. Such a class uses
     only its names.
     """
+    # pydantic reads a field from any of several paths. Each path is a list of keys.
     paths = {f["name"]: _paths_of(f.get("validation_alias") or f["name"]) for f in fields}
     aliases = {path[0] for name in paths for path in paths[name] if path[0] != name}
     has_clash = not aliases.isdisjoint(paths)
@@ -82,6 +85,7 @@ def _paths_of(alias: Any) -> list[Any]:
 
 
 def _in_msgspec_form(schema: Any) -> Any:
+    """Adapt the core schema of bytes or of a duration, so that it is stored as msgspec does."""
     from pydantic_core import core_schema
 
     kind = bytes if schema["type"] == "bytes" else timedelta

@@ -2,6 +2,10 @@
 
 pydantic's options for output apply to a whole value. This module applies them to single fields, so
 that one field never changes how the others are stored.
+
+A *core schema* is the nested dict in which pydantic describes a type. A class is *closed* if it
+forbids or keeps extra fields, instead of ignoring them. An alias is *unreadable* if the model
+writes a field under it, but does not read the field from it.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ def dump_and_load(
     from pydantic_core import SchemaSerializer, SchemaValidator
 
     adapter = pydantic.TypeAdapter(model)
-    # This comes first, because it completes a model that has forward references.
+    # Access the validator before the schema, because that resolves forward references.
     validate, serializer = adapter.validator.validate_json, adapter.serializer
     schemas = list(_schemas_in(adapter.core_schema))
     if form is Form.MSGSPEC:
@@ -75,6 +79,7 @@ def _dump_of(to_json: Callable[..., bytes], schemas: list[_Schema]) -> Callable[
     # The usual output has a `Json` field in parsed form. Round-trip output has no computed fields.
     if not closed and all(each.get("type") != "json" for each in schemas):
         return dump
+    # Round-trip output is needed. Add the computed fields of the classes that can ignore them.
     others = (each for each in schemas if all(each is not other for other in closed))
     computed = {name for each in others for name in _computed_names(each)}
     if computed:

@@ -45,6 +45,7 @@ def reason_and_advice(
     path, part = _refused_part(value, can_encode)
     if isinstance(part, str | dict | list | tuple):
         return ""
+    # If the codec takes a time with a zone, the missing zone must be the cause.
     if isinstance(part, datetime) and can_encode(datetime.fromtimestamp(0, UTC)):
         return f"{path} has no time zone: use datetime.now(UTC), or {path}.astimezone()"
     options = []
@@ -82,7 +83,7 @@ def _conversion(path: str, part: Any) -> str:
         return f"dataclasses.asdict({path})"
     if isinstance(part, Enum):
         return f"{path}.value"
-    if hasattr(kind, "item") and getattr(part, "ndim", None) == 0:
+    if hasattr(kind, "item") and getattr(part, "ndim", None) == 0:  # A NumPy scalar.
         return f"{path}.item()"
     if kind.__module__.partition(".")[0] in _STRING_MODULES:
         return f"str({path})"

@@ -19,6 +19,7 @@ def with_sorted_sets(shapes: Sequence[TypeShape], document: Any) -> Any:
         return {
             name: with_sorted_sets(_of_field(kinds, name), each) for name, each in document.items()
         }
+    # Collect the types that this JSON array may stand for. It is sorted only if all are sets.
     arrays = [kind for kind in kinds if any(map(kind.is_a, (AbstractSet, list, tuple)))]
     arrays += [kind for kind in kinds if kind.items and not (kind in arrays or kind.is_a(Mapping))]
     elements = [

@@ -100,7 +100,7 @@ class TypeShape:
         """Return whether ``value`` has this type's class. Its content is not checked."""
         if self.kind is None:
             return any(each.holds(value) for each in self.options)
-        if self.metadata:
+        if self.metadata:  # The values of a `Literal`.
             return value in self.metadata
         runtime_class = dict if is_typed_dict(self.kind) else self.kind
         if runtime_class in type(value).__mro__:
@@ -132,7 +132,11 @@ def _cached_shape(model: object) -> TypeShape:
 
 
 def _shape(annotation: Any, named: list[tuple[object, TypeShape]]) -> TypeShape:
-    """``named`` has the shapes of the classes and aliases so far, which may refer to themselves."""
+    """Build the shape of a type annotation.
+
+    ``named`` collects the shapes of the classes and aliases that have been started. A type that
+    refers to itself gets its unfinished shape from there, which ends the recursion.
+    """
     shape = TypeShape()
     arguments = get_args(annotation)
     origin = get_origin(annotation) or annotation
@@ -245,15 +249,16 @@ def fields_of_class(kind: Any) -> tuple[Field, ...] | None:
     if is_pydantic_1(kind):
         described = kind.__fields__.items()
         return tuple(Field(name, each.alias, each.outer_type_) for name, each in described)
-    if hasattr(kind, "__pydantic_generic_metadata__"):
+    if hasattr(kind, "__pydantic_generic_metadata__"):  # A model of pydantic 2.
         # Only pydantic can resolve a reference to a local class.
         described = kind.model_fields.items()
         own = (Field(name, _stored_name(name, [each]), each.annotation) for name, each in described)
         return (*own, *_computed_fields(kind))
-    if hasattr(kind, "__struct_fields__"):
+    if hasattr(kind, "__struct_fields__"):  # A msgspec struct.
         hints = annotations_of(kind)
         names = zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True)
         return tuple(Field(name, stored, hints.get(name, Any)) for name, stored in names)
+    # The default of each field matters because it may be a `pydantic.Field` with an alias.
     defaults: dict[str, object]
     if dataclasses.is_dataclass(kind):
         known = getattr(kind, "__pydantic_fields__", {})
@@ -281,7 +286,10 @@ def _metadata(annotation: Any) -> tuple[object, ...]:
 
 
 def _stored_name(name: str, options: list[Any]) -> str:
-    """Return the name in JSON of a field whose ``options`` may include a `pydantic.Field`."""
+    """Return the name in JSON of a field whose ``options`` may include a `pydantic.Field`.
+
+    The result is "" if the field may be excluded. An alias counts only if the model also reads it.
+    """
     for each in options:
         if is_from_pydantic(each) and hasattr(each, "serialization_alias"):
             if each.exclude or getattr(each, "exclude_if", None):
@@ -300,6 +308,8 @@ def is_readable_alias(written: str, read: object) -> bool:
 
 def pydantic_decorators(kind: Any) -> dict[str, Any]:
     """Return pydantic's descriptions of the validators, serializers and computed fields."""
+    # A decorator stays a proxy object in the class until pydantic processes the class. After that,
+    # it is listed in ``__pydantic_decorators__``.
     attributes = {name: each for base in kind.__mro__[::-1] for name, each in vars(base).items()}
     found = {
         name: each.decorator_info
@@ -322,9 +332,11 @@ def _extra_setting(kind: Any) -> object:
 
 
 def _computed_fields(kind: Any) -> Iterator[Field]:
+    """Yield the properties of a class that are decorated with `pydantic.computed_field`."""
     for name, each in pydantic_decorators(kind).items():
         if hasattr(each, "wrapped_property"):
-            # Such a class would reject the stored field, or read it as an extra field.
+            # A class that forbids extra fields would reject a stored computed field, and a class
+            # that allows them would read it as an extra field.
             is_stored = _extra_setting(kind) not in ("forbid", "allow")
             stored = (each.alias or name) if is_stored else ""
             yield Field(name, stored, _result_type(each), is_computed=True)

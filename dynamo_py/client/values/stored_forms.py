@@ -59,7 +59,11 @@ def keep_mark(data: bytes, replaced: Sequence[bytes]) -> bytes:
 
 
 def kinds_with_forms(model: TypeShape) -> set[type | None]:
-    """Return the classes in a model whose form a new field in a plain class could change."""
+    """Return the classes in a model whose stored form depends on the library that converts it.
+
+    That library changes if a plain dataclass or TypedDict gets a field with a pydantic type. The
+    content of pydantic's own classes, and explicitly encoded bytes, always have the same form.
+    """
     found = [model]
     for shape in found:  # The list grows during the loop.
         is_encoded = any(hasattr(each, "encoder") for each in shape.metadata)  # `Base64Bytes`.

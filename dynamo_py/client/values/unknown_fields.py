@@ -4,6 +4,9 @@ During a rolling deployment, old code updates values that new code has written. 
 every such update would delete the fields that the new code has added.
 
 A field is *unknown* if it disappears when the stored JSON is converted to the model and back.
+
+Throughout this module, ``old`` is a part of the stored JSON, ``known`` is that part after the
+conversion, and ``new`` is a part of the JSON that the update writes.
 """
 
 from __future__ import annotations
@@ -82,6 +85,7 @@ class _Order:
         if not self._checks_left or known.keys() != new.keys():
             return False
         self._checks_left -= 1
+        # ``known`` is a part of `document`. Swap ``new`` in, encode the whole, and undo the swap.
         original = known.copy()
         known.update(new)
         mixed = _format(self.document)
@@ -89,6 +93,7 @@ class _Order:
         return self._is_read_alike(mixed)
 
     def _matches(self, known: Any, new: Any) -> bool:
+        """Return whether two parts are equal, apart from the fields that differ on every read."""
         if isinstance(known, dict) and isinstance(new, dict) and known.keys() == new.keys():
             return all(
                 (id(known), name) in self._generated or self._matches(value, new[name])
@@ -125,8 +130,10 @@ class _Order:
         if not self._checks_left:
             return False
         self._checks_left -= 1
+        # ``known`` is a part of `document`, so it is changed only while that is encoded.
         original = known[:]
-        # A nested object may need its generated fields, and a nested set must be replaced whole.
+        # Try both a shallow and a deep merge. A nested set must be replaced whole, whereas a nested
+        # object may need the fields that the model has generated.
         for merge in (operator.or_, _merged):
             for i in indexes:
                 known[i] = merge(known[i], old[i])
@@ -160,6 +167,7 @@ def with_unknown_fields(
     instance from two documents. ``aliases`` has the Python name for each alias in the model.
     """
     rewrite = partial(_rewritten, round_trip)
+    # A value that the conversion leaves unchanged has no unknown fields.
     pairs = [(old, known) for old in reversed(replaced) if (known := rewrite(old)) != old]
     if not pairs:
         return data
@@ -293,6 +301,7 @@ class _Matching:
     def _pair_elements(
         self, old: list[Any], known: list[Any], new: list[Any], *, has_moved: bool
     ) -> None:
+        """Match the equal elements of two lists. The others count as departed or as arrived."""
         unmatched: defaultdict[bytes, deque[Any]] = defaultdict(deque)
         for element in new:
             unmatched[_format(element)].append(element)
@@ -345,6 +354,7 @@ class _Matching:
         with_unknown = [(old, known) for old, known in sources if old.keys() - known.keys()]
         if not with_unknown:
             return
+        # An object with unknown fields now appears under another name. Its fields do not follow.
         results = {_format(new) for _, _, new in self._changed}
         for old, known in with_unknown:
             if _format(known) in results:
