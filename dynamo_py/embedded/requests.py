@@ -131,6 +131,7 @@ class EmbeddedRequests:
         await GetWindow(gets, self._start_gets, AwaitedReply).run(in_parallel)
 
     def _start_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
+        """Start the gets of ``keys`` as one batch, and report each reply to ``window``."""
         quorum = window.gets.quorum
         timeout_s = window.gets.left()
         ring = self.ring_digest
@@ -141,7 +142,8 @@ class EmbeddedRequests:
             if is_usable and not (self.writes.unsettled and self.writes.must_settle_before(get)):
                 ready.append((get, partial(window.on_reply, key)))
             else:
-                # `ask` raises the right error, or first settles the key's earlier puts.
+                # Leave this get to `ask`. It raises the error for a closed or forked store, or
+                # first resolves the key's earlier puts whose outcome is unknown.
                 window.split_off(key, partial(self.ask, get, timeout_s=timeout_s))
         self._node.requests.start_gets(ready, timeout_s=timeout_s)
 

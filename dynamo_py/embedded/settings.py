@@ -75,7 +75,8 @@ def shared_config(
         )
     paths = {"data_dir": config.data_dir, "security.directory": config.security.directory}
     config = with_values(config, {n: os.path.realpath(path) for n, path in paths.items() if path})
-    # The default name depends on the path, which may differ between the processes.
+    # `given` lists the settings that the user has chosen. Remove a default name from it, because
+    # that name depends on the path, which may differ between the processes.
     given = {n: origin for n, origin in config.given.items() if n != "name" or n in fields}
     return msgspec.structs.replace(config, given=given)
 

@@ -45,6 +45,7 @@ class NodeThread:
         self._starting = trio.CancelScope()
         self._ending = trio.Event()
         self._arrived, self._arriving = trio.open_memory_channel[socket.socket](math.inf)
+        # Other threads need the new event loop's token to call into it, so wait for that.
         tokens: _Tokens = SimpleQueue()
         self._thread = threading.Thread(
             target=self._run, args=(tokens,), name="dynamo_py node", daemon=True
@@ -93,6 +94,7 @@ class NodeThread:
             raise self._failure
 
     def _run(self, tokens: _Tokens) -> None:
+        """Run the node's event loop, and pass a failure to the threads that await its start."""
         try:
             trio.run(self._main, tokens, clock=RealTrioClock())
         except BaseException as error:  # noqa: ASYNC103 - after the end of trio
@@ -101,6 +103,7 @@ class NodeThread:
         self._started.put(self._failure or WrongState("the node was closed while it started"))
 
     async def _main(self, tokens: _Tokens) -> None:
+        """Open the node, and serve this process's connections until `close` is called."""
         event_loop().delay_idle_trio(TRIO_DELAY_S)
         tokens.put(trio.lowlevel.current_trio_token())
         with self._starting:

@@ -31,7 +31,9 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
     directory = Path(data_directory(str(directory))).absolute()
     if not directory.is_dir():
         raise WrongState(f"there is no directory {directory}. {_CREATE}")
-    has_tables = os.path.exists(directory / DATABASE_FILE)  # A new node creates them second.
+    # A new node writes its identity before its tables. Checking in the opposite order keeps a node
+    # that is just starting from looking as if it had lost its identity.
+    has_tables = os.path.exists(directory / DATABASE_FILE)
     identity = read_identity(directory)
     if identity is None and has_tables:
         refuse_lost_identity(directory)

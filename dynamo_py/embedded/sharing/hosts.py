@@ -125,6 +125,7 @@ class OwnerProcess:
         self._ours.setblocking(False)
 
     def _read(self) -> None:
+        """Collect the subprocess's output without blocking, and note when that output has ended."""
         with suppress(BlockingIOError):
             try:
                 while data := self._ours.recv(4096):
@@ -147,11 +148,13 @@ class OwnerProcess:
 
     def stop(self) -> Exception | None:
         """See `NodeHost.stop`."""
+        # Any byte tells the subprocess to stop. It may have exited already.
         with suppress(ConnectionError):
             self._ours.send(b".")
         status = self._process.wait()
         self._read()
         self._ours.close()
+        # `main` reports a failure as the name of the error's class, a space and the message.
         kind, _, message = self._output.lstrip(_SERVING).decode(errors="replace").partition(" ")
         if kind == StorageError.__name__:
             return StorageError(message)
