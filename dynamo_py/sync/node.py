@@ -176,7 +176,7 @@ def shared_requests(directory: SharedDirectory) -> ThreadedRequests:
                 requests.connect(CONNECT_S)
                 break
             except DynamoError as error:
-                directory.check_opening(error)
+                directory.check_opening(error)  # Raises an error unless a retry may help.
             requests.run(requests.pause(PAUSE_S))
         directory.check_opened(requests.cluster)
         on_failure.pop_all()
