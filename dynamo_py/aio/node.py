@@ -166,6 +166,7 @@ async def _open_shared(directory: SharedDirectory, codec: str | ValueCodec | Non
                 await requests.connect()
                 break
             except DynamoError as error:
+                # This raises an error unless it is worth trying again.
                 directory.check_opening(error)
             await asyncio.sleep(PAUSE_S)
         directory.check_opened(requests.cluster)
