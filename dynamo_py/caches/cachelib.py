@@ -61,6 +61,7 @@ class DynamoPyCache(BaseCache):
             return
         super().__init__(default_timeout)  # type: ignore[arg-type, unused-ignore]
         self.ignore_delete_many_errors = ignore_delete_many_errors
+        # The lambdas look the serializer up on each call, so that a user can replace it later.
         self._entries = CacheEntries(
             location_of(nodes, url),
             bucket,

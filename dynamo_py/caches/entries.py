@@ -8,6 +8,9 @@ counter on the first addition.
 A value is replaced with a single write, so readers never see the key as missing in between. A node
 rejects a write that would replace a counter if other clients have added to the counter since it was
 read. The call then reads the key again and retries.
+
+A `HeldValue`, named ``held`` below, is the state of a key as it was read before a write. Its
+``winner`` is the sibling that readers get, or None if the key has no value.
 """
 
 from __future__ import annotations
@@ -164,7 +167,9 @@ class CacheEntries:
             winner = found.winner
             if len(found.record.siblings) < 2 or winner is None:
                 return True
-            return _covers(done, winner)  # Another client has written concurrently.
+            # Another client has written concurrently. This call has succeeded only if its own
+            # value is the one that readers get.
+            return _covers(done, winner)
 
         return self._replace(key, add)
 
@@ -184,11 +189,12 @@ class CacheEntries:
             if winner is None and must_exist:
                 raise KeyError(key)
             left_s = ttl if winner is None else held.ttl_of(winner)
-            # This timestamp lets a `set` or `touch` since the read override that TTL.
+            # The node gets the time of the last expiry change that was read. If a `set` or `touch`
+            # has changed the expiry since, the node keeps that instead of ``left_s``.
             seen = held.record.expiry_timestamp()
             if winner is not None and not held.is_counter:
-                # With only a TTL, the rewrite would delay the expiry, or undo it. Without the
-                # condition, it would undo a `set` or `delete` since the read.
+                # A plain value has to be rewritten. Keep its exact expiry time, because a TTL would
+                # delay it. The condition keeps the write from undoing a `set` or `delete`.
                 expires_ms = winner.expires_ms or None
                 kept = {"expires_ms": expires_ms, "expiry_seen": seen, "if_unchanged": True}
                 value = self._value_in(held, winner)
@@ -197,6 +203,7 @@ class CacheEntries:
                     with _not_repeated(key):
                         self._put(key, held, total, left_s, **kept)
                     return total
+                # Convert the plain integer to a counter, and add to it below.
                 self._write(key, held, held.as_counter(value), left_s, **kept)
             # Pass the remaining TTL. If the counter has expired since the read, the new counter
             # then gets an expiry time too.
@@ -220,6 +227,7 @@ class CacheEntries:
         try:
             return self._bucket.expire(key, bucket_ttl_s if ttl is None else ttl)
         except (WrongState, ProtocolError):
+            # The nodes are too old for `expire`.
             return self._rewrite(key, ttl)
 
     def _rewrite(self, key: str, ttl: float | None) -> bool:
@@ -236,6 +244,7 @@ class CacheEntries:
             return True
 
         try:
+            # `END` asks the node to write the current value again, with a new expiry time.
             self._send(key, b"", ttl, None, data_type=END)
         except (WrongState, InvalidRequest):
             # The key is missing, or the node runs a release before 0.3, which cannot rewrite a
@@ -272,8 +281,9 @@ class CacheEntries:
         keys = self._bucket.scan()
         while batch := list(islice(keys, CLEAR_BATCH_KEYS)):
             self._bucket.delete_many(batch)
-        # A scan skips expired values, which a concurrent `touch` may extend. Deleting them needs a
-        # majority of replicas, and nodes of release 0.2 or later.
+        # A scan skips expired values, which a concurrent `touch` may revive, so delete them too.
+        # That needs a majority of replicas, and nodes of release 0.2 or later. Without them the
+        # call still succeeds, except that a bucket with ``w="everywhere"`` reports a missed quorum.
         name = self._bucket.name
         is_everywhere = self._low_level.requests.properties_of(name).w == EVERYWHERE
         ignored = (WrongState,) if is_everywhere else (QuorumNotMet, WrongState)
@@ -305,6 +315,7 @@ class CacheEntries:
                     self._low_level.pause(pause_s)
                 started_s = requests.monotonic()
                 before, held = held, self._held(key)
+                # Give up if writes are rejected although the key does not change.
                 if held.record != before.record:
                     unchanged_left = None
                 elif unchanged_left is None:

@@ -33,7 +33,8 @@ def location_of(nodes: Nodes | None, url: str | None) -> Nodes:
     if url := _url_of_environment():
         return url
     listed = separated(os.environ.get("DYN_NODES", ""))
-    if listed and _LOCAL_NODE not in listed:  # Following it would move an existing cache.
+    # Using ``DYN_NODES`` would move an existing cache to another cluster, so only warn.
+    if listed and _LOCAL_NODE not in listed:
         warnings.warn(
             f"this cache ignores DYN_NODES and uses {_LOCAL_NODE}: pass url, or set DYN_URL",
             stacklevel=3,
@@ -72,6 +73,7 @@ def store_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> 
 
 
 def _url_or_addresses(nodes: str | Iterable[str]) -> str | tuple[str, ...]:
+    """Return the one URL in ``nodes``, or otherwise the addresses that it lists."""
     texts = [nodes] if isinstance(nodes, str) else list(map(str, nodes))
     if any(map(is_url, texts)):
         if len(texts) > 1:
