@@ -1,4 +1,9 @@
-"""Implements Celery's interface for result backends with `TaskResults` and `ChordTracker`."""
+"""Implements Celery's interface for result backends with `TaskResults` and `ChordTracker`.
+
+In Celery, a *chord* is a group of tasks, its *header*, and a *callback* that gets their results
+once all have returned. Here, a *part* is the stored result of one such task, and the *shape* is the
+order and nesting of the header.
+"""
 
 from __future__ import annotations
 
@@ -175,6 +180,7 @@ class ResultBackend(KeyValueStoreBackend):
 
         The claim comes as late as possible, because the callback is lost if its claimant dies.
         """
+        # Only the worker whose claim succeeds may send the callback, or report its failure.
         claim = partial(chord.claim, uuid(), callback.id)
         task_ids = None
         try:
@@ -222,13 +228,15 @@ class ResultBackend(KeyValueStoreBackend):
                 return [nested(member) for member in result.results]
             if result.id in values:
                 return values[result.id]
+            # The chord has no copy of this result, so read it from the task itself.
             with allow_join_result():
                 return result.get(timeout=self.app.conf.result_chord_join_timeout)
 
         [shape] = self._parts(chord, [chord.key_of("shape")])
         members = result_from_tuple(self.decode(shape), self.app).results
         is_flat = not any(isinstance(member, GroupResult) for member in members)
-        if is_flat and {member.id for member in members} != values.keys():  # See `add_to_chord`.
+        # If `add_to_chord` has added tasks, the saved header no longer lists all results.
+        if is_flat and {member.id for member in members} != values.keys():
             return list(values.values())
         return [nested(member) for member in members]
 
@@ -237,6 +245,7 @@ class ResultBackend(KeyValueStoreBackend):
         parts = dict(zip(keys, self.mget(keys), strict=True))
         polls_left = ceil((self.app.conf.result_chord_join_timeout or JOIN_S) / JOIN_POLL_S)
         while missing := [key for key in keys if parts[key] is None]:
+            # A worker that has claimed the callback deletes the results, so stop waiting then.
             if polls_left <= 0 or chord.is_claimed():
                 raise ChordError(
                     f"{len(missing)} results of the chord have expired, or were not"
@@ -266,6 +275,7 @@ def _chord_error(message: str, cause: BaseException) -> Exception:
 
 
 def _checked_url(url: str | None) -> str:
+    """Return the store's URL, by default ``DYN_URL``. Raises `ImproperlyConfigured` if invalid."""
     origin = "result_backend"
     if url is None or url == "dynamo://":
         url, origin = os.environ.get("DYN_URL", ""), "DYN_URL"
@@ -284,6 +294,7 @@ def _checked_url(url: str | None) -> str:
 
 
 def _unpickled(url: str, is_complete: bool) -> ResultBackend:
+    """Return an unpickled result's backend. ``is_complete`` means that no secret was masked."""
     backend = current_app.backend
     if isinstance(backend, ResultBackend) and backend.as_uri() == url:
         return backend

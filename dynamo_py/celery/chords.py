@@ -140,6 +140,7 @@ class ChordTracker:
 
     def task_ids(self, summary: ChordSummary) -> list[str] | None:
         """Return the IDs in the header's order, or None if some have expired or been deleted."""
+        # Sort by position in the header. On a tie, tasks from ``add_to_chord`` come last.
         order: list[tuple[float, bool, str]] = []
         for shard in self._all_shards(summary).values():
             for task_id, position in shard.returned.items():
@@ -163,6 +164,7 @@ class ChordTracker:
         self._shards.delete_many(list(self._all_shards(summary)))
 
     def _all_shards(self, summary: ChordSummary) -> dict[str, _Shard]:
+        """Read all shards of this run by key, one level of the tree at a time."""
         shards: dict[str, _Shard] = {}
         keys = list(map(self.key_of, summary.counts))
         while keys:
@@ -199,6 +201,7 @@ class ChordTracker:
 
             return self._shards.update(key, counted, ttl=self._ttl_s).value.totals
 
+        # The hash of the ID chooses a top-level shard, and its remaining digits choose children.
         digits, number = divmod(crc32(task_id.encode()), SHARDS_COUNT)
         totals = record_under(self.key_of(str(number)), digits)
         return self._change(lambda summary: _with_totals(summary, str(number), totals), self._ttl_s)
@@ -206,6 +209,8 @@ class ChordTracker:
     def _change(
         self, change: Callable[[ChordSummary], ChordSummary], ttl_s: float | None
     ) -> ChordSummary:
+        """Apply ``change`` to the summary unless this run is over, and return the summary."""
+
         def unless_claimed(summary: ChordSummary | None) -> ChordSummary | Unchanged:
             summary = summary or ChordSummary(run=self._run)
             return UNCHANGED if self._is_over(summary) else change(summary)

@@ -66,6 +66,7 @@ class TaskResults:
             payload = b""
         value = msgspec.json.encode(header) + b"\n" + payload
         self._bucket.put(key, value, context=found, ttl=ttl_s)
+        # Delete the pieces of the values that were just replaced.
         self._bucket.delete_many(_piece_keys(key, found))
 
     def delete(self, keys: Sequence[str]) -> None:
@@ -86,6 +87,7 @@ class TaskResults:
         return fetched
 
     def _payload(self, key: str, found: Fetched[bytes]) -> bytes | None:
+        """Return the preferred sibling's payload, with its pieces joined, or None if missing."""
         if not (entries := _entries(found)):
             return None
         header, payload = max(entries, key=lambda entry: _RANKS.get(entry[0].state, 0))
