@@ -109,6 +109,7 @@ def _nested(kind: Any) -> _Convert:
 
 
 def _dict_of(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Build a dict from the entries of a map. Raises `ValueError` instead of losing an entry."""
     found = {}
     for key, item in pairs:
         if isinstance(key, dict | list):
@@ -120,6 +121,7 @@ def _dict_of(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def _extension(kind: Any) -> _Convert:
+    """Return the function for the scalars of an extension type that is registered with Arrow."""
     name = kind.extension_name
     if name == "arrow.fixed_shape_tensor":
         return lambda scalar: _python_value(scalar.to_numpy())
@@ -156,6 +158,7 @@ def _calendar_interval(scalar: Any) -> dict[str, int]:
 
 
 def _in_microseconds(kind: Any) -> _Convert:
+    """Return the function for a type with nanoseconds. It rejects a value that needs them."""
     if types.is_timestamp(kind):
         coarse = pyarrow.timestamp("us", kind.tz)
     else:
@@ -218,12 +221,13 @@ def _python_key(name: Any) -> Any:
 
 
 def _from_numpy(cell: Any) -> Any:
+    """Convert a NumPy scalar to a Python value. NaN and masked values become None."""
     import pandas
 
     if type(cell).__name__ == "MaskedConstant":
         return None
     kind = cell.dtype.kind
-    is_string_or_record = kind in "SUV"
+    is_string_or_record = kind in "SUV"  # NumPy's codes for bytes, text and records.
     if hasattr(cell, "__len__") and cell.shape == () and not is_string_or_record:
         return _python_value(cell[()])  # An array without dimensions.
     if cell.dtype.names:
@@ -244,6 +248,7 @@ def _from_numpy(cell: Any) -> Any:
 
 
 def _from_pandas(cell: Any) -> Any:
+    """Convert a pandas scalar to a value that codecs can store, or raise `ValueError`."""
     import pandas
 
     if cell is pandas.NA or cell is pandas.NaT:

@@ -74,6 +74,7 @@ def write_bucket(
     if not isinstance(frame, dask.dataframe.DataFrame):
         raise InvalidRequest("frame: pass a Dask DataFrame or Series, without calling compute()")
     task = _Write(TableWriter(bucket, key, value, ttl))
+    # Check the columns on an empty frame, so that a mistake fails before any task runs.
     empty = dask.dataframe.utils.make_meta(frame)
     task.writer.check_columns(list(_with_index(empty).columns))
     return int(frame.map_partitions(task, meta=("rows", "int64")).sum().compute())

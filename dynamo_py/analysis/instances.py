@@ -35,25 +35,25 @@ class KeyedRows:
         self._keyed = {dict if each.is_a(dict) else each.kind for each in keyed}
 
     def instance_of(self, key: str | bytes, row: dict[str, Any]) -> Any:
-        """See the function `instance_of`."""
+        """Convert a row to an instance, which gets the key only if it declares that field."""
         if self._are_all_keyed:
             return instance_of(self._typed, key, row)
-        others = {name: cell for name, cell in row.items() if name != self._column}
+        row_without_key = {name: cell for name, cell in row.items() if name != self._column}
         if not self._keyed:
-            return instance_of(self._typed, key, others)
+            return instance_of(self._typed, key, row_without_key)
         # Only validation shows to which member of a union the row belongs.
         try:
             instance = instance_of(self._typed, key, row)
         except InvalidRequest:
             with suppress(InvalidRequest):
-                instance = instance_of(self._typed, key, others)
+                instance = instance_of(self._typed, key, row_without_key)
                 if _class_of(instance) not in self._keyed - {dict}:
                     return instance
             raise
         if _class_of(instance) in self._keyed:
             return instance
         # This member accepts any field, so it has taken the key as an additional field.
-        without_key = instance_of(self._typed, key, others)
+        without_key = instance_of(self._typed, key, row_without_key)
         return without_key if _class_of(without_key) is _class_of(instance) else instance
 
 
@@ -101,6 +101,7 @@ def _with_stored_names(shapes: list[TypeShape], cell: Any) -> Any:
         ]
         if named and all(field.is_computed for field, _ in named):
             continue
+        # In a union, several fields can have this name. Rename only if they agree on the alias.
         aliases = {field.stored or name for field, _ in named}
         has_one_unused_alias = len(aliases) == 1 and aliases.isdisjoint(cell)
         stored = aliases.pop() if has_one_unused_alias else name
@@ -135,6 +136,7 @@ def _validated(typed: Codec, key: str | bytes, row: Any, document: bytes) -> Any
         raise InvalidRequest(
             f"the row of {key!r} has fields that the bucket's model lacks: drop those columns"
         )
+    # JSON cannot hold bytes or infinity, so check that each such cell has reached the instance.
     cells = Counter(_not_json(row))
     if cells and cells - Counter(_not_json(plain_column([instance]))):
         raise InvalidRequest(

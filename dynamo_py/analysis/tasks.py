@@ -72,6 +72,7 @@ class TableWriter:
         return len(keys)
 
     def _keys(self, table: Any) -> list[str | bytes]:
+        """Return the key of each row, with integers as text. Rejects duplicates and other types."""
         keys: dict[str | bytes, None] = {}
         for cell in cells_of(table, self._key):
             key = str(cell) if type(cell) is int else cell
@@ -85,6 +86,7 @@ class TableWriter:
         return list(keys)
 
     def _values(self, keys: list[str | bytes], table: Any) -> dict[str | bytes, Any]:
+        """Return the value to store for each key: one cell, or a dict or model of the row."""
         typed = self._bucket.typed
         if self._value is not None:
             cells = zip(keys, cells_of(table, self._value), strict=True)
