@@ -70,6 +70,7 @@ def merge_documents(values: Sequence[object]) -> object:
 
 
 def _cart_of(document: _Document) -> Cart:
+    """Build a cart from its decoded JSON. Raises `BrokenCart` if it is not valid."""
     if document.format != FORMAT:
         raise BrokenCart(f"a cart of format {document.format}: this program reads format {FORMAT}")
     cart = Cart(
