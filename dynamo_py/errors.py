@@ -117,6 +117,7 @@ def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: 
     requests of a batch share their errors.
     """
     outcome: Outcome = error.outcome
+    # A settled error guarantees that no attempt was applied, or ever will be.
     if error._is_settled or not is_write:
         outcome = "not_applied"
     elif has_earlier_attempt:

@@ -172,7 +172,8 @@ def _request_span(tracer: Tracer, message: Message, kind: SpanKind) -> AbstractC
 @contextmanager
 def _until_answered(span: Span, message: Message) -> Iterator[None]:
     """Make ``span`` the current span, and end it with the outcome of ``message``."""
-    has_text = not isinstance(message, Commit | CommitStep)  # Their errors name keys.
+    # Spans must not contain keys, so omit the text of errors that name them.
+    has_text = not isinstance(message, Commit | CommitStep)
     with trace.use_span(
         span, end_on_exit=True, record_exception=has_text, set_status_on_exception=has_text
     ):
@@ -184,6 +185,7 @@ def _until_answered(span: Span, message: Message) -> Iterator[None]:
 
 
 def _mark_error(span: Span, message: Message, error: Exception) -> None:
+    """Set the status of a failed request's span. An expected rejection is not an error."""
     # An OK status is final, so the exception that leaves the span does not make it an error.
     if isinstance(error, DynamoError) and is_conflict(message, error):
         span.set_attribute("dynamo.conflict", True)
@@ -293,6 +295,7 @@ class _Coordinator(_Proxy):
         self._waiting: OrderedDict[Hashable, tuple[Message, Context]] = OrderedDict()
 
     def can_batch(self, message: Message) -> bool:
+        """Return False for a traced request, and keep its trace context for `continue_trace`."""
         if not isinstance(message, _COORDINATED) or not _is_sampled():
             return cast(bool, self._wrapped.can_batch(message))
         # Keep a reference to the message, so that no other object can reuse its `id`.
@@ -360,6 +363,7 @@ class _Steps(_Proxy):
 
 class _Replicas(_Proxy):
     def answer(self, message: Message, reply: OnReply) -> None:
+        """Handle a request to this replica. If it is traced, a span lasts until the reply."""
         if not isinstance(message, _CONTINUED) or not _is_sampled():
             self._wrapped.answer(message, reply)
             return
@@ -388,6 +392,7 @@ class _Routes(_Proxy):
     """Continues the trace that an HTTP request specifies in its headers."""
 
     def find(self, method: str, segments: Sequence[str]) -> tuple[HttpRoute, dict[str, str]]:
+        """Return the matching route, with spans around its handlers, and the path parameters."""
         route, parameters = self._wrapped.find(method, segments)
         handler, plain = route.handler, route.plain
         observed = route._replace(
@@ -399,9 +404,11 @@ class _Routes(_Proxy):
     async def _handle(
         self, route: HttpRoute, handler: Handler, request: HttpRequest
     ) -> HttpResponse:
+        """Run an async handler, within a span if the request carries a trace context."""
         span = self._span(route, request)
         if span is None:
             return await handler(request)
+        # This answer remains only if the handler is cancelled.
         answer: HttpResponse | Exception = HttpError(503, "cancelled")
         try:
             with trace.use_span(span, record_exception=False, set_status_on_exception=False):
@@ -416,6 +423,7 @@ class _Routes(_Proxy):
     def _handle_plain(
         self, route: HttpRoute, handler: PlainHandler, request: HttpRequest, respond: Respond
     ) -> None:
+        """Like `_handle`, for a handler that answers through the callback ``respond``."""
         span = self._span(route, request)
         if span is None:
             handler(request, respond)
@@ -429,6 +437,7 @@ class _Routes(_Proxy):
             handler(request, responded)
 
     def _span(self, route: HttpRoute, request: HttpRequest) -> Span | None:
+        """Start a span in the trace that the request's headers name, if they name one."""
         if "traceparent" not in request.headers:
             return None
         return self._tracer.start_span(
