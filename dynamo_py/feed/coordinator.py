@@ -568,9 +568,7 @@ class _PageReader:
             is_open = partition in self._expired and LogState.UNKNOWN in witnesses
             may_be_outage |= is_open
             for node in suspects:
-                self._suspects[partition, node] = (
-                    LogState.UNKNOWN if is_open else LogState.TRIMMED
-                )
+                self._suspects[partition, node] = LogState.UNKNOWN if is_open else LogState.TRIMMED
         return may_be_outage
 
     def _is_witness(self, partition: int, node: bytes) -> bool:
