@@ -45,8 +45,10 @@ class LongJobs:
                 meter = self._running.setdefault(kind, JobMeter())
                 meter.record(left, self._monotonic())
                 down = tuple(sorted(waits_for()))
+                # A job that waits for a member which is down has no estimated end.
                 eta_s = None if down or meter.left_s is None else round(meter.left_s)
-                found.append(JobFigures(kind, unit, left, round(meter.per_s * 3600), eta_s, down))
+                per_hour = round(meter.per_s * 3600)
+                found.append(JobFigures(kind, unit, left, per_hour, eta_s, down))
             else:
                 self._running.pop(kind, None)
         return found

@@ -63,6 +63,7 @@ def checked_reply(reply: Message | DynamoError, kind: type[M]) -> M | DynamoErro
 
 
 def _unexpected(answer: Message, kind: type[Message]) -> NodeUnavailable:
+    """Return the error for a reply that does not have the expected type ``kind``."""
     if isinstance(answer, OtherPlacement):
         return NodeUnavailable("the ring is changing")
     return NodeUnavailable(f"expected {kind.__name__}, received {type(answer).__name__}")

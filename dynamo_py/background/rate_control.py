@@ -17,6 +17,9 @@ A *probe* is a review at the minimum rate. Without probes, background work would
 an outdated baseline, and so hide that requests have become faster.
 
 This module uses no clock and does no I/O. `dynamo_py.background.throttle` does the waiting.
+
+The *rate* is the number of *permits* per second. Each permit allows one short step of background
+work. The *budget* is the latency that this work may add to the clients' p99.
 """
 
 from __future__ import annotations
@@ -103,6 +106,7 @@ class RateControl:
         """The number of permits per second, which is infinite if there are no clients."""
         if self._quiet_s >= QUIET_S and not self._latencies:
             return math.inf
+        # With a budget of 0, background work gets only the minimum rate.
         return RATE_MIN if self._is_probing or not self.budget_s else self._rate
 
     def close_window(self, elapsed_s: float, permits: int) -> None:
@@ -119,6 +123,7 @@ class RateControl:
         if latencies and not self._is_probing:
             self._follow(latencies, elapsed_s)
         elif self._quiet_s >= QUIET_S:
+            # There are no clients. When they return, `_follow` lowers the rate again.
             self._rate = RATE_MAX
             self._reviews_until_probe = PROBE_REVIEWS
         if review.is_due:
@@ -132,28 +137,35 @@ class RateControl:
         """Move the rate towards the point at which `SLOW_SHARE` of the requests are slow."""
         count = len(latencies)
         bound_s = self._bound_s(SLOW_BUDGET)
+        # The number of slow requests beyond those allowed. It is negative if there is room.
         excess = sum(each > bound_s for each in latencies) - SLOW_SHARE * count
-        # A rate that was not used is not known to be harmless, and lowering it has no effect.
-        untested = max(2 * self._used, START_PRODUCT * elapsed_s / count)
-        rate = min(self._rate, self._used if excess > 0 else untested)
+        # The allowed rate can be far above the rate that was used. Lowering the unused part has no
+        # effect, so a cut starts from the used rate. That part is not known to be harmless either,
+        # so a rise starts from at most twice the used rate, or from the starting rate of a job.
+        untested_max = max(2 * self._used, START_PRODUCT * elapsed_s / count)
+        rate = min(self._rate, self._used if excess > 0 else untested_max)
         gain = min(REQUEST_GAIN, WINDOW_GAIN / count)
         self._rate = rate * max(CUT_MIN, math.exp(-excess * gain))
 
     def _conclude(self, review: _Review) -> None:
-        """Apply the table in the module's docstring."""
+        """Update the baseline or the rate after a review, as the module docstring's table says."""
         p99_s = self.p99_s = p99_of(review.latencies_s)
         is_idle = review.permits <= IDLE_RATE * review.elapsed_s
         is_probe = self._is_probing
         is_at_minimum = is_probe or review.highest_rate <= LEAP * RATE_MIN
         if is_idle or (is_at_minimum and p99_s > self._bound_s(SLOW_BUDGET)):
+            # Background work does not cause this latency, so it is the new baseline. The rate
+            # starts again as for a new job.
             self.baseline_s = p99_s
             self._reviews_until_probe = PROBE_REVIEWS
             self._rate = START_PRODUCT * review.elapsed_s / len(review.latencies_s)
         elif is_probe:
+            # Lower the baseline only if even the probe's slowest request was below it.
             self.baseline_s = min(self.baseline_s or p99_s, max(review.latencies_s))
             self._reviews_until_probe = PROBE_REVIEWS
         else:
-            if p99_s > self.budget_s:  # A lower p99 is acceptable with any baseline.
+            # A p99 within the budget is acceptable with any baseline, so it needs no probe.
+            if p99_s > self.budget_s:
                 self._reviews_until_probe -= 1
             if p99_s <= self._bound_s(SPARE_BUDGET):
                 self._rate *= LEAP
@@ -170,4 +182,5 @@ class RateControl:
 
 def p99_of(latencies: Collection[float]) -> float:
     """Return the 99th percentile. With fewer than 100 samples, that is the highest."""
+    # Adding 99 rounds the rank up.
     return sorted(latencies)[(len(latencies) * 99 + 99) // 100 - 1]

@@ -43,7 +43,7 @@ class DamageTimes:
         self._found_s[partition] = trio.current_time()
 
     def ages_ms(self) -> list[tuple[int, int]]:
-        """Return the value of `Progress.damaged`."""
+        """Return each partition with the age of its latest damage, for `Progress.damaged`."""
         now_s = trio.current_time()
         return [(at, int((now_s - found_s) * 1000)) for at, found_s in self._found_s.items()]
 
@@ -66,9 +66,10 @@ class RollCall:
         return {node: is_same for node, is_same in found.items() if is_same is not None}
 
     async def open_links(self) -> None:
-        """Call this first if the replies that count may go to other nodes than this node.
+        """Contact all reachable nodes, if the cluster is so large that links open on demand.
 
-        A restart is noticed only if it follows this node's first contact with the member.
+        Call this first if the replies that count may go to other nodes than this node. A restart is
+        noticed only if it follows this node's first contact with the member.
         """
         has_links_on_demand = limits_of_node(len(self._view().nodes)) is not None
         if has_links_on_demand:
@@ -83,14 +84,21 @@ class RollCall:
                 async with while_up(self._view, node):
                     view = self._view()
                     reply = await ask(self._peers, view, node, AskProgress(view.me), wait_s=wait_s)
+                # Only damage since this roll call was created counts. The node measures the age on
+                # its own clock, which may run faster.
                 period_ms = CLOCK_RATE_MAX * (trio.current_time() - self._started_s) * 1000
-                damaged[node] = {at for at, age_ms in reply.damaged if age_ms <= period_ms}
+                damaged[node] = {
+                    partition for partition, age_ms in reply.damaged if age_ms <= period_ms
+                }
 
         asked = sorted(self._watched.keys() & nodes)
         await for_each(asked, call, at_once=len(asked))
         view = self._view()
+        # `_watched` has a test for each node, which shows that the node has not restarted.
         self._present = {
-            n: each for n, each in damaged.items() if n in view.up and self._watched[n](view)
+            node: partitions
+            for node, partitions in damaged.items()
+            if node in view.up and self._watched[node](view)
         }
 
     def holders(self, nodes: Iterable[bytes], partition: int) -> list[bytes]:

@@ -58,6 +58,7 @@ class Supervisor:
 
 
 def _messages(group: ExceptionGroup[DynamoError]) -> list[str]:
+    """Return the message of each error in ``group``, including its nested groups."""
     found = []
     for error in group.exceptions:
         found += _messages(error) if isinstance(error, ExceptionGroup) else [error.message]

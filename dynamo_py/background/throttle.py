@@ -57,6 +57,7 @@ class Throttle:
         await self._wait_in(self._deferrable)
 
     async def _wait_in(self, queue: _PermitQueue) -> None:
+        """Wait for the next time slot of ``queue``, and count the permit."""
         self._close_window_if_due()
         if self.rate == math.inf:
             await trio.lowlevel.checkpoint()
@@ -64,7 +65,8 @@ class Throttle:
             async with queue.head:
                 now_s = trio.current_time()
                 latest_s = max(self._upkeep.last_slot_s, self._deferrable.last_slot_s)
-                # Both queues share the rate, but each gets at least the minimum rate.
+                # Both queues share the rate, so the slot follows the latest slot of either queue.
+                # It comes earlier if this queue would otherwise fall below the minimum rate.
                 due_s = min(latest_s + 1 / self.rate, queue.last_slot_s + 1 / RATE_MIN)
                 queue.last_slot_s = max(now_s, due_s)
                 if due_s > now_s:
@@ -72,8 +74,10 @@ class Throttle:
         self.permits += 1
 
     def _close_window_if_due(self) -> None:
+        """Let `RateControl` adjust the rate, if `WINDOW_S` has passed since it last did."""
         now_s, started_s = trio.current_time(), self._window_started_s
-        # The requests before the first permit make up a whole review without background work.
+        # There was no background work before the first permit. The first window therefore counts as
+        # a whole review, whose latencies give the baseline.
         elapsed_s = REVIEW_S_MAX if started_s is None else now_s - started_s
         if elapsed_s >= WINDOW_S:
             self._control.close_window(elapsed_s, self.permits - self._permits_before_window)
