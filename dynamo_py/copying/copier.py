@@ -16,6 +16,9 @@ These rules determine the order:
 - The fsync comes last, because the source may delete its replica afterwards.
 
 All methods raise `DynamoError`, and are safe to repeat.
+
+The *giver* is the node that gives a token away. A *leftover* proposal is a Paxos proposal that this
+node still has from an abandoned transfer, or from an earlier time as a primary.
 """
 
 from __future__ import annotations
@@ -62,9 +65,13 @@ class PartitionCopier:
         await self._logs.copy(partition, giver)
 
     async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> bool:
-        """Copy the rest, while ``giver`` mirrors its writes, and does not vote if it is replaced.
+        """Copy the rest of a partition, while ``giver`` mirrors its writes to this node.
 
-        Return False if this node had to drop all its proposals, including those from other givers.
+        ``replaces_giver`` says whether this node takes the giver's place in the quorums. If so, the
+        giver does not vote meanwhile.
+
+        Return False if this node had a leftover proposal. It has then dropped all its proposals for
+        the partition, including those from other givers, so the copy must be repeated.
         """
         earlier = self._proposals.proposed(partition)
         if not await self._proposals.take_over(giver, [partition]):
@@ -88,7 +95,11 @@ class PartitionCopier:
         partitions: Collection[int],
         on_fetched: Callable[[list[int]], Awaitable[None]],
     ) -> None:
-        """Fetch partitions as their primary, and call ``on_fetched`` with those that succeed."""
+        """Fetch ``partitions`` from ``source``, after this node has become their primary.
+
+        ``on_fetched`` is called with each group of partitions that has been fetched. A partition
+        whose exchange fails is left out, so that the caller tries it again.
+        """
         await self._logs.follow_clock(source)
         taken = await self._proposals.take_over(source, partitions)
         roots = await self._anti_entropy.compare_roots(source, list(taken))

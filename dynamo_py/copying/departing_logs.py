@@ -19,6 +19,11 @@ downtime that no primary knows. The node then only updates its coverage, after s
 The receiver of a transfer takes the same steps if the giver may not be the primary that departs.
 Otherwise, a giver that has recently lost its disk could replace a long log with its short log. So
 does a primary to which a former primary offers its log (former_logs.py).
+
+A log's `Coverage` says from which time on it is complete. Its *gaps* are the periods in which it
+served no readers, and its *downtimes* those in which its node was not running. `OPEN` is the end of
+a period that has not ended yet. In the code, ``own`` is this node's coverage, and ``theirs`` is the
+other node's reply, which describes its log.
 """
 
 from __future__ import annotations
@@ -67,9 +72,10 @@ logs at different times, so the starts nearly always differ slightly."""
 async def inherit_clock_and_restores(
     log: ChangeLog, peers: PeerAsking, view: ClusterView, source: bytes
 ) -> None:
-    """Advance the log's clock to ``source``'s, and copy that node's restore marks.
+    """Advance the log's clock to ``source``'s, and copy that node's times of past restores.
 
-    The marks keep cursors expired after ``source`` has left. Raises `DynamoError`.
+    A restore expires the earlier cursors. The copied times keep those cursors expired after
+    ``source`` has left. Raises `DynamoError`.
     """
     try:
         reply = await ask(peers, view, source, GetLogTime(with_restores=True))
@@ -122,6 +128,7 @@ class DepartingLogs:
     async def extend(self, partition: int, source: bytes) -> None:
         """Call `inherit`, unless that has succeeded since the last `reset`."""
         own = self._log.coverage.get(partition)
+        # A coverage is replaced whenever it changes, and the earlier result is then outdated.
         if own is None or self._finished.get((partition, source)) is not own:
             self._finished[partition, source] = await self.inherit(partition, source)
 
@@ -140,9 +147,11 @@ class DepartingLogs:
                 raise NodeUnavailable("a replica is not in sync yet")
             peers, view = self._context.peers, self._context.view()
             await inherit_clock_and_restores(self._log, peers, view, source)
+            # This asks for entries after the present, because only the coverage is needed.
             theirs = await self._page(source, partition, self._log.clock.now())
             start = max(theirs.start, self._entries.trimmed)
             downtimes = await self._inherited_downtimes(partition, own, source, theirs)
+            # If the source's log adds nothing, skip the exchange and the copy.
             if self._combined(own, theirs, start, downtimes) is own:
                 return own
             if (await self._anti_entropy.exchange(partition, source, repairs_former=True)).failed:
@@ -151,6 +160,7 @@ class DepartingLogs:
                 await self._clear_before_start(partition, own)
                 start = await self._copy(partition, own, source, theirs)
             elif (await self._page(source, partition, self._log.clock.now())).start > start:
+                # The source's log now starts later than before the exchange.
                 raise NodeUnavailable("the other node may have lost its records meanwhile")
             self._check_unchanged(partition, own)
             own = self._combined(own, theirs, start, downtimes)
@@ -161,18 +171,20 @@ class DepartingLogs:
     def _combined(
         self, own: Coverage, theirs: LogEntries, start: int, downtimes: list[Period]
     ) -> Coverage:
-        """Return ``own`` with another log from ``start`` on, or ``own`` if that adds nothing.
+        """Return the coverage of ``own`` together with the other log, used from ``start`` on.
+
+        Return the same object ``own`` if the other log adds nothing.
 
         A gap remains where neither log has served readers. That includes each of the other log's
         downtimes that is not among the inherited ``downtimes``.
         """
-        inherited = _bounds(downtimes)
+        inherited_bounds = _bounds(downtimes)
         unserved_there = [
             (0, start),
             *theirs.gaps,
             (theirs.until, OPEN),
             (left_at(own.gaps), OPEN),  # No other log can end a gap that is still open here.
-            *(each for each in theirs.downtimes if inherited.isdisjoint(each)),
+            *(each for each in theirs.downtimes if inherited_bounds.isdisjoint(each)),
         ]
         unserved_here = [(0, own.start), *own.gaps]
         start = min(start, own.start)
@@ -188,10 +200,13 @@ class DepartingLogs:
         self._displaceable[partition] = _Takeover(taken_over, giver, {})
 
     async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
-        """Note the other primaries' downtimes, and copy their clearly longer logs if ``may_copy``.
+        """Ask the other primaries about their logs, while this node takes over from ``giver``.
 
-        The downtimes are always needed, because a concurrent transfer can change which primary this
-        node displaces.
+        If ``may_copy`` is set, also copy each log that starts clearly earlier than the own log. The
+        replies are always kept for `on_placement`, because a concurrent transfer can change which
+        primary this node displaces, and this node needs that primary's downtimes.
+
+        Failures are ignored, and the method gives up after `TRANSFER_S_MAX`.
         """
         view, own = self._context.view(), self._log.coverage.get(partition)
         if own is None:
@@ -209,6 +224,7 @@ class DepartingLogs:
             longest_first = sorted(logs, key=lambda each: logs[each].start)
             for node in longest_first:
                 own = self._log.coverage.get(partition)
+                # Copy the log if it adds more than `GAIN_MIN` of the own log's length.
                 if own and own.start - logs[node].start > GAIN_MIN * (now - own.start):
                     with suppress(DynamoError):
                         await self.inherit(partition, node)
@@ -225,13 +241,18 @@ class DepartingLogs:
             own = self._log.coverage.get(partition)
             was = set(before.preference_list(partition).primaries)
             now = set(view.placement.preference_list(partition).primaries)
-            # If several nodes join together, each stands in for a different primary.
+            # Pair each new primary with a primary that has left. If several nodes join together,
+            # each thus stands in for a different primary.
             displaced = dict(zip(sorted(now - was), sorted(was - now), strict=False))
+            # Skip the log if it has stopped or been replaced since the transfer, or if this node
+            # has displaced no primary.
             if own is None or own.taken_over != taken_over or view.me not in displaced:
                 continue
             if theirs := logs.get(displaced[view.me]):
                 # That node's clock may be ahead, and this node must not serve within its downtimes.
                 self._log.clock.observe(max((end for _, end in theirs.downtimes), default=0))
+                # Keep the giver's downtimes only from before the displaced primary's log. Those
+                # within a gap of that log become gaps.
                 downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
                 gaps = as_gaps((*own.gaps, *overlaps(own.downtimes, theirs.gaps)), own.start)
                 self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
@@ -242,15 +263,21 @@ class DepartingLogs:
                 self._log.cover(partition, own._replace(downtimes=(), gaps=gaps))
 
     async def _page(self, node: bytes, partition: int, after: int) -> LogEntries:
+        """Fetch ``node``'s next entries after the time ``after``, and its log's coverage."""
         peers, view = self._context.peers, self._context.view()
         return await ask(peers, view, node, GetLogEntries(partition, after))
 
     def _check_unchanged(self, partition: int, own: Coverage) -> None:
+        """Raise `NodeUnavailable` unless ``own`` is still the coverage of the partition's log."""
         if self._log.coverage.get(partition) is not own:
             raise NodeUnavailable("the change log has been restarted meanwhile")
 
     async def _clear_before_start(self, partition: int, own: Coverage) -> None:
-        """Delete the entries that an earlier replica or an interrupted attempt has left."""
+        """Delete the entries up to ``own.start``, to make room for the other log's entries.
+
+        An earlier replica or an interrupted attempt can have left such entries. The newest entries
+        of a log are *unpacked*, and the others are packed into rows of many entries each.
+        """
         entries = self._entries
         after = b""
         deleted = 0
@@ -266,29 +293,38 @@ class DepartingLogs:
                 await self._log.wait_flushed()
                 await self._permit()
                 self._check_unchanged(partition, own)
-        if row is not None:  # This row may have entries from both sides of the start.
+        # This row may have entries from both sides of the start. Replace it with a row of only the
+        # later entries, provided that all of them can be read.
+        if row is not None:
             kept = entries.read(partition, own.start, row.last, PACKED_ENTRIES)
             if not kept.lost and kept.until == row.last and entries.delete(row):
                 entries.pack(partition, kept.entries)
         await self._log.wait_flushed()
 
     async def _copy(self, partition: int, own: Coverage, source: bytes, theirs: LogEntries) -> int:
-        """Store the source's entries, and return the time after which they are complete."""
+        """Store the source's entries, and return the time after which they are complete.
+
+        Entries up to ``own.start`` keep their times. A later entry is logged with the current time,
+        unless the own log already has its key (steps 2 and 3 of the module's docstring).
+        """
         start = after = max(theirs.start, self._entries.trimmed)
         packed_until = 0
         while True:
             page = await self._page(source, partition, after)
-            if page.downtimes != theirs.downtimes:  # A crash may have undone the exchange.
+            # A new downtime means that the source has restarted, and a crash may have undone the
+            # exchange of records.
+            if page.downtimes != theirs.downtimes:
                 raise NodeUnavailable("the departing primary has restarted meanwhile")
-            earlier = [entry for entry in page.entries if entry[0] <= own.start]
+            earlier = [(stamp, key) for stamp, key in page.entries if stamp <= own.start]
             unlogged = await self._unlogged(partition, own, page.entries[len(earlier) :])
             self._check_unchanged(partition, own)
             if earlier:
-                # Rows must not overlap, and a failed commit can bring cleared entries back.
+                # The period must still be empty, because rows must not overlap. A failed commit can
+                # bring cleared entries back.
                 if self._entries.read(partition, packed_until, own.start, 1).entries:
                     raise NodeUnavailable("the change log has been reloaded meanwhile")
                 self._entries.pack(partition, earlier)
-                packed_until = earlier[-1][0]
+                packed_until, _ = earlier[-1]
             if unlogged:
                 self._entries.add([(partition, key) for key in unlogged])
             if earlier or unlogged:
@@ -329,21 +365,26 @@ class DepartingLogs:
         primaries = view.preference_list(partition).primaries
         if source in primaries:
             return []
+        # Only the downtimes from before the source stopped serving readers count.
         as_primary = [
             (start, end) for start, end in theirs.downtimes if start < left_at(theirs.gaps)
         ]
-        # A single log has no other log to outvote a downtime, so its own evidence takes precedence.
+        # With a single primary, no other log can outvote a downtime, so the own log's evidence
+        # takes precedence. It then has room only where it has not served readers itself.
         room = [(0, own.start), *own.gaps] if len(primaries) == 1 else [(0, OPEN)]
         before_takeover = [(0, max(own.start, own.taken_over))]
+        # Drop the downtimes that have been trimmed, or that overlap a downtime of the own log.
         inherited = [
             (start, end)
             for start, end in overlaps(overlaps(as_primary, room), before_takeover)
             if end > self._entries.trimmed and not overlaps([(start, end)], mine)
         ]
+        # Also drop the downtimes that another primary already has.
         for node in primaries:
             if inherited and node != view.me:
                 other = await self._page(node, partition, self._log.clock.now())
-                if other.start >= other.until or left_at(other.gaps) != OPEN:
+                is_log_unused = other.start >= other.until or left_at(other.gaps) != OPEN
+                if is_log_unused:
                     # Its successor, which this node does not know yet, may have the downtimes.
                     raise NodeUnavailable("another primary has no log in use")
                 known = _bounds(other.downtimes)
@@ -352,5 +393,8 @@ class DepartingLogs:
 
 
 def _bounds(downtimes: Iterable[Period]) -> set[int]:
-    """Return the times that identify ``downtimes``. A copy is rarely cut short at both ends."""
+    """Return the start and end times of ``downtimes``, which identify them in other logs.
+
+    A copy of a downtime may have been cut short, but rarely at both ends.
+    """
     return {timestamp for period in downtimes for timestamp in period}

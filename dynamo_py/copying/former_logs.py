@@ -12,6 +12,10 @@ already stopped its own. Each of these *former logs* takes these steps:
 4. It stops when all primaries have done so.
 
 Until then, a reader that needs the log waits (`dynamo_py.feed.coordinator`).
+
+A log's `Coverage` says from which time on it is complete. Its *gaps* are the periods in which it
+served no readers, and its *downtimes* those in which its node was not running. `OPEN` is the end of
+a period that has not ended yet.
 """
 
 from __future__ import annotations
@@ -101,6 +105,7 @@ class FormerLogs:
                 await self._may_offer.wait()
 
     async def _offer_to_primaries(self, view: ClusterView, former: Sequence[int]) -> None:
+        """Offer each of the ``former`` logs once, and stop those that all primaries have taken."""
         offered = {partition: self._log.coverage[partition] for partition in former}
         # The partitions whose primaries are all up, and have accepted every offer so far.
         accepted = [p for p in former if all(map(view.is_up, view.preference_list(p).primaries))]
@@ -114,6 +119,8 @@ class FormerLogs:
                     taken_by[partition].add(node)
                 refused = set(partitions).difference(taken)
                 accepted = [partition for partition in accepted if partition not in refused]
+        # Stop a log only if its primaries and its coverage are the same as when it was offered, and
+        # the partition is not on its way back to this node.
         for partition in accepted:
             if (
                 self._view().placement.digest(partition) == view.placement.digest(partition)
@@ -148,7 +155,10 @@ class FormerLogs:
     # --- the primary ------------------------------------------------------------------------------
 
     def answer(self, asked: OfferLogs, reply: OnReply) -> None:
-        """Name the offered logs that this node does not need, and start to copy the others."""
+        """Reply with the offered logs that this node does not need, and queue the others.
+
+        `take` copies the queued logs. A later offer of the same log is then answered as taken.
+        """
         view = self._view()
         if asked.source == view.me:
             raise InvalidRequest("a node cannot take its own change logs")
@@ -159,10 +169,13 @@ class FormerLogs:
             own = self._log.coverage.get(partition)
             if own is None or partition not in mine or self._must_wait(partition, own):
                 continue  # The sender offers the log again.
+            # The start of the last copy from this sender, and the own coverage after that copy.
             taken_from, result = self._taken.get((partition, asked.source), (0, None))
-            # Trimming moves the offered start forward, possibly faster than all primaries can copy.
+            # The start may be later than at the copy, because the sender trims its log. Copying
+            # again each time might never end, since trimming can be faster than the primaries.
             is_copied = result == own and taken_from <= start
-            # A log that has never moved has no gaps, and no room for another node's downtimes.
+            # The own log needs nothing if it starts no later, has no gaps and has never moved. Only
+            # a log that has moved has room for another node's downtimes.
             is_longer = own.start <= start and not (own.taken_over or own.gaps)
             if is_copied or is_longer:
                 taken.append(partition)
@@ -174,11 +187,13 @@ class FormerLogs:
     def _must_wait(self, partition: int, own: Coverage) -> bool:
         """Return whether this primary can neither take nor decline an offered log yet."""
         return (
-            # The offered log may cover a part of the gap that ends when the replica is in sync.
+            # The own log has an open gap until the replica is in sync. The offered log may cover a
+            # part of that gap.
             left_at(own.gaps) != OPEN
-            # This node's successor may already have finished its copy of the log.
+            # This node is handing the partition on, and its successor may already have finished its
+            # copy of the log.
             or self._mirror.covers(partition)
-            # The earlier start is not on disk yet.
+            # An extension of the own log is running, so its earlier start is not on disk yet.
             or self._departing.is_extending(partition)
         )
 

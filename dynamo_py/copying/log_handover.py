@@ -9,6 +9,10 @@ So each change is either among the giver's entries, or is stored here after the 
 
 This node may already be logging the partition, as a former primary or after an earlier attempt.
 That log may be the only copy of another node's log, so it is extended instead of being replaced.
+
+The *giver* is the node that gives the partition away. A log's `Coverage` says from which time on it
+is complete. Its *gaps* are the periods in which it served no readers, and its *downtimes* those in
+which its node was not running. `OPEN` is the end of a period that has not ended yet.
 """
 
 from __future__ import annotations
@@ -71,7 +75,7 @@ class LogHandover:
         """One lock per partition, because two givers can transfer the same partition."""
 
     async def follow_clock(self, source: bytes) -> None:
-        """Advance the log's clock to a source's clock, and copy the source's restore marks.
+        """Advance the log's clock to a source's clock, and copy its times of past restores.
 
         A new log then starts after all cursors that the source has issued, so it never claims to
         cover one of them.
@@ -100,17 +104,24 @@ class LogHandover:
                 self._copied[partition] = copied
 
     async def take_over(self, partition: int, giver: bytes, *, replaces_giver: bool) -> None:
-        """Continue the giver's log on this node. Raises `DynamoError`."""
+        """Continue the giver's log on this node. Raises `DynamoError`.
+
+        ``replaces_giver`` says whether this node takes the giver's place among the primaries.
+        """
         async with self._locks[partition]:
+            # If another transfer has already made this node a primary, its log is in use.
             if self._is_primary(partition):
                 return
             is_running = partition in self._log.coverage
             if is_running:
-                with suppress(ProtocolError):
+                with suppress(ProtocolError):  # The giver runs a release without a log.
                     await self._continue_own(partition, giver)
             elif copied := await self._resume(partition, giver, trio.lowlevel.checkpoint):
                 await self._continue_copy(partition, copied)
-            may_copy = is_running or not replaces_giver  # Another giver's transfer may win.
+            # Also copy the other primaries' longer logs, if the giver may not be the primary that
+            # departs. That is so if the giver keeps its place, and if a log was already running
+            # here, because another giver's transfer may then win.
+            may_copy = is_running or not replaces_giver
             await self._departing.extend_in_transfer(partition, giver, may_copy=may_copy)
 
     def end(self, partition: int) -> None:
@@ -127,7 +138,7 @@ class LogHandover:
         latest_start = await self._fetch(partition, copied, trio.lowlevel.checkpoint)
         start = min(copied.start, own.start)
         gaps = as_gaps((*copied.gaps, *own.gaps), start)
-        coverage = Coverage(start, own.start, copied.downtimes, gaps)
+        coverage = Coverage(start, taken_over=own.start, downtimes=copied.downtimes, gaps=gaps)
         await self._replace(partition, copied.giver, own, coverage)
         if latest_start < start:  # The giver has extended its log since the copy began.
             await self._departing.inherit(partition, copied.giver)
@@ -135,8 +146,9 @@ class LogHandover:
     async def _continue_own(self, partition: int, giver: bytes) -> None:
         """Add the giver's log to a log that is already running on this node."""
         own = await self._departing.inherit(partition, giver)
+        # Fetch the giver's entries since the own log started or last moved, and log them again now.
         # No reader has advanced this node's clock for the partition since then, so the own entries
-        # for the giver's later changes may be behind a cursor.
+        # for those changes may have times that a cursor has already passed.
         copied = _Copied(giver, until=max(own.start, own.taken_over))
         await self._fetch(partition, copied, trio.lowlevel.checkpoint)
         # From the start of the giver's log on, its downtimes replace this log's downtimes.
@@ -152,6 +164,10 @@ class LogHandover:
     async def _replace(
         self, partition: int, giver: bytes, own: Coverage, coverage: Coverage
     ) -> None:
+        """Replace the log's coverage ``own`` with ``coverage``, and wait until it is on disk.
+
+        Raises `NodeUnavailable` if the coverage has changed since ``own`` was read.
+        """
         if self._log.coverage.get(partition) is not own:
             raise NodeUnavailable("the change log has been restarted meanwhile")
         self._log.cover(partition, coverage)
@@ -163,7 +179,10 @@ class LogHandover:
         return view.is_primary(partition, view.me)
 
     async def _resume(self, partition: int, giver: bytes, permit: Permit) -> _Copied | None:
-        """Bring the copy of the giver's log up to date. Return None if there is none to use."""
+        """Bring the copy of the giver's log up to date, and return the period that it covers.
+
+        Return None if the giver has no log, or if this node's own log has started meanwhile.
+        """
         copied = self._copied.pop(partition, None)  # After a failure, the copy starts again.
         if copied is None or copied.giver != giver:
             copied = _Copied(giver)
@@ -195,7 +214,10 @@ class LogHandover:
         return False
 
     async def _fetch(self, partition: int, copied: _Copied, permit: Permit) -> int:
-        """Store the giver's further entries, and return the current start of its log."""
+        """Store the giver's entries after ``copied.until``, and update ``copied`` to match.
+
+        Return the time at which the giver's log now starts.
+        """
         while True:
             asked = GetLogEntries(partition, copied.until)
             page = await ask(self._peers, self._view(), copied.giver, asked)
@@ -215,7 +237,7 @@ class LogHandover:
     def _store(self, partition: int, entries: list[Entry]) -> None:
         """Store the giver's entries. Those that overlap the own log get the current time."""
         own = self._log.coverage.get(partition)
-        earlier = [entry for entry in entries if own is None or entry[0] <= own.start]
+        earlier = [(stamp, key) for stamp, key in entries if own is None or stamp <= own.start]
         self._log.entries.pack(partition, earlier)
         if later := [(partition, key) for _, key in entries[len(earlier) :]]:
             self._log.entries.add(later)

@@ -23,6 +23,9 @@ from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
 from dynamo_py.wire.peer.ballots import AskPromise, GetBallots
 
+_ONLY_REPORT = 0
+"""The ballot with which `AskPromise` only reads a node's promise and proposals."""
+
 
 class ProposalHandover:
     """Takes over Paxos promises and proposals from other nodes."""
@@ -62,11 +65,10 @@ class ProposalHandover:
         digest = view.placement.digest(partition)
         is_in_sync: dict[bytes, bool] = {}
         for primary in view.preference_list(partition).primaries:
-            # No key starts with this byte. Only the reply's `complete` flag is needed.
-            last = b"\xff"
-            page = await ask(
-                self._peers, view, primary, AskPromise(partition, digest, 0, view.me, last)
-            )
+            # Only the reply's `complete` flag is needed, which says whether the primary is in sync.
+            # No key starts with this byte, so the reply has no proposals.
+            request = AskPromise(partition, digest, _ONLY_REPORT, view.me, start=b"\xff")
+            page = await ask(self._peers, view, primary, request)
             is_in_sync[primary] = page.complete
             if not page.complete:
                 raise NodeUnavailable(f"{view.name_of(primary)} has not taken over all proposals")
@@ -97,8 +99,10 @@ class ProposalHandover:
             return False
         own = earlier & self.proposed(partition)
         start: bytes | None = b""
+        # Page through the giver's proposals, so that `own` keeps only those that it lacks.
         while own and start is not None:
-            request = AskPromise(partition, view.placement.digest(partition), 0, view.me, start)
+            digest = view.placement.digest(partition)
+            request = AskPromise(partition, digest, _ONLY_REPORT, view.me, start)
             page = await ask(self._peers, view, giver, request)
             own.difference_update(page.proposals)
             start = page.next_start
@@ -131,7 +135,7 @@ class ProposalHandover:
             # A source that has never promised a ballot has no proposals to fetch.
             start: bytes | None = b"" if ballot else None
             while start is not None:
-                request = AskPromise(*placed, 0, view.me, start)
+                request = AskPromise(*placed, _ONLY_REPORT, view.me, start)
                 page = await ask(self._peers, view, source, request)
                 on_commit = commits.add()
                 self._proposals.inherit(placed.partition, page.ballot, page.proposals, on_commit)

@@ -34,8 +34,10 @@ class RemotePuller:
         """Fetch the records that this replica lacks from ``source``. Raises `DynamoError`."""
         async with while_up(self._view, source):
             view = self._view()
-            if seen := view.nodes.get(source):  # It rejects this request while it `may_be_old`.
-                await ask(self._context.peers, view, source, GetDelivered(seen.region, 0))
+            # This request is only a probe. A node rejects it while its own data may be an old copy
+            # that no other region has checked yet (`may_be_old`).
+            if seen := view.nodes.get(source):
+                await ask(self._context.peers, view, source, GetDelivered(seen.region, age_ms=0))
             await self._anti_entropy.pull(partition, source, self)
 
     def on_fetched(self, took_s: float) -> None:
