@@ -13,6 +13,10 @@ A replica also stays until the primaries have taken over its change log
 Records are deleted only as long as the replica still has exactly the contents that were confirmed
 or sent. cleanup_rules.py asserts these conditions before each deletion.
 (docs/design/ownership-transfer.md)
+
+A *successor* is the node that has replaced this node as a primary. A replica's *root* is the root
+hash of its Merkle tree, which changes with any record. *Due entries* list the keys that tombstone
+collection has to visit. To *erase* records is to delete them by key range, without reading them.
 """
 
 from __future__ import annotations
@@ -154,7 +158,10 @@ class Cleanup:
         return bool(await self._unneeded_partitions())
 
     async def _unneeded_partitions(self) -> list[int]:
-        """Return the partitions for which this node stores records that it no longer needs."""
+        """Return the partitions for which this node stores records that it no longer needs.
+
+        Partitions that were found empty are not read again until `CHECK_S` has passed.
+        """
         if trio.current_time() >= self._check_all_s:
             self._check_all_s = trio.current_time() + CHECK_S
             self._empty = set()
@@ -173,7 +180,7 @@ class Cleanup:
                 checked += 1
                 if self._holds_any(partition):
                     found.append(partition)
-                elif self._is_unneeded(partition):
+                elif self._is_unneeded(partition):  # It may have returned during the wait.
                     self._trees.drop(partition)
                     self._empty.add(partition)
         return found
@@ -185,6 +192,7 @@ class Cleanup:
         count = view.ring.partitions
         if len(own) == count:
             return []
+        # Search the store only once after each reset of `_occupied`.
         if self._occupied is None:
             self._occupied = self._eraser.occupied(count) | own
         in_memory = {*self._logged, *self._proposals.held(), *self._trees.by_partition}
@@ -198,6 +206,7 @@ class Cleanup:
         return not is_needed
 
     def _holds_any(self, partition: int) -> bool:
+        """Return whether this node has records, Paxos state or due entries of the partition."""
         return (
             has_rows(partial(self._replica.scan, partition))
             or self._proposals.holds_any(partition)
@@ -253,9 +262,10 @@ class Cleanup:
     # --- deleting -------------------------------------------------------------------------------
 
     async def _delete(self, evidence: CleanupEvidence) -> list[bytes]:
-        """Delete the replica's records page by page, except for large, erasable buckets.
+        """Delete the replica's records page by page, but skip the large buckets for `_erase`.
 
-        Return a key of each such bucket.
+        A bucket is skipped if it fills a page, and may be deleted without reading its records.
+        Return one key of each skipped bucket.
         """
         partition = evidence.partition
         skipped = []
@@ -269,7 +279,8 @@ class Cleanup:
             if self._starts_erasable_bucket(partition, page):
                 first_key, _ = page.rows[0]
                 skipped.append(first_key)
-                start = _bucket_of(first_key) + b"\1"  # This follows all keys of the bucket.
+                # Each key of the bucket has a NUL byte after the name, so this follows them all.
+                start = _bucket_of(first_key) + b"\1"
                 limit = REMOVED_ROWS
             else:
                 start = page.next_start
@@ -279,7 +290,11 @@ class Cleanup:
         return skipped
 
     async def _delete_page(self, evidence: CleanupEvidence, page: RowPage) -> None:
-        """Delete a page's plain records as one run, and its other records in small steps."""
+        """Delete a page's plain records as one run, and its other records in small steps.
+
+        A *run* is a batch of small, simple records that bypasses the commit log
+        (`dynamo_py.replica.runs`). The first step also deletes the page's damaged rows.
+        """
         await trio.lowlevel.checkpoint()  # Reading and deleting each take a few milliseconds.
         self._check_unchanged(evidence)
         run, rest = self._replica.split_run(evidence.partition, page.rows)
@@ -315,6 +330,7 @@ class Cleanup:
 
     def _starts_erasable_bucket(self, partition: int, page: RowPage) -> bool:
         """Return whether one bucket fills the page, and its records need not be read."""
+        # The bucket fills the page if the first row and the next page's start both belong to it.
         return (
             bool(page.rows and page.next_start)
             and _bucket_of(page.rows[0][0]) == _bucket_of(page.next_start or b"")
@@ -323,7 +339,11 @@ class Cleanup:
         )
 
     async def _erase(self, evidence: CleanupEvidence, skipped: list[bytes]) -> None:
-        """Erase the buckets that `_delete` has skipped. Do not await in between."""
+        """Erase the buckets that `_delete` has skipped, and the partition's due entries.
+
+        ``skipped`` has one key of each such bucket. Do not await between `_delete` and this call,
+        because a record that changes in between would go unnoticed.
+        """
         partition = evidence.partition
 
         def check() -> None:
@@ -350,7 +370,8 @@ class Cleanup:
         """Raise if the replica has become needed, or has new primaries that may lack records."""
         partition = evidence.partition
         self._check_unneeded(partition)
-        # A successor hands the records on by itself, so its confirmation outlasts a ring change.
+        # An exchange with each primary holds only for those primaries. A successor's confirmation
+        # outlasts a ring change, because the successor hands the records on by itself.
         is_compared = evidence.exchanges is not None
         compared_placement = evidence.view.placement.digest(partition)
         if is_compared and self._view().placement.digest(partition) != compared_placement:
@@ -360,6 +381,7 @@ class Cleanup:
         self._check_unlogged(partition)
 
     def _check_no_handover(self) -> None:
+        """Raise while N has just been lowered, and the primaries may still fetch from this node."""
         view = self._view()
         if is_handing_over(view.regions[view.region].current):
             raise NodeUnavailable("the remaining primaries may still need the copy")

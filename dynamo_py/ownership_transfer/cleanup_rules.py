@@ -42,6 +42,7 @@ def assert_unneeded(
 
 def assert_stored_elsewhere(view: ClusterView, evidence: CleanupEvidence) -> None:
     """Assert that the deletion leaves each record on as many disks as before."""
+    # Without exchanges, the evidence is the confirmation of the node that replaced this node.
     if evidence.exchanges is None:
         primaries = evidence.view.preference_list(evidence.partition).primaries
         assert evidence.view.hinted.isdisjoint(primaries), (

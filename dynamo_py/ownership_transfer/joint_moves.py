@@ -18,7 +18,11 @@ SEPARATE_TOKENS_MAX = 128
 
 
 def joint_moves(ring: Ring, giver: bytes, moves: Mapping[int, bytes]) -> list[dict[int, bytes]]:
-    """Return the groups of ``moves`` that must not be split. A move is a token and its receiver."""
+    """Return the groups of ``moves`` that must not be split. A move is a token and its receiver.
+
+    A group is either all tokens for a node that has none yet, or all tokens of ``giver``. It counts
+    only if it is large, and changes how many nodes, machines or zones the primaries span.
+    """
     nodes = set(ring.nodes)
     by_receiver: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
     for token, receiver in moves.items():

@@ -78,6 +78,7 @@ class Departure:
         return me not in self._membership.state.table.owners and self._is_empty()
 
     async def _leave(self) -> None:
+        """Stop accepting hints, store this node's removal, and announce it (step 4)."""
         state = self._membership.state
         me = self._membership.view.me
         assert not state.placement.partitions_of(me), "a primary stays in the cluster"

@@ -12,6 +12,8 @@ The owner drives the transfer with three messages:
 Only differences are sent, so an interrupted copy resumes where it stopped, even after a restart. A
 confirmation is kept only in memory, and is valid for one placement. A restart, a lost record or a
 failed commit invalidates it. (docs/design/ownership-transfer.md)
+
+The owner is also called the *sender* or the *giver*.
 """
 
 from __future__ import annotations
@@ -134,17 +136,22 @@ class TransferReceiver:
         copy = self._copies.get(request.partition)
         # Two nodes may send the same partition, each for its own token. One source is enough.
         if copy is None or (copy.problem and copy.sender != request.giver):
-            copy = _IncomingPartition(request.giver, request.keys, request.bytes, now_s, now_s)
+            copy = _IncomingPartition(
+                request.giver, request.keys, request.bytes, started_s=now_s, requested_s=now_s
+            )
             self._copies[request.partition] = copy
             self._trees.want(request.partition)
         copy.keys = request.keys
         copy.bytes = request.bytes
         copy.requested_s = now_s
-        if request.placement_digest:  # Otherwise it comes from `prefetch`.
+        # A request from `prefetch` has the digest 0. It does not show that a sender is active.
+        if request.placement_digest:
             self._busy_s[request.giver] = now_s
             copy.widening = widening(view.ring.partitions, request.keys, request.bytes)
         self._uncopied.add(request.partition)
         copy.replies.append(reply)
+        # Reply now if there is news. Otherwise the reply waits until the copy ends, or until
+        # `ANSWER_WITHIN_S` has passed.
         if copy.is_copied or (copy.problem and not copy.is_problem_reported):
             copy.answer()
         # A failure has been reported by now, so this request starts a new attempt.
@@ -170,7 +177,8 @@ class TransferReceiver:
         self._confirming[partition] = request
         # A node that has just restarted may have the data on disk, but no entry for the transfer.
         copy = self._copies.setdefault(
-            partition, _IncomingPartition(request.giver, 0, 0, now_s, now_s)
+            partition,
+            _IncomingPartition(request.giver, keys=0, bytes=0, started_s=now_s, requested_s=now_s),
         )
         copy.sender = request.giver
         copy.requested_s = self._busy_s[request.giver] = now_s
@@ -186,12 +194,19 @@ class TransferReceiver:
         Repeat the call within `KEEP_S` to keep the copy, or to retry after a problem.
         """
         copy = self._copies.get(partition)
-        progress = CopyProgress(copy.is_copied, copy.problem) if copy else CopyProgress(False, "")
+        progress = (
+            CopyProgress(copy.is_copied, copy.problem)
+            if copy
+            else CopyProgress(is_copied=False, problem="")
+        )
         if copy is None or copy.problem:
-            self.copy_partition(CopyPartition(partition, 0, source, 0, 0), ignore)
+            request = CopyPartition(partition, placement_digest=0, giver=source, keys=0, bytes=0)
+            self.copy_partition(request, ignore)
         else:
             copy.requested_s = self._monotonic()
-            copy.answer()  # A sender's waiting request would otherwise never become old enough.
+            # A sender's waiting request is normally answered when `requested_s` is old enough.
+            # These calls keep renewing that time, so answer it now.
+            copy.answer()
         return progress
 
     def is_confirmed(self, partition: int, placement_digest: int) -> bool:
@@ -246,12 +261,12 @@ class TransferReceiver:
                     partition,
                     view.name_of(copy.sender),
                     view.name_of(view.me),
-                    keys,
-                    max(keys, copy.keys),
-                    size,
-                    max(size, copy.bytes),
-                    int((now_s - copy.started_s) * 1000),
-                    COPIED if copy.is_copied else copy.problem or COPYING,
+                    keys=keys,
+                    keys_total=max(keys, copy.keys),
+                    bytes=size,
+                    bytes_total=max(size, copy.bytes),
+                    age_ms=int((now_s - copy.started_s) * 1000),
+                    state=COPIED if copy.is_copied else copy.problem or COPYING,
                 )
             )
         return found
@@ -266,6 +281,8 @@ class TransferReceiver:
             while True:
                 while self._to_confirm:
                     nursery.start_soon(self._to_confirm.popleft())
+                # `_end_transfers` visits every incoming partition. If there are many, it therefore
+                # runs only periodically, and not after each request.
                 is_due = self._monotonic() - self._checked_s >= CHECK_S / 2
                 if is_due or len(self._copies) <= PROMPT_COPIES_MAX:
                     self._end_transfers()
@@ -276,7 +293,10 @@ class TransferReceiver:
                     await self._work.wait()
 
     def _end_transfers(self) -> None:
-        """Drop the transfers that are complete, or that their sender has stopped asking about."""
+        """Drop the transfers that are complete, or that their sender has stopped asking about.
+
+        Also answer the requests that have waited for longer than `ANSWER_WITHIN_S`.
+        """
         view, now_s = self._view(), self._monotonic()
         for partition in [p for p in self._confirmed if view.is_primary(p, view.me)]:
             del self._confirmed[partition]
@@ -316,6 +336,7 @@ class TransferReceiver:
         return waiting[: max(0, free_slots)]
 
     async def _copy(self, partition: int, copy: _IncomingPartition) -> None:
+        """Copy the partition from its sender, and answer the waiting requests with the outcome."""
         try:
             await self._copier.copy_ahead(partition, copy.sender)
             copy.is_copied = True
@@ -328,6 +349,7 @@ class TransferReceiver:
             self._work.set()
 
     async def _confirm(self, request: ConfirmCopy, reply: OnReply) -> None:
+        """Complete the replica, and reply with `CopyConfirmed` or with the error."""
         partition = request.partition
         answer: Message | DynamoError = CopyConfirmed()
         try:
@@ -335,6 +357,8 @@ class TransferReceiver:
         except DynamoError as error:
             answer = error
         else:
+            # This is 0 unless this node replaces the sender. Only then is the replica in sync
+            # immediately under the next placement.
             if request.next_placement:
                 self._confirmed[partition] = request.next_placement
             self._copies[partition].requested_s = self._monotonic()

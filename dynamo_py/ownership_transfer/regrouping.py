@@ -13,6 +13,8 @@ those tombstones deletes.
 
 A finished search stores a marker (`dynamo_py.replica.group_marker`), so a restart does not repeat
 it.
+
+A key's *group* is its part before the first slash, and its *home* is the partition of its group.
 """
 
 from __future__ import annotations
@@ -109,12 +111,16 @@ class Regrouping:
                 await self._work.wait()
 
     async def _set_marker(self) -> None:
-        with suppress(DynamoError):  # The next start searches again.
+        """Store that no key is misplaced, unless the search may have missed or lost a move."""
+        # Without the marker, the next start simply searches again.
+        with suppress(DynamoError):
             await self._store.drain()
+            # The boot number changes after a failed commit, which may have undone a move.
             if self._replica.boot == self._boot and not (self._partitions or self._has_met_damage):
                 self._marker.set()
 
     async def _search(self) -> None:
+        """Search all pending partitions, and log how many keys were moved in each bucket."""
         moved: Counter[str] = Counter()
         partition = -1
         try:
@@ -124,13 +130,14 @@ class Regrouping:
                     await self._search_range(partition, with_prefix(prefix), moved)
             self._inspections.is_regrouping = False
         except DynamoError:
-            self._partitions.add(partition)
+            self._partitions.add(partition)  # Its search is unfinished.
             raise
         finally:
             for bucket, keys in sorted(moved.items()):
                 log.info("keys moved to the partition of their group", bucket=bucket, keys=keys)
 
     async def _search_range(self, partition: int, within: KeyRange, moved: Counter[str]) -> None:
+        """Move the misplaced keys in one key range, and count them by bucket in ``moved``."""
         start: bytes | None = b""
         while start is not None:
             if self._rows_read >= PERMIT_ROWS:
@@ -149,7 +156,9 @@ class Regrouping:
             elif start is not None and page.rows:
                 last = page.rows[-1][0]
                 group = group_of(last)
-                if last != group:  # Skip the rest of the group, which also belongs here.
+                # A whole group has one partition. The last key is placed correctly, so skip the
+                # rest of its group. A key without a slash is its own group.
+                if last != group:
                     after_group = with_prefix(group + b"/").high
                     within = KeyRange(after_group, within.high)
                     start = b""
@@ -157,6 +166,7 @@ class Regrouping:
     def _move(self, partition: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Store freshly read misplaced rows for their groups' primaries, then delete the rows."""
         view, replica = self._view(), self._replica
+        # Raise unless this node is admitted to the partitions, and so may send these records.
         replica.gate.check((partition, key) for key, _ in rows)
         merged_here: set[bytes] = set()
         for key, encoded in rows:

@@ -7,6 +7,10 @@
 3. Every member handles the new placement (`Bootstrap`, `Cleanup`), and returns to step 1.
 
 `dynamo_py.cluster.changes.replica_count` defines the transitions.
+
+A *step* raises or lowers N by one. In the *handover* after a step down, the remaining primaries
+fetch any missing writes from the former primaries. The preparing methods return a description of
+the remaining work, or "" if there is none.
 """
 
 from __future__ import annotations
@@ -121,7 +125,7 @@ class StepPreparation:
         """Copy the partitions that the next step up adds here, so that they bootstrap quickly."""
         after = replica_count.with_replicas(view.placement, view.ring.replicas + 1)
         added = after.partitions_of(view.me) - view.placement.partitions_of(view.me)
-        problems = []  # One for each unfinished copy. It is empty unless the copy has failed.
+        problems = []  # One text for each unfinished copy. It is "" unless that copy has failed.
         for partition in sorted(added):
             progress = self._receiver.prefetch(partition, view.route(partition).nearest_first[0])
             if not progress.is_copied:
@@ -129,7 +133,7 @@ class StepPreparation:
         if not problems:
             return ""
         work = f"is copying partitions ({len(problems)} left)"
-        problem = max(problems)
+        problem = max(problems)  # Any text that is not empty will do.
         return f"{work}: {problem}" if problem else work
 
     async def _copy_logs(self, view: ClusterView) -> str:
@@ -164,7 +168,7 @@ class StepPreparation:
 
 
 async def step_when_ready(membership: Membership, peers: PeerAsking) -> None:
-    """Make each transition when the region is ready, if this node has its lowest id."""
+    """Make each transition when the region is ready, if this node has the lowest id."""
     while True:
         view = membership.view
         region = view.regions[view.region]
@@ -174,7 +178,8 @@ async def step_when_ready(membership: Membership, peers: PeerAsking) -> None:
         stats = await _local_stats(peers, view)
         now = membership.view
         if _needs_zone_switch(now):
-            # If the switch moves replicas, `switch_when_due` chooses the moment for it.
+            # Switch to the new zone rule before any step. Do it here only if it moves no replica.
+            # Otherwise `switch_when_due` chooses the moment.
             if not now.placement.unspread_partitions:
                 await membership.state.spread_over_zones()
         elif _is_same_step(view, now) and not any(replica_count.obstacles(now, region, stats)):
@@ -190,12 +195,17 @@ async def step_when_ready(membership: Membership, peers: PeerAsking) -> None:
 
 
 def _needs_zone_switch(view: ClusterView) -> bool:
-    """Return whether the old zone rule is in force, under which a step can replace primaries."""
+    """Return whether the cluster must adopt the new zone rule before the next step.
+
+    Under the old rule (see zone_switch.py), a step can replace primaries, instead of only adding or
+    dropping one.
+    """
     is_handing_over = replica_count.is_handing_over(view.regions[view.region].current)
     return bool(view.ring.zones) and not (view.ring.spreads_over_zones or is_handing_over)
 
 
 async def _local_stats(peers: PeerAsking, view: ClusterView) -> dict[bytes, NodeFacts]:
+    """Return the reports of this region's members. A member that does not answer is left out."""
     stats = {}
 
     async def ask_one(node: bytes) -> None:

@@ -22,6 +22,9 @@ immediately, unless a member is down. Tokens that change all partitions at once 
 
 The new table entry is the only state that is stored. After a restart, the transfer resumes with the
 data that has already been copied. docs/design/ownership-transfer.md explains why each step is safe.
+
+A *copy* in this module is one partition on one future primary, its *receiver*. A *round* is one
+attempt to transfer all tokens that should move.
 """
 
 from __future__ import annotations
@@ -211,12 +214,14 @@ class TransferSender:
             for token in tokens:
                 self._record_blocked(token, error)
             return
+        # A node without data just changes the owners, once none of its replicas is bootstrapping.
         needs_no_transfer = self._is_empty() and not needs_turns(self._membership.view)
         if needs_no_transfer and not self._in_sync_replicas.incomplete():
             me = self._membership.view.me
             table = self._state.table
             await self._store([table.transferred(token, me, target[token]) for token in tokens])
             return
+        # With many tokens, it is worth waiting for that shortcut.
         if len(tokens) > BATCH_TOKENS_MAX and await self._wait_in_sync_if_empty():
             await self.run_round()  # The target may have changed meanwhile.
             return
@@ -239,7 +244,11 @@ class TransferSender:
         return False
 
     async def _move_jointly(self, moves: dict[int, bytes]) -> list[int]:
-        """Make one of the joint moves, if any. Return the tokens that remain for this round."""
+        """Move a group of tokens that must change their owner together, if there is one.
+
+        ``moves`` maps each token to its new owner. Return the tokens that this round should still
+        move in ordinary batches, which are none if the ring has changed.
+        """
         state = self._state
         me = self._membership.view.me
         placement = state.placement
@@ -253,7 +262,7 @@ class TransferSender:
             copies = frozenset(_new_primaries(changes))
             try:
                 await self._copy_all(self._by_receiver(sorted(copies)))
-                batch = {at: _Copied(node, copies) for at, node in group.items()}
+                batch = {token: _Copied(node, copies) for token, node in group.items()}
                 await self._try_transfer(batch, can_split=False)
             except DynamoError as error:
                 for token in group:
@@ -263,7 +272,11 @@ class TransferSender:
         return sorted(left)
 
     def _by_receiver(self, copies: Sequence[tuple[int, bytes]]) -> list[tuple[list[int], bytes]]:
-        """Group the copies for `_copy_all`. An earlier release needs a reminder for each copy."""
+        """Group the (partition, receiver) pairs by receiver, for `_copy_all`.
+
+        `_copy_all` repeats only one request per group to keep the copies alive. An earlier release
+        abandons each copy for which no request is repeated, so each then gets its own group.
+        """
         if self._membership.view.members_that_may_lack(LEVEL_WITH_MANY_PARTITIONS):
             return [([partition], receiver) for partition, receiver in copies]
         grouped: dict[bytes, list[int]] = {}
@@ -303,7 +316,11 @@ class TransferSender:
         all_copied.set()
 
     def _widening(self, partitions: Iterable[int]) -> int:
-        """Return the factor by which the limits may be exceeded for these partitions."""
+        """Return the factor by which the limits may be exceeded for these partitions.
+
+        Small partitions of a large ring are handled more at a time. The factor is the lowest of all
+        these partitions, and is 1 for a partition whose size is not known yet.
+        """
         trees, count = self._tree_builder.trees, self._state.partitions
         factors = (
             widening(count, *trees.size(at)) if trees.is_built(at) else 1 for at in partitions
@@ -330,7 +347,8 @@ class TransferSender:
         if state.table.entries[token].owner != view.me:
             raise NodeUnavailable("another member has taken the token over")
         if new_owner in self._unavailable and not view.is_primary(token, new_owner):
-            # The attempt would fail too, and takes time in proportion to the size of the ring.
+            # The new owner has already been unavailable in this round, so this attempt would fail
+            # too. Skip it, because computing a move takes time in proportion to the ring's size.
             raise _BlockedError(self._unavailable[new_owner])
         changes = state.placement.changes_of_move(token, new_owner)
         _check_keeps_majorities(view, state.placement, changes)
@@ -339,7 +357,11 @@ class TransferSender:
         return copies
 
     async def _copy_all(self, copies: Sequence[tuple[list[int], bytes]]) -> None:
-        """Wait until each list of partitions has been copied by its receiver."""
+        """Wait until each list of partitions has been copied by its receiver.
+
+        A receiver that finishes early is asked again for one of its partitions until all receivers
+        have finished.
+        """
         missing = len(copies)
         all_copied = trio.Event()
 
@@ -366,6 +388,7 @@ class TransferSender:
         """Ask ``receiver`` to copy the partition, and repeat the request until it has finished."""
         while True:
             view = self._membership.view
+            # A replica that still has sources is bootstrapping, and may lack records.
             if self._in_sync_replicas.sources(partition):
                 raise NodeUnavailable("its own copy is not complete yet")
             if view.is_primary(partition, receiver):
@@ -410,7 +433,8 @@ class TransferSender:
                 batch = batches.pop()
                 try:
                     is_transferred = await self._try_transfer(dict(batch), can_split=len(batch) > 1)
-                except DynamoError as error:  # Without a turn, all remaining batches have to wait.
+                # This node has not got its turn, so keep all remaining batches for later.
+                except DynamoError as error:
                     for token, each in chain(batch, *batches):
                         self._record_blocked(token, error)
                         self._copied[token] = each
@@ -453,6 +477,7 @@ class TransferSender:
         after = state.placement_with(entries)
         changes = state.placement.changes_to(after)
         _check_keeps_majorities(view, state.placement, changes)
+        # Only a cluster with other regions needs this check.
         if view.remote:
             await self._check_keeps_votes(view, [each.partition for each in changes], after)
         # All tokens of a joint move share one large set of copies, which is read only once.
@@ -467,8 +492,11 @@ class TransferSender:
         ]
         receivers = {change.partition: change.gainers for change in changes}
         with self._mirror.session(receivers, self._send_mirrored) as session:
+            # A request has a `next_placement` only if its receiver replaces this node.
             session.replaced = {asked.partition for _, asked in requests if asked.next_placement}
             idle_s = await self._confirm_copies(view, requests)
+            # A receiver may soon drop its confirmations. Failing makes the caller split the batch,
+            # so that each half is confirmed sooner.
             if idle_s > CONFIRMED_S and can_split and needs_turns(view):
                 raise NodeUnavailable("confirming the copies has taken too long")
             if session.is_broken:
@@ -495,9 +523,10 @@ class TransferSender:
     ) -> None:
         """Raise `NodeUnavailable` if a partition would come to rely on a primary without a vote.
 
-        The partition could then appear to have lost its majority, and would wait for another region
-        (`dynamo_py.recovery.refill`).
+        A primary has no vote while it is down or bootstrapping. The partition could then appear to
+        have lost its majority, and would wait for another region (`dynamo_py.recovery.refill`).
         """
+        # For each remaining primary, its partitions that will have fewer primaries than before.
         remaining: dict[bytes, set[int]] = {}
         for partition in partitions:
             was = view.preference_list(partition).primaries
@@ -510,7 +539,7 @@ class TransferSender:
                     remaining.setdefault(node, set()).add(partition)
         for node, shrinking in remaining.items():
             progress = await ask(self._peers, view, node, AskProgress(view.me))
-            if shrinking.intersection(progress.filling):
+            if shrinking.intersection(progress.filling):  # These replicas are bootstrapping.
                 raise NodeUnavailable(f"{view.name_of(node)} is not in sync yet")
         if remaining and self._state.placement is not view.placement:
             raise NodeUnavailable("the ring is changing")
@@ -549,7 +578,8 @@ class TransferSender:
             confirmed_s[receiver] = trio.current_time()
 
         factor = self._widening(request.partition for _, request in requests)
-        # All nodes may be confirming copies at the same receiver.
+        # All nodes may be confirming copies at the same receiver, so this node takes only half of
+        # its share of that receiver's limit.
         at_once = min(CONFIRMATIONS_MAX * factor, RECEIVED_MAX // (2 * len(view.ring.nodes)))
         await for_each(requests, confirm, at_once=max(CONFIRMATIONS_MAX, at_once))
         return max((trio.current_time() - at_s for at_s in confirmed_s.values()), default=0.0)

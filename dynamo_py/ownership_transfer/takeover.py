@@ -70,6 +70,7 @@ class Takeover:
                 await changed.wait()
 
     async def _replace_former_ids(self) -> None:
+        """Remove each old id of a member that has rejoined under the same name with a new id."""
         state = self._membership.state
         found = duplicate_names.successors(self._membership.view, self._answering_at)
         entries = [state.removal_of(old)._replace(successor=new) for old, new in found.items()]
@@ -88,7 +89,7 @@ class Takeover:
             return  # The cluster has changed meanwhile, and that change wakes the loop again.
         present = {entry.node for entry in state.members.present} | self._presumed_joiners()
         entries = [
-            TableEntry(entry.token, entry.term + 1, 1, me)
+            TableEntry(entry.token, term=entry.term + 1, version=1, owner=me)
             for entry in state.table.entries
             if entry.owner not in present and target[entry.token] == me
         ]
@@ -97,7 +98,10 @@ class Takeover:
             log.info("tokens of removed members taken over", count=len(entries))
 
     def _presumed_joiners(self) -> set[bytes]:
-        """Return the unknown owners that keep their tokens for now."""
+        """Return the token owners without a member entry that keep their tokens for now.
+
+        They keep them only while a member is down, and for at most `UNKNOWN_OWNER_S`.
+        """
         view, now_s = self._membership.view, trio.current_time()
         unknown = [node for node in view.ring.nodes if view.members.get(node) is None]
         self._unknown_since_s = {node: self._unknown_since_s.get(node, now_s) for node in unknown}

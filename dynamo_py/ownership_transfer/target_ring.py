@@ -12,6 +12,9 @@ move twice. The target is recomputed only in these cases:
   be working towards a different target, because a node that restarts computes its target from the
   ring as it is at that moment.
 - No token has moved for `ORPHANED_S`, and some token still belongs to a removed member.
+
+A *claim* assigns all tokens to the members according to their weights. In the code, ``present`` is
+the current owner of each token.
 """
 
 from __future__ import annotations
@@ -91,6 +94,7 @@ class TargetRing:
         present = state.table.owners
         members = state.members.in_region(state.region)
         view = self._membership.view
+        # The claim's rule depends on the members' releases. A new rule needs a new target.
         prefers_own_zone = not view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
         if prefers_own_zone != self._prefers_own_zone:
             self._prefers_own_zone = prefers_own_zone
@@ -99,7 +103,8 @@ class TargetRing:
             self._current_owners = present
             self._unchanged_since_s = self._monotonic()
             if self._target is not None and present == self._target.owners:
-                # Claiming the result of a claim would change nothing.
+                # The target has been reached. Keep it with this ring as its start, because another
+                # claim would change nothing.
                 self._target = self._target._replace(start=present, owners=present)
         if self._target is None or not self._is_valid(self._target, present, members.digest):
             wanting = frozenset(
@@ -117,6 +122,7 @@ class TargetRing:
         return self._target.owners
 
     async def _claim(self, present: tuple[bytes, ...], members: MemberMap) -> tuple[bytes, ...]:
+        """Compute the target owners. If no member may own tokens, return the ``present`` owners."""
         among = claimants(members)
         if not any(claimant.weight for claimant in among.values()):
             return present
@@ -129,7 +135,10 @@ class TargetRing:
         return tuple(await self._offload(claim))
 
     def _is_valid(self, target: _Target, present: tuple[bytes, ...], members: int) -> bool:
-        """Return whether the cluster is still moving from ``target.start`` to ``target.owners``."""
+        """Return whether the cluster is still moving from ``target.start`` to ``target.owners``.
+
+        ``members`` is the digest of the region's current members.
+        """
         if target.members != members:
             return False
         unchanged_s = self._monotonic() - self._unchanged_since_s
@@ -142,6 +151,7 @@ class TargetRing:
         givers = {token: present[token] for token in tokens_to_move}
         if any(owner != target.start[token] for token, owner in givers.items()):
             return False  # A token has moved to a node other than its target owner.
+        # A node that still has tokens to give away keeps its target even if the moves stall.
         return self._me in givers.values() or unchanged_s < STALLED_S
 
 

@@ -60,6 +60,7 @@ def needs_turns(view: ClusterView) -> bool:
 
 
 def _arbiter(view: ClusterView) -> bytes:
+    """Return the live member of this region with the lowest id whose release supports turns."""
     return min({view.me, *(node for node in view.local_up if _supports_turns(view, node))})
 
 
@@ -103,9 +104,12 @@ class TurnArbiter:
         """Give the turn to the sender, if this node is the arbiter and the turn is free."""
         now_s = self._monotonic()
         is_taken = now_s < self._expires_s and self._membership.view.is_up(self._holder)
+        # `_grants_from_s` is infinite unless this node is the arbiter.
         if now_s < self._grants_from_s or (is_taken and self._holder != request.giver):
             return TransferTurn(is_granted=False, entries=[])
-        if not is_taken:  # A holder that misses the replies must not keep the turn for ever.
+        # A repeated request from the holder does not extend its turn. Otherwise a holder that
+        # misses the replies could keep the turn for ever.
+        if not is_taken:
             self._holder = request.giver
             self._expires_s = now_s + TURN_S
         entries = [entry for turn in self._recent for entry in turn]
@@ -150,7 +154,11 @@ class OwnerTurns:
         await notify(arbiter, ends_turn=True)
 
     async def _wait_for_turn(self) -> bytes:
-        """Get the turn, merge the moves of the previous turns, and return the arbiter."""
+        """Get the turn, merge the moves of the previous turns, and return the arbiter.
+
+        If the arbiter has not answered for `SILENT_ARBITER_S`, return without a turn. Raises
+        `NodeUnavailable` for a shorter silence, or if the turn stays taken.
+        """
         for pause_s in (0.0, *PAUSES_S):
             await trio.sleep(pause_s)
             view = self._membership.view
@@ -166,7 +174,8 @@ class OwnerTurns:
                 self._silent_since_s = {arbiter: since_s}
                 if trio.current_time() - since_s >= SILENT_ARBITER_S:
                     return arbiter  # Move without a turn.
-                # The arbiter may have granted the turn, although its reply has not arrived.
+                # Give the turn back, because the arbiter may have granted it although its reply has
+                # not arrived.
                 await self._notify([], arbiter, ends_turn=True)
                 name = view.name_of(arbiter)
                 raise NodeUnavailable(f"{name} has not granted a turn: {reply.message}")
@@ -179,6 +188,10 @@ class OwnerTurns:
     async def _notify(
         self, entries: list[TableEntry], node: bytes, *, ends_turn: bool = False
     ) -> None:
+        """Send new table entries to ``node``.
+
+        A failure is ignored, because gossip spreads the entries too, and a turn expires by itself.
+        """
         view = self._membership.view
         with suppress(DynamoError):
             moved = TokensMoved(view.me, entries, ends_turn)

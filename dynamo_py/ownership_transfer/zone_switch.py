@@ -41,10 +41,10 @@ log = get_logger(__name__)
 def is_switch_due(view: ClusterView) -> bool:
     """Return whether the cluster should switch rules as soon as no member is bootstrapping."""
     return (
-        bool(view.placement.unspread_partitions)
+        bool(view.placement.unspread_partitions)  # The new rule would move these partitions.
         and all(seen.state == UP for seen in view.nodes.values())
         and not is_handing_over(view.regions[view.region].current)
-        and view.nodes.keys() >= set(view.ring.owners)
+        and view.nodes.keys() >= set(view.ring.owners)  # Every token belongs to a member.
         and not view.members_that_may_lack(LEVEL_WITH_ZONE_SPREAD)
     )
 
