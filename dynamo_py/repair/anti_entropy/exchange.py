@@ -24,6 +24,10 @@ An empty replica skips steps 2 to 6, and copies the peer's records page by page.
 When `AntiEntropy.exchange` returns, all fetched records are committed on this node and all pushed
 records are committed on the peer, except for the records that it counts as failed. If it raises,
 any part of the work may have been done, and it is safe to repeat the exchange.
+
+A key range starts after ``start``, which is empty at the beginning of the partition. A *run* is a
+batch of small, simple records that is stored without the commit log (`dynamo_py.replica.runs`). An
+exchange with another region has a `Puller`, which paces it and stores its records.
 """
 
 from __future__ import annotations
@@ -211,6 +215,9 @@ class AntiEntropy:
     async def _run(
         self, partition: int, exchange: _Exchange, keys: Sequence[bytes] | None = None
     ) -> ExchangeOutcome:
+        """Run ``exchange``, or only fetch ``keys`` if they are given, and update the metrics."""
+        # Wait until this node may store and send the partition's records. Then register the
+        # exchange as work in flight, so that no tombstone is purged while it carries records.
         await self._context.replica.gate.enter(partition)
         try:
             with self._context.peers.in_flight.work_on(partition):
@@ -253,7 +260,8 @@ class _Exchange:
     outcome: ExchangeOutcome = field(default_factory=ExchangeOutcome)
 
     def __post_init__(self) -> None:
-        # A replica that only pushes is about to be removed, so writes in flight will not reach it.
+        # To *settle* is to pause until writes in flight have arrived. A replica that only pushes is
+        # about to be removed, so such writes will not reach it.
         self._is_settling = self._is_fetching and not self._is_urgent
         self._replica = self._context.replica
         self._view = self._context.view()
@@ -273,29 +281,33 @@ class _Exchange:
         )
 
     async def run(self) -> None:
-        """Compare the two replicas, and repair the differences."""
+        """Compare the two replicas, and repair the differences.
+
+        An empty list of leaves stands for all leaves.
+        """
         trees = self._tree_builder.trees
         await self._tree_builder.wait_built(self._partition)
         records, _ = trees.size(self._partition)
         if not self._is_fetching and records <= SMALL_RECORDS:
-            # A replica that only pushes has usually missed writes, so the roots would differ
-            # anyway.
+            # Skip comparing the roots. A replica that only pushes has usually missed writes, so
+            # they would differ anyway.
             if records:
-                await self._repair_leaves([])
+                await self._repair_leaves(leaves=[])
             return
         roots = await self._trees.roots()
         if roots.mine == roots.theirs:
             return
         records, size_bytes = trees.size(self._partition)
         if not records and self._is_fetching:
-            await self._copy_pages(b"")
+            await self._copy_pages(start=b"")
         elif records <= SMALL_RECORDS:
             if not (self._is_settling and await self._trees.becomes_equal(size_bytes)):
-                await self._repair_leaves([])
+                await self._repair_leaves(leaves=[])
         else:
             leaves, ranges = await self._trees.differences(roots)
             if len(leaves) > LEAVES // 2:
-                leaves = []  # The list would take more bytes than the digests that it saves.
+                # Ask for all leaves. The list would take more bytes than the digests it saves.
+                leaves = []
             for start, end in ranges:
                 await self._repair_leaves(leaves, start, end)
 
@@ -312,6 +324,7 @@ class _Exchange:
         among = frozenset(leaves) or range(LEAVES)
         while start is not None:
             held, end = await self._read_digests(among, start, last)
+            # Whether this node has no record at all in the rest of the range.
             has_no_more = not held and end is None
             if has_no_more and not self._is_fetching:
                 return
@@ -362,6 +375,7 @@ class _Exchange:
             self._is_urgent,
         )
         theirs = await self._ask(message, Leaves, wait_s=LISTING_S)
+        # The keys whose records on this node match no record of the peer.
         unknown_there = [held[index][0] for index in theirs.unknown if index < len(held)]
         if theirs.reached is not None:
             if theirs.reached <= start:
@@ -376,8 +390,11 @@ class _Exchange:
         own = {key for key, _ in held if reached is None or key <= reached}
         is_sparse = len(rows) >= max(RUN_ROWS_MIN, SPARSE_FACTOR * len(own))
         if is_sparse and self._is_fetching and not leaves:
-            # This replica has little more than the latest writes, as after the loss of its disk.
-            if len(held) < len(rows):  # Receiving all of those again costs less than more listings.
+            # The peer has far more records, so copy whole pages instead of fetching by key. This
+            # replica has little more than the latest writes, as after the loss of its disk.
+            # If this node has read only a few records, copy the pages up to the last of them.
+            # Receiving those again costs less than more listings.
+            if len(held) < len(rows):
                 own = {key for key, _ in held}
                 reached = end
             equal = await self._copy_pages(start, last if reached is None else reached, own)
@@ -391,8 +408,11 @@ class _Exchange:
         return reached
 
     async def _skip_deleted(self, start: bytes, last: bytes | None) -> bytes | None:
-        """Fetch the next record of a former primary that is deleting its copy, and resume there."""
-        page = await self._receive(await self._ask_page(start, last, 1), Page)
+        """Skip the keys that a former primary has already deleted while removing its replica.
+
+        Fetch its first record after ``start``, and return the position from which to continue.
+        """
+        page = await self._receive(await self._ask_page(start, last, limit=1), Page)
         commits = Commits()
         await self._merge(page.rows, commits)
         await commits.wait()
@@ -401,6 +421,12 @@ class _Exchange:
     # --- repairing ------------------------------------------------------------------------------
 
     async def _repair(self, rows: list[LeafRow], unknown_there: list[bytes]) -> None:
+        """Fetch and push the records that differ, as far as this exchange does either.
+
+        ``rows`` describes the peer's records that this node does not have in the same form.
+        ``unknown_there`` has the keys of this node's records that the peer does not have in the
+        same form.
+        """
         plan = plan_repair(rows, unknown_there, self._readable_record)
         self.outcome.differences += plan.keys
         await self.fetch(plan.fetch if self._is_fetching else ())
@@ -425,6 +451,7 @@ class _Exchange:
             await self._fetch(list(keys[first : first + FETCH_KEYS_MAX]))
 
     async def _fetch(self, keys: list[bytes]) -> None:
+        """Fetch and commit the records of ``keys``. A reply may cover only the first few keys."""
         while keys:
             reply = await self._ask(
                 GetRecords(self._partition, self._placement_digest, keys[: self._rows_max]), Records
@@ -453,7 +480,8 @@ class _Exchange:
         ahead: AwaitedReply | None = None  # The request for the next page, if it has been sent.
         while start is not None:
             page = await self._receive(ahead or await self._ask_page(start, last, limit), Page)
-            # A short page has large rows, and holding several such pages would use much memory.
+            # Request the next page early only after a full page. A shorter page has large rows, and
+            # holding several such pages would use much memory.
             is_full = len(page.rows) >= min(limit, PAGE_ROWS)
             start = page.next_start
             limit = rows_per_page(page.rows)
@@ -465,6 +493,7 @@ class _Exchange:
             commits = Commits()
             outside_runs = await self._store_runs(page.rows, commits)
             await self._merge(outside_runs, commits)
+            # The commits may lag one page behind, but only while the next page is in transit.
             await previous_commits.wait()
             if ahead is None:
                 await commits.wait()
@@ -475,21 +504,23 @@ class _Exchange:
         return equal
 
     async def _ask_page(self, start: bytes, last: bytes | None, limit: int) -> AwaitedReply:
+        """Request the peer's records after ``start`` and up to ``last``. Do not wait."""
         await self._wait_permit()
         asked = GetPage(
             self._partition,
             self._placement_digest,
-            b"",
-            start,
-            self._rows_max if self._puller else limit,
+            prefix=b"",
+            start=start,
+            limit=self._rows_max if self._puller else limit,
             bare=False,
             patient=not self._is_urgent,
-            high=last + b"\0" if last else b"",  # This bound is exclusive.
+            high=last + b"\0" if last else b"",  # It is exclusive, so this includes `last`.
         )
         return self._send(asked, LISTING_S)
 
     async def _store_runs(self, rows: Rows, commits: Commits) -> Rows:
         """Like `_store_run`, but in two halves if clients' writes would wait too long otherwise."""
+        # The throttle's rate is infinite if there are no clients.
         if len(rows) <= BUSY_RUN_ROWS or self._context.throttle.rate == math.inf:
             return await self._store_run(rows, commits)
         middle = len(rows) // 2
@@ -503,12 +534,14 @@ class _Exchange:
             run, rest = self._replica.new_run(self._partition, rows)
             if run is None:
                 return rest
-            if self._puller:  # It may wait for other nodes, so it must not keep the lock.
+            # A puller's commit may wait for other nodes, so do not wait for it under the lock.
+            if self._puller:
                 puts = self._puts(zip(run.keys, run.records, strict=True))
                 self._puller.store(puts, commits.add())
             else:
                 self._replica.add_run(run, commits.add())
                 await commits.wait()
+        # Check the age of only a sample, which is spread evenly over the run.
         self._check_overdue(run.records[:: 1 + len(run.records) // OVERDUE_SAMPLE])
         self.outcome.fetched += len(run.keys)
         return rest
@@ -517,7 +550,7 @@ class _Exchange:
         """Merge records into this node's replica. Use ``commits`` to wait for their commit."""
         store = self._puller.store if self._puller else self._replica.merge
         for number, chunk in enumerate(_chunks(dict(rows).items())):
-            if number:
+            if number > 0:  # The request for these rows has paid for the first chunk.
                 await self._wait_permit()
             await self._replica.prefetch.records([(self._partition, key) for key, _ in chunk])
             held = self._replica.stored_among(self._partition, [key for key, _ in chunk])
@@ -540,9 +573,11 @@ class _Exchange:
                 )
 
     def _check_overdue(self, records: Iterable[bytes]) -> None:
+        """Mark the outcome as overdue if any of these records is too old to be in flight."""
         now_ms = self._context.clock.wall_ms()
         ages_ms = (now_ms - newest_ms(decode_record(encoded)) for encoded in records)
-        # If a wrong clock has dated a record in the future, its real age is unknown.
+        # A record that a wrong clock has dated in the future counts too, because its real age is
+        # unknown.
         self.outcome.is_overdue = self.outcome.is_overdue or not all(
             -AHEAD_MS_MAX <= age_ms <= SETTLED_MS for age_ms in ages_ms
         )

@@ -133,6 +133,7 @@ class LeafReader:
             nursery.start_soon(self._serve, self._urgent)
 
     async def _serve(self, queue: _Queue) -> None:
+        """Answer the requests in ``queue`` one after another, until cancelled."""
         while True:
             if not queue.waiting:
                 queue.added = trio.Event()
@@ -143,12 +144,18 @@ class LeafReader:
             except DynamoError as error:
                 reply(error)
             except Exception as error:
+                # This is a bug. Give the peer a generic error, and report the real one locally.
                 reply(refusal())
                 self._on_unexpected(error)
             else:
                 reply(answer)
 
     async def _list(self, asked: GetLeaves, wait_permit: WaitPermit) -> Leaves:
+        """Compare this node's records in the requested leaves with the sender's digests.
+
+        The reply lists the records whose digests the sender lacks, and the indices of the sender's
+        digests that match no record here.
+        """
         unmatched = {digest: index for index, digest in enumerate(asked.known)}
         rows: list[LeafRow] = []
 
@@ -158,7 +165,7 @@ class LeafReader:
                 rows.append(LeafRow(key, _context_of(record), digest))
             return len(rows) >= ROWS_MAX
 
-        leaves = frozenset(asked.leaves) or range(LEAVES)
+        leaves = frozenset(asked.leaves) or range(LEAVES)  # An empty list means all leaves.
         wanted = LeafRange(asked.partition, leaves, asked.start, asked.end)
         reached = await read_leaves(self._replica, wait_permit, wanted, take)
         return Leaves(rows, sorted(unmatched.values()), reached)

@@ -38,7 +38,7 @@ async def compare_roots(
     still unknown after that, the partition counts as differing. Raises `NodeUnavailable` if the
     peer does not answer or the ring is changing.
     """
-    found = RootComparison(await _in_equal_blocks(context, trees, peer, partitions))
+    found = RootComparison(equal=await _in_equal_blocks(context, trees, peer, partitions))
     equal = set(found.equal)
     unknown = [partition for partition in partitions if partition not in equal]
     for pause_s in (0.0, *ROOTS_PAUSES_S):
@@ -56,7 +56,11 @@ async def compare_roots(
 async def _in_equal_blocks(
     context: BackgroundContext, trees: Trees, peer: bytes, partitions: Sequence[int]
 ) -> list[int]:
-    """Return the partitions that are found equal without comparing each of their roots."""
+    """Return the partitions that are found equal without comparing each of their roots.
+
+    This compares one hash per block of partitions. It is skipped if one request can carry all
+    roots, or if the peer's release may not support it.
+    """
     view = context.view()
     seen = view.nodes.get(peer)
     has_root_sums = seen is not None and seen.is_known_to_support(LEVEL_WITH_MANY_PARTITIONS)

@@ -31,7 +31,11 @@ async def equal_partitions(
     trees: Trees,
     ask: Callable[[GetRootSums], Awaitable[RootSums]],
 ) -> list[int]:
-    """Return the partitions in the blocks that are equal on the peer, which has ``placement``."""
+    """Return the partitions in the blocks that are equal on the peer, which has ``placement``.
+
+    A block has no hash while one of its Merkle trees is being built. Such blocks are asked for
+    again, until a few attempts in a row have made no progress.
+    """
     equal: list[int] = []
     for batch in _split(partitions, SUMMED_PARTITIONS_MAX):
         waiting = batch
@@ -39,6 +43,7 @@ async def equal_partitions(
         while waiting:
             theirs = await ask(GetRootSums(_as_runs(waiting), _placement_sum(placement, waiting)))
             unbuilt: list[int] = []
+            # The reply has no hashes at all if the peer has a different placement.
             for block, their_sum in zip(_split(waiting), theirs.sums, strict=False):
                 own_sum = trees.sum_of(block)
                 if own_sum is None or their_sum is None:
@@ -62,6 +67,7 @@ def answer_root_sums(asked: GetRootSums, placement: Placement, trees: Trees) -> 
     if (last := max(partitions, default=0)) >= placement.partitions:
         raise InvalidRequest(f"there is no partition {last}")
     if asked.placement_sum != _placement_sum(placement, partitions):
+        # An empty reply tells the sender that the placements differ.
         return RootSums([])
     return RootSums([trees.sum_of(block) for block in _split(partitions)])
 
@@ -76,6 +82,7 @@ def _placement_sum(placement: Placement, partitions: Sequence[int]) -> int:
 
 def _as_runs(partitions: Sequence[int]) -> list[tuple[int, int]]:
     """Return the first partition and the length of each run of consecutive partitions."""
-    starts = [at for at, each in enumerate(partitions) if not at or each != partitions[at - 1] + 1]
+    # A run starts at each index whose partition does not directly follow the previous one.
+    starts = [at for at, each in enumerate(partitions) if at == 0 or each != partitions[at - 1] + 1]
     ends = [*starts[1:], len(partitions)]
     return [(partitions[start], end - start) for start, end in zip(starts, ends, strict=True)]

@@ -130,7 +130,7 @@ class ExchangeScheduler:
         shared: dict[bytes, list[int]] = {}
         for partition in sorted(view.placement.partitions_of(view.me)):
             for node in view.preference_list(partition).primaries:
-                if node > view.me:
+                if node > view.me:  # The primary with the lower id starts the comparison.
                     shared.setdefault(node, []).append(partition)
         before = self._peers
         self._peers = {}
@@ -187,24 +187,26 @@ class ExchangeScheduler:
             is_bootstrapping = PairProblem.BOOTSTRAPPING in problems
             pause_max_s = RETRY_BOOTSTRAPPING_S if is_bootstrapping else self._interval_s
             pause_s = min(peer.backoff.take_pause_s(), pause_max_s, self._interval_s)
+        # Keep an earlier time, if another round was requested while this round ran.
         peer.due = min(peer.due, trio.current_time() + pause_s)
         self._changed.set()
 
     async def _compare(self, node: bytes, peer: _Peer) -> bool:
         """Compare roots, and repair the partitions that differ. Return whether all were equal."""
         started = trio.current_time()
-        is_all = started >= peer.all_due
-        if is_all:
+        is_full_round = started >= peer.all_due
+        if is_full_round:
             peer.all_due = started + self._interval_s
         pairs = {
             partition: state
             for partition, state in peer.pairs.items()
-            if is_all or state.problem or state.differences
+            if is_full_round or state.problem or state.differences
         }
         roots = await self._anti_entropy.compare_roots(node, list(pairs))
         for partition in roots.equal:
             _set_in_sync(pairs[partition], started)
         todo = [p for p in roots.differing if not self._is_bootstrapping(p)]
+        # Skip the pairs in which either replica is bootstrapping.
         for partition in {*roots.bootstrapping, *roots.differing}.difference(todo):
             pairs[partition].set_problem(PairProblem.BOOTSTRAPPING, "a copy is still bootstrapping")
         equal = set(roots.equal)
@@ -256,6 +258,7 @@ class ExchangeScheduler:
         for partition, node, state in self.pairs():
             is_up = view.is_up(node)
             name = view.name_of(node)
+            # An age of -1 means that the pair has never been in sync.
             age_ms = -1 if state.in_sync_at == -math.inf else int((now - state.in_sync_at) * 1000)
             problem = state.problem if is_up else f"{name} is down"
             kind = state.problem_kind if is_up else PairProblem.OTHER

@@ -76,11 +76,15 @@ class TreeBuilder:
                     await self._build(partition)
 
     async def read_ranges(self) -> None:
-        """Recompute the digests of key ranges that writes have split, until cancelled."""
+        """Recompute the digests of key ranges that writes have split, until cancelled.
+
+        A partition is *uncut* while it has a new range boundary whose digests are not computed yet.
+        """
         revision = None
         uncut: list[int] = []
         while True:
             await trio.sleep(RANGES_S)
+            # Search all trees again only if work was left, or if any tree has changed.
             if uncut or revision != self.trees.revision:
                 revision = self.trees.revision
                 uncut = self.trees.uncut()
@@ -89,6 +93,7 @@ class TreeBuilder:
                     await self._throttle.permit()
 
     async def _build(self, partition: int) -> None:
+        """Build the partition's tree page by page. A short page uses only part of a permit."""
         while self.trees.is_building(partition):
             if self._permit_left <= 0:
                 await self._throttle.permit()

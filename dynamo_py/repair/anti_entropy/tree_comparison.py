@@ -3,6 +3,10 @@
 These are steps 1 to 4 of an exchange (`dynamo_py.repair.anti_entropy.exchange`). A write in flight
 makes two replicas differ for a moment. A comparison can therefore *settle*: it pauses, compares
 again, and keeps only the differences that it has found both times.
+
+Level 0 of a tree is its root, whose children are the *inner* nodes on level 1. Their children are
+the leaves. A key range, or *span*, is a pair of the key after which it starts and its last key, so
+``(b"", None)`` is the whole partition.
 """
 
 from __future__ import annotations
@@ -120,10 +124,10 @@ class TreeComparison:
 
     async def differences(self, roots: RootPair) -> tuple[list[int], list[KeysAfter]]:
         """Return the leaves and the key ranges that differ below these different ``roots``."""
-        inner = await self._differing_children(0, [0])
+        inner = await self._differing_children(level=0, indices=[0])
         if not inner:
             return [], []
-        leaves = await self._differing_children(1, inner)
+        leaves = await self._differing_children(level=1, indices=inner)
         # Writes in flight can explain only a few differences. Waiting does not help against more.
         has_few_leaves = len(leaves) <= (REMOTE_SETTLING_MAX if self._is_remote else FANOUT)
         if leaves and has_few_leaves and self._is_settling:
@@ -131,7 +135,8 @@ class TreeComparison:
         if not leaves:
             return [], []
         ranges = await self._differing_ranges()
-        # New writes in flight may have added ranges, each of which would cost both nodes a scan.
+        # New writes in flight may have added ranges, each of which would cost both nodes a scan. So
+        # if there are more than expected, keep only those that differ again after a pause.
         expected_ranges = len(leaves) if has_few_leaves else 1
         if len(ranges) > expected_ranges and self._is_settling:
             await trio.sleep(SETTLE_S)
@@ -177,7 +182,7 @@ class TreeComparison:
             if roots == roots_before:
                 continue  # Neither replica has changed, so the same leaves differ.
             inner = sorted({leaf // FANOUT for leaf in leaves})
-            again = set(await self._differing_children(1, inner))
+            again = set(await self._differing_children(level=1, indices=inner))
             leaves = [leaf for leaf in leaves if leaf in again]
             if not leaves:
                 break
@@ -194,10 +199,14 @@ class TreeComparison:
         return [(b"", None)]
 
     async def _narrowed(self, span: KeysAfter) -> list[KeysAfter]:
-        """Return the narrowest parts of a differing span that both replicas can compare."""
+        """Return the narrowest parts of a differing span that both replicas can compare.
+
+        Divide the span, compare the digests of its parts, and repeat that for each part that
+        differs.
+        """
         builder = self._tree_builder
         bounds = (await builder.wait_ranges(self._partition)).divide(span)
-        if bounds == list(span):
+        if bounds == list(span):  # This node has no boundary within the span.
             return [span]
 
         async def ask_digests() -> list[int | None]:
@@ -220,6 +229,7 @@ class TreeComparison:
         while start is not None:
             message = GetRangeSums(self._partition, self._placement_digest, start)
 
+            # The default argument binds this iteration's message.
             async def ask_ranges(message: GetRangeSums = message) -> list[RangeSum]:
                 return (await self._ask(message, RangeSums)).ranges
 

@@ -143,6 +143,7 @@ class HintDelivery:
         return self._targets.setdefault(node, _Target(node))
 
     async def _count(self) -> None:
+        """Count the stored hints, if that has not been done yet."""
         while not self._hints.is_counted:
             await self._throttle.permit()
             self._hints.count_page(self._view().ring.partitions)
@@ -189,8 +190,8 @@ class HintDelivery:
                     await trio.sleep(backoff.pause_s)
         finally:
             self._running.discard(target.node)
-        # Since the last check of the loop condition, the target may have come back or received
-        # another hint.
+        # Wake the main loop, which starts a new task if needed. Since the last check of the loop
+        # condition, the target may have come back or received another hint.
         self._work.set()
         log.info(
             "hinted handoff ended", node=self._name(target), hints_left=self._hints_left(target)
@@ -204,7 +205,7 @@ class HintDelivery:
                     (key, hint.record) for key, hint in page.rows if target.node in hint.targets
                 ]
                 if self._hints.has_damaged:
-                    self._work.set()
+                    self._work.set()  # The main loop drops the damaged hints.
                 await self._send_rows(target, partition, rows)
                 if not self._may_continue(target):
                     return
@@ -216,6 +217,7 @@ class HintDelivery:
     async def _send_rows(
         self, target: _Target, partition: int, rows: list[tuple[bytes, bytes]]
     ) -> None:
+        """Send each (key, record) pair as soon as the target's window has room for it."""
         for number, (key, record) in enumerate(rows, start=1):
             while not target.window.can_send(len(record)):
                 await target.answered.wait()
@@ -229,6 +231,7 @@ class HintDelivery:
         return target.failures_in_row < FAILURES_MAX and self._view().is_up(target.node)
 
     def _send(self, target: _Target, partition: int, key: bytes, record: bytes) -> None:
+        """Send one hint. If its target is no longer a primary, have the target replaced instead."""
         view = self._view()
         route = view.route(partition)
         if target.node not in route.primaries:
@@ -253,7 +256,9 @@ class HintDelivery:
         sent_at_s: float,
         reply: Message | DynamoError,
     ) -> None:
-        # The delivery resumes only after this callback, but must do so even if the callback fails.
+        """Handle the target's reply to one hint, and adjust its window."""
+        # Wake the delivery task first, so that it resumes even if this callback fails. It cannot
+        # run before the callback has returned.
         target.wake()
         now_s = trio.current_time()
         if isinstance(reply, Done):
@@ -280,6 +285,7 @@ class HintDelivery:
             target.confirmed += 1
 
     def _record_failure(self, target: _Target, record: bytes, reply: Message | DynamoError) -> None:
+        """Count a failed delivery, and shrink the target's window."""
         # A non-retryable error concerns only this record, so other hints may still succeed.
         is_about_the_node = not isinstance(reply, DynamoError) or reply.retryable
         self._failed += 1
@@ -318,7 +324,11 @@ class HintDelivery:
         self._work.set()
 
     def _retarget(self, partition: int, key: bytes, hint: Hint) -> None:
-        """If a hint's target is no longer a primary, replace it with all current primaries."""
+        """If a hint's target is no longer a primary, replace it with all current primaries.
+
+        If this node is one of those primaries, it first merges the record into its own replica, and
+        changes the hint only after that commit.
+        """
         view = self._view()
         primaries = view.route(partition).primaries
         removed = [node for node in hint.targets if node not in primaries or node == view.me]
@@ -362,7 +372,7 @@ class HintDelivery:
                     backlog.count,
                     backlog.bytes,
                     min(backlog.age_ms, AGE_MS_MAX),
-                    round(rate * 60),
+                    round(rate * 60),  # Per minute.
                     # -1 means that too few hints are being acknowledged to estimate the time.
                     math.ceil(backlog.count / rate) if rate > 0.01 else -1,
                 )

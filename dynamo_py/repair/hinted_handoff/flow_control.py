@@ -89,6 +89,7 @@ class Rate:
     def per_second(self, now_s: float) -> float:
         """Return the current rate, corrected for the bias of a recently started average."""
         elapsed_s = max(RATE_FIRST_S, now_s - self._started_s)
+        # At one event per second, the decayed count would have reached this divisor by now.
         return self._decayed_count(now_s) / (RATE_S * (1 - math.exp(-elapsed_s / RATE_S)))
 
     def _decayed_count(self, now_s: float) -> float:
