@@ -5,6 +5,9 @@ removes the entries that no longer match a record. Both read one page of rows pe
 After an index was removed, the sweep reads only the entries of that index.
 
 As long as a `find` waits for an index that is not complete yet, building bypasses the throttle.
+
+A *part* is the index of one field of one bucket. A record with too many entries is *oversized*, and
+has a single *marker* entry instead.
 """
 
 from __future__ import annotations
@@ -103,7 +106,7 @@ class IndexBuilder:
     async def _build(self, name: str, partition: int) -> None:
         """Index one partition of the bucket ``name``, or of all buckets if ``name`` is empty."""
         copies, index = self._copies, self._copies.index
-        if partition >= self._view().ring.partitions:
+        if partition >= self._view().ring.partitions:  # All partitions are done.
             self._parts.mark_built(name, partition, COMPLETE)
             log.info("index built", bucket=name or "all")
             return
@@ -120,7 +123,11 @@ class IndexBuilder:
             self._parts.mark_built(name, partition, following)
 
     async def _next_partition(self, name: str, after: int) -> int:
-        """Return the next partition that may have records of the bucket ``name``."""
+        """Return the next partition that may have records of the bucket ``name``.
+
+        If there is none, return the number of partitions. One call skips at most `SKIPPED_MAX`
+        partitions.
+        """
         store = self._copies.store
         count = self._view().ring.partitions
         if after == 0 or not self._occupied:  # A build has started, or resumed after a restart.
@@ -131,7 +138,7 @@ class IndexBuilder:
         *probed, last = self._occupied[first : first + SKIPPED_MAX]
         for partition in probed:
             probe = partial(self._copies.replica.scan, partition, b"", 1, within=within)
-            if await store.prefetch.run(probe) != RowPage(()):
+            if await store.prefetch.run(probe) != RowPage(rows=()):  # It has a row, or damage.
                 return partition
         return last
 
@@ -144,6 +151,7 @@ class IndexBuilder:
     async def _sweep(self) -> None:
         """Remove the index entries that no longer match their records."""
         dropped = self._parts.dropped
+        # Without a list of removed indexes, any entry may be obsolete.
         if not dropped:
             await self._sweep_range(ALL_KEYS, is_unused=False)
         for bucket, name in dropped:
@@ -151,9 +159,11 @@ class IndexBuilder:
             is_used = (bucket, name) in self._parts.parts or name.startswith(HEADER_INDEX)
             for within in rows_of_part((bucket, name)):
                 await self._sweep_range(within, is_unused=not is_used)
+            # With fewer indexed fields, an oversized record may fit and lose its marker.
             markers = with_prefix(marker_of(bucket.encode() + SEPARATOR))
             await self._sweep_range(markers, is_unused=False)
         await self._copies.store.drain()
+        # The sweep is complete only if no index has changed meanwhile.
         if not self._changed.is_set() and self._parts.dropped == dropped:
             self._is_repairing = False
             self._parts.mark_swept()
@@ -168,7 +178,9 @@ class IndexBuilder:
             if not is_unused:
                 await self._load_records([key_of_row(row) for row, _ in page.rows])
             if page.damaged_keys and not self._is_repairing:
-                self.start_again()  # A damaged row is the only evidence of a missing entry.
+                # The damaged row may have been a needed entry, and nothing else would show that it
+                # is missing. So rebuild all indexes before removing it.
+                self.start_again()
             if self._changed.is_set():
                 return  # Builds come first, and `known` may be out of date. `run` starts again.
             rows = [*(key for key, _ in page.rows), *page.damaged_keys]
@@ -181,7 +193,8 @@ class IndexBuilder:
                 await commit(copies.store, changes)
                 has_removed = True
         if has_removed:
-            # After a downgrade, release 0.3 does not rebuild an entry whose removal is in the log.
+            # Move the removals out of the commit log. After a downgrade, release 0.3 does not
+            # rebuild an entry whose removal is still in that log.
             copies.store.start_checkpoint()
 
     async def _load_records(self, keys: list[bytes]) -> None:
@@ -212,8 +225,10 @@ def _corrections(rows: list[bytes], expected: dict[bytes, _ExpectedEntries]) -> 
         key = key_of_row(row)
         entries = expected[key].entries
         if row not in entries:
+            # The value None deletes the row.
             changes.append(RowChange(Space.META, ENTRIES, row, None))
-            if row == marker_of(key):  # Fewer fields are indexed, so the record fits now.
+            # The record is no longer oversized, so its real entries replace the marker.
+            if row == marker_of(key):
                 changes += (RowChange(Space.META, ENTRIES, each, b"") for each in entries)
     return changes
 

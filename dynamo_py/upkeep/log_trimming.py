@@ -1,6 +1,9 @@
 """Deletes the oldest entries of the change log, to keep it within its age and size limits.
 
 The log knows nothing about its readers, so a reader that has stopped never delays trimming.
+
+New entries are stored in *journal* rows, and are later *packed* into compressed rows of one
+partition each. A row is *due* if it is too old, or if the log is too large.
 """
 
 from __future__ import annotations
@@ -68,13 +71,14 @@ class LogTrimmer:
             await self._log.wait_flushed()
 
     async def _first_rows(self) -> list[tuple[StoredRow, int]]:
-        """Return a heap with the oldest row of each partition."""
+        """Return a heap with the oldest packed row of each partition, and that partition."""
         heap: list[tuple[StoredRow, int]] = []
         entries = self._entries
         first = 0
         for step in range(self._partitions):
             if step % STEP_ROWS == 0:
                 await self._permit()
+            # Jump to the next partition that has rows.
             partition = await entries.prefetch.run(partial(entries.next_packed, first))
             if partition is None or partition >= self._partitions:
                 break
@@ -87,7 +91,11 @@ class LogTrimmer:
         return await self._entries.prefetch.run(partial(self._entries.first_row, partition, after))
 
     async def _delete_oldest(self, heap: list[tuple[StoredRow, int]]) -> float:
-        """Delete rows in time order while they are due. Return the time of the next row."""
+        """Delete rows in time order while they are due.
+
+        ``heap`` comes from `_first_rows`. Return the wall time of the oldest remaining row, or
+        infinity if there is none.
+        """
         entries = self._entries
         deleted = 0
         while heap and self._is_due(_oldest_ms(heap)):
