@@ -106,11 +106,11 @@ async def study(setup: ClusterSetup, records: int, turns: int) -> None:
         try:
             by_dask = partial(read, commands, "dask")
             by_scan = partial(read, commands, "scan")
-            await by_dask()  # The workers import their modules.
+            await by_dask()  # Warm up, so that the workers have imported their modules.
             await until_idle(cluster)
             await compare_durations(f"{records} rows into Dask", by_dask, "by scan", by_scan, turns)
             await measure_others(cluster, commands, turns)
-            commands.send("")
+            commands.send("")  # This ends the analyst.
         finally:
             commands.close()
             process.join(STOP_S)

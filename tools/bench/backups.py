@@ -79,6 +79,8 @@ class Commands:
         """Run a command, wait until the nodes are idle, and print the cost.
 
         Return the command's own duration.
+
+        The durations are also printed in "loads", which are multiples of the bulk load's duration.
         """
         cpu_before_s = nodes_cpu_s(cluster)
         written_before = _written_bytes(cluster)
@@ -86,7 +88,7 @@ class Commands:
         until_idle_s = command.seconds + await until_idle(cluster)
         cpu_us = (nodes_cpu_s(cluster) - cpu_before_s) / self._records * 1e6
         written_kb = (_written_bytes(cluster) - written_before) / self._records / 1000
-        if not self._load_s:
+        if not self._load_s:  # This is the first command, the bulk load.
             self._load_s = command.seconds
             self._load_until_idle_s = until_idle_s
         click.echo(
@@ -126,7 +128,8 @@ async def measure_latency(cluster: DevCluster, plan: LoadPlan, turns: int) -> No
     ratios = []
     for turn in range(1, turns + 1):
         alone_ms = await p99_ms(cluster, plan, turn)
-        # Remove the backups only afterwards, because that blocks the clients in this process.
+        # Remove the backups only after the measurement, because deleting files blocks the measured
+        # clients, which run in this process.
         with TemporaryDirectory() as directory:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_back_up_repeatedly, cluster, directory)
@@ -164,6 +167,7 @@ async def measure_increment(cluster: DevCluster, plan: LoadPlan, folder: Path) -
 
 
 async def _change_some_records(cluster: DevCluster, plan: LoadPlan) -> None:
+    """Overwrite a random `CHANGED_SHARE` of the records."""
     generator = random.Random(plan.seed)
     changed = generator.sample(range(plan.records), int(plan.records * CHANGED_SHARE))
     async with connect(*cluster.addresses) as store:

@@ -81,6 +81,7 @@ def file_of(function: CodeType) -> str:
 
 @cache
 def _counts(function: CodeType) -> bool:
+    """Return whether calls of ``function`` count: it is production code, and has a name."""
     path = Path(function.co_filename)
     if function.co_name.startswith("<") or not path.is_relative_to(ROOT):
         return False
@@ -126,11 +127,12 @@ async def _together(request: Callable[[str], Awaitable[object]], key: str) -> No
 
 
 async def _paths(simulation: Simulation) -> dict[str, CallPath]:
+    """Warm up the simulated cluster, and then trace each operation."""
     bucket: Any = simulation.store.bucket("bench")
     for number in range(WARM_UP):
         await bucket.put(f"warm-up {number}", b"")
         await bucket.get(f"warm-up {number}")
-    await trio.sleep(2 * SAVE_S)
+    await trio.sleep(2 * SAVE_S)  # Let the nodes save their new Merkle trees.
     contexts = {}
 
     async def put(key: str) -> None:
@@ -148,7 +150,8 @@ async def _paths(simulation: Simulation) -> dict[str, CallPath]:
 
 def paths() -> dict[str, CallPath]:
     """Run each operation in the simulator, and return its path."""
-    with small_bounds({"replica.trees.saved_trees": {"SAVED_KEYS_MIN": 0}}):  # As in a large store.
+    # Save even the smallest Merkle trees, so that writes take the same path as in a large store.
+    with small_bounds({"replica.trees.saved_trees": {"SAVED_KEYS_MIN": 0}}):
         return Simulation(nodes=3).run(_paths)
 
 

@@ -95,7 +95,10 @@ async def delay(cluster: DevCluster, store: Store, timing: Timing) -> str:
 
 
 async def cost(cluster: DevCluster, store: Store, timing: Timing) -> str:
-    """Load the cluster from C with 64 requests in flight, in turns with and without a reader."""
+    """Compare the throughput with and without a reader of the feed, in alternating turns.
+
+    The load generator, which is written in C, keeps 64 requests in flight.
+    """
     directory = cluster.directory.path
     generator = loadgen.built(directory)
     options = {"records": 10_000, "in_flight": 64, "contexts": directory / "contexts"}
@@ -114,7 +117,7 @@ async def cost(cluster: DevCluster, store: Store, timing: Timing) -> str:
             raise Failed(f"{result.failed} requests failed: {result.failure}")
         return result.operations / result.seconds
 
-    await rate("put", readers=0, fill=1)
+    await rate("put", readers=0, fill=1)  # Write each record once.
     lines = []
     for operation in ("put", "get"):
         ratios = []
@@ -133,6 +136,7 @@ Reader = Callable[[DevCluster, Store, Callable[[], None]], Awaitable[None]]
 
 
 async def _event_streams(cluster: DevCluster, store: Store, on_event: Callable[[], None]) -> None:
+    """A `Reader` that follows the feed as server-sent events over HTTP."""
     address = cluster.node(1).http
     incomplete_line = b""
     request = f"GET /buckets/tabs/changes?cursor=now HTTP/1.1\r\nHost: {address}\r\n\r\n"
@@ -141,11 +145,13 @@ async def _event_streams(cluster: DevCluster, store: Store, on_event: Callable[[
         async for data in stream:
             *lines, incomplete_line = (incomplete_line + data).split(b"\n")
             for line in lines:
+                # The status line reports the start, and each data line a change.
                 if line.startswith((b"HTTP/1.1 200", b'data: {"key"')):
                     on_event()
 
 
 async def _one_store(cluster: DevCluster, store: Store, on_event: Callable[[], None]) -> None:
+    """A `Reader` that shares the given client with the other readers."""
     feed = store.bucket("tabs").changes("now")
     await feed.start()
     on_event()
@@ -154,6 +160,7 @@ async def _one_store(cluster: DevCluster, store: Store, on_event: Callable[[], N
 
 
 async def _many_stores(cluster: DevCluster, store: Store, on_event: Callable[[], None]) -> None:
+    """A `Reader` that has its own client."""
     async with connect(*cluster.addresses) as own:
         await _one_store(cluster, own, on_event)
 
@@ -188,7 +195,11 @@ class _Countdown:
 async def _cpu_per_write_s(
     cluster: DevCluster, store: Store, reader: Reader, rate_per_s: int, seconds: float, readers: int
 ) -> float:
-    """Write at a steady rate, and measure all nodes until each reader has received each write."""
+    """Return the CPU time of all nodes per write, while ``readers`` readers follow the feed.
+
+    The writes come at a steady rate. The measurement lasts until each reader has received each
+    write.
+    """
     bucket = store.bucket("tabs")
     events = _Countdown(readers)  # Each reader reports its start as an event.
 
@@ -234,7 +245,10 @@ async def readers(cluster: DevCluster, store: Store, timing: Timing) -> str:
 
 
 async def stalled(cluster: DevCluster, store: Store, timing: Timing) -> str:
-    """Open event streams of a bucket that is larger than their buffers, and never read them."""
+    """Measure a node's extra memory for event streams that are opened and never read.
+
+    The bucket is larger than the streams' buffers.
+    """
     bucket = store.bucket("stalled")
     await bucket.overwrite_many({f"k{n}": b"x" * 10_000 for n in range(STALLED_KEYS)})
 
@@ -271,12 +285,16 @@ class _Follower:
         """Number of events whose value was not newer than an earlier value of the key."""
 
     async def run(self, resumes_due: Callable[[], int]) -> None:
-        """Read the feed. Reopen it at its cursor until it has resumed ``resumes_due()`` times."""
+        """Read the feed until cancelled, and count duplicates and outdated values.
+
+        After a change, reopen the feed at that change's cursor if it has been reopened fewer than
+        ``resumes_due()`` times.
+        """
         feed = self._bucket.changes()
         while True:
             change = await anext(feed)
             key = change.key
-            value = max(change.values, default=None)
+            value = max(change.values, default=None)  # None means that the key is deleted.
             self.events += 1
             if key in self.states and self.states[key] == value:
                 self.duplicates += 1
@@ -294,6 +312,7 @@ class _Follower:
 
 
 async def _change_members(cluster: DevCluster, store: Store) -> None:
+    """Add a node, kill and restart node 2, and let node 1 leave."""
     await cluster.add(is_staged=False)
     await cluster.kill(2)
     await cluster.start(2)
@@ -303,7 +322,11 @@ async def _change_members(cluster: DevCluster, store: Store) -> None:
 
 
 async def churn(cluster: DevCluster, store: Store, timing: Timing) -> str:
-    """Write and delete until the membership changes are done, and at least `CHURN_WRITES` times."""
+    """Check that two readers get each key's last state, in order, while the members change.
+
+    One reader runs steadily, and the other keeps resuming from its cursor. The writers continue
+    until the membership changes are done, and make at least `CHURN_WRITES` writes.
+    """
     bucket = store.bucket("churn", codec="json")
     steady = _Follower(bucket)
     resuming = _Follower(bucket)
@@ -329,6 +352,7 @@ async def churn(cluster: DevCluster, store: Store, timing: Timing) -> str:
 
     async with background() as nursery:
         nursery.start_soon(steady.run, lambda: 0)
+        # Spread the resumptions evenly over the writes.
         nursery.start_soon(resuming.run, lambda: done * (CHURN_RESUMES + 1) // CHURN_WRITES)
         nursery.start_soon(change_members)
         await for_each(range(CHURN_WRITERS), write, at_once=CHURN_WRITERS)

@@ -93,6 +93,7 @@ class Meter:
     def result(self) -> dict[str, Any]:
         """Return the result of the load, with the fields of `bench.peers.loadgen.LoadResult`."""
         ordered = sorted(self._latencies_s)
+        # The position of each percentile among the sorted latencies.
         indexes = {f"{percent}": (len(ordered) - 1) * percent // 100 for percent in PERCENTS}
         return {
             "seconds": self._seconds,
@@ -222,6 +223,7 @@ def store_in_threads(addresses: Sequence[str]) -> Operations:
 
 
 def _store_transfers(store: sync.Store) -> Operations:
+    """Return the operations on accounts, which use the store's transactions."""
     accounts = store.bucket("strong/accounts")
 
     def move(names: list[str], tx: sync.Transaction) -> None:
@@ -249,6 +251,7 @@ def store_in_tasks(store: Any, way: str) -> Operations:
         check_all(await bucket.get_many(KEYS))
 
     async def scan(key: str) -> None:
+        # Ten keys differ only in their last digit.
         keys = [each async for each in bucket.scan(prefix=key[:-1])]
         if len(keys) != 10:
             raise ValueError(f"a scan has returned {keys}")
@@ -325,6 +328,7 @@ def _etcd_transfers(client: Any) -> Operations:
         is_done = False
         while not is_done:
             checks, writes = [], []
+            # Each read has returned one pair of a value and its metadata.
             for name, amount, [(balance, read)] in zip(names, (-1, 1), found, strict=True):
                 checks.append(steps.mod(name) == read.mod_revision)
                 writes.append(steps.put(name, b"%d" % (int(balance) + amount)))
@@ -390,7 +394,7 @@ def run_in_threads(connect: Callable[[], Operations]) -> None:
     clients = [connect()]
     for key in KEYS:
         clients[0]["put"](key)
-    print(flush=True)
+    print(flush=True)  # The empty line says that the records are written.
     for line in sys.stdin:
         load = json.loads(line)
         count = load.pop("connections")
@@ -417,7 +421,7 @@ async def run_in_tasks(system: str, way: str, addresses: Sequence[str]) -> None:
                 await clients[0]["put"](key)
 
         await run_all(fill, range(FILL_CONCURRENCY))
-        print(flush=True)
+        print(flush=True)  # The empty line says that the records are written.
         in_thread: Any = trio.to_thread.run_sync if way == "trio" else asyncio.to_thread
         while line := await in_thread(sys.stdin.readline):
             load = json.loads(line)

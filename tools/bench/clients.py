@@ -124,7 +124,8 @@ class Tree:
         if not done.operations:
             raise Failed(f"{client}, {load}: no request ended within a turn: raise --seconds")
         keys_per_call = RECORDS if load == "get_many" else 1
-        # The servers' time includes the warm-up, and the client's time does not.
+        # The servers' time includes the warm-up, so it is divided by all requests (`ended`). The
+        # client's time and `operations` both exclude the warm-up.
         servers_us = servers_s / (done.ended * keys_per_call) * 1e6
         client_us = done.cpu_s / (done.operations * keys_per_call) * 1e6
         wall_us = done.seconds / (done.operations * keys_per_call) * 1e6
@@ -135,6 +136,10 @@ class Tree:
 async def _started(
     stack: AsyncExitStack, setup: ClusterSetup, source: Path | None, clients: Sequence[str]
 ) -> Tree:
+    """Start a cluster and its client programs, which run until ``stack`` closes.
+
+    If ``source`` is None, they run the working tree's code.
+    """
     cluster = await stack.enter_async_context(setup.started(source=source))
     tree = Tree([server.pid for server in servers_of(cluster)])
     for client in clients:
@@ -160,6 +165,11 @@ def _cells(costs: Sequence[Cost], baselines: Sequence[Cost]) -> list[str]:
 
 
 async def _compare(setup: ClusterSetup, plan: ClientComparison, other_source: Path | None) -> None:
+    """Measure all clients in turns, and print a table.
+
+    The baseline is the same client in ``other_source`` if that is given, and otherwise the trio
+    client.
+    """
     async with AsyncExitStack() as stack:
         own = await _started(stack, setup, None, plan.clients)
         other = await _started(stack, setup, other_source, plan.clients) if other_source else None

@@ -3,6 +3,9 @@
 Each side runs a cluster of three nodes, and the C load generator applies each load to one side
 after the other. Every figure is a ratio within one such turn, because the machine's speed changes
 over time. The default commit is the baseline that baseline.txt names.
+
+A *side* is the cluster of the working tree or of the commit. With the option ``fill=1``, the
+generator visits each key once, instead of choosing keys for a given time.
 """
 
 from __future__ import annotations
@@ -206,6 +209,8 @@ class Side:
         before_s = self._usage().cpu_s
         new_keys: dict[str, object] = {}
         if operation == "put" and scenario.adds_keys:
+            # Each turn has another seed, and so gets its own range of keys. New keys need no
+            # contexts from earlier puts.
             new_keys = {"fill": 1, "first_key": seed * scenario.setup.records, "contexts": None}
         result = await self._succeed(
             operation,
@@ -225,6 +230,7 @@ class Side:
         )
 
     async def _succeed(self, operation: str, **options: object) -> loadgen.LoadResult:
+        """Run the generator. Raises `Failed` if any request fails, or if none is answered."""
         result = await self._generate(operation, **options)
         if result.failed:
             raise Failed(f"{counted(result.failed, operation)} failed: {result.failure}")
@@ -264,7 +270,7 @@ async def compare(plan: CommitComparison, source: Path, generator: Path) -> None
             load: [] for load in product(scenarios, plan.operations)
         }
         for number in range(1, plan.runs + 1):
-            # The sides alternate in being the older cluster, and in having the first turn.
+            # From run to run, the sides alternate in being started first and measured first.
             is_tree_first = number % 2 == 1
             first_source, second_source = order_of_turn(number, [ROOT, source])
             async with start(first_source) as first, start(second_source) as second:

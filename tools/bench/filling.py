@@ -63,6 +63,7 @@ def fill(
 
     In a sorted bucket, ``group`` is the prefix of all keys, including its slash.
     """
+    # A routing key is the bucket, a NUL byte and the key. `pattern % n` gives it for number n.
     pattern = f"{bucket}\0{group}{_KEY}".encode()
     before, after = _record_around_value()
     space = Space.RECORDS
@@ -89,6 +90,7 @@ def _record_around_value() -> tuple[bytes, bytes]:
 
     They are the same for all records, so joining them to a value saves encoding each record.
     """
+    # The writer, the time and the write id are arbitrary, fixed values.
     dot = Dot(2**62 + 1, 1, 1)
     sibling = Sibling(dot, value_of(0), timestamp_at(1_750_000_000_000), b"filled directly.")
     before, after = encode_record(Record(VersionVector((dot,)), (sibling,))).split(value_of(0))

@@ -67,7 +67,7 @@ class LightLoad:
                     await self._bucket.overwrite(key, bytes(100))
             except DynamoError as error:
                 click.echo(f"a client's request failed: {error.message}")
-            if started_s >= self._period_started_s:
+            if started_s >= self._period_started_s:  # Ignore requests of an earlier period.
                 self._latencies_s.append(trio.current_time() - started_s)
 
     def start_period(self) -> None:
@@ -101,6 +101,7 @@ async def fill_nodes(
 
 async def join(cluster: DevCluster, store: Store, rest_s: float) -> str:
     """Measure the clients for ``rest_s``, and again while a node joins. Return the node's name."""
+    # A staged node runs, but gets no partitions until the join is committed below.
     node = await cluster.add(is_staged=True)
     load = LightLoad(store.bucket("others"))
     async with background() as nursery:

@@ -134,10 +134,14 @@ class LargeNode:
         return size_bytes
 
     async def _limit_page_cache(self) -> None:
-        """Evict the tables whenever the node's disk traffic has reached the allowed share."""
+        """Evict the tables whenever the node's disk traffic has reached the allowed share.
+
+        The page cache then never holds much more than the share `_cached` of the tables, as on a
+        machine with far more data than memory.
+        """
         traffic_at_eviction = size_bytes = 0.0
         with suppress(OSError):  # The node has been killed.
-            while self._cached < 1:
+            while self._cached < 1:  # A share of 1 needs no eviction.
                 usage = self.usage()
                 traffic_bytes = usage.read_bytes + usage.written_bytes
                 if traffic_bytes - traffic_at_eviction >= size_bytes * self._cached:
@@ -167,6 +171,7 @@ class LargeNode:
 
 
 async def _repeat(request: Callable[[], Awaitable[None]], count: int) -> None:
+    """Await ``request`` ``count`` times in all, from `IN_FLIGHT` concurrent tasks."""
     remaining = iter(range(count))  # Shared by all tasks.
 
     async def work() -> None:
@@ -192,9 +197,11 @@ class UniformLoad:
         self._earlier: list[int] = []
 
     def _value(self, number: int, ahead: int = 0) -> bytes:
+        """Return the key's last acknowledged value, or its value ``ahead`` writes later."""
         return value_of(number + (self._versions[number] + ahead) % 256)
 
     async def _verify(self, number: int) -> None:
+        """Read a key, and fail unless it has its last acknowledged value or a pending one."""
         found = (await self.bucket.get(key_of(number), timeout=TIMEOUT_S)).one()
         allowed = [self._value(number)]
         if number in self._unanswered:  # That write may already have been applied.
@@ -245,7 +252,8 @@ async def study(node: LargeNode, keys: int, gets: int, puts: int, seed: int) -> 
         await node.until_idle()
         node.report(f"first start: {node.usage().cpu_s:.1f} s of CPU time, {node.peak()}")
         await node.measure("gets", gets, load.get)
-        # The first third fills the commit log and RocksDB's upper levels, and so writes too little.
+        # The first third of the overwrites fills the commit log and RocksDB's upper levels, and so
+        # writes fewer bytes than the steady state. It is measured separately.
         await node.measure("overwrites to warm up", puts // 3, load.overwrite)
         await node.measure("overwrites", puts - puts // 3, load.overwrite)
         async with background() as nursery:

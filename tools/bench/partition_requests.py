@@ -42,11 +42,16 @@ async def _list_buckets(store: Store) -> bool:
 
 
 async def _without_thread(function: Callable[..., object], *arguments: object) -> object:
-    """Replace a thread, during which virtual time would run ahead and add the work at rest."""
+    """Call ``function`` directly, in place of `trio.to_thread.run_sync`.
+
+    While a real thread runs, virtual time would run ahead, and the nodes' periodic work during that
+    time would be measured too.
+    """
     return function(*arguments)
 
 
 async def _back_up(store: Store) -> bool:
+    """Take a full backup of the small bucket, and return whether it has all keys."""
     requests = store.low_level.requests
     scope = Scope((SMALL,))
 

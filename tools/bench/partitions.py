@@ -133,10 +133,12 @@ def _print_row(name: str, turns: Sequence[Sequence[float]]) -> float:
 def _compare_calls(nodes: int, partitions: Sequence[int], seeds: range) -> bool:
     """Print the simulated rows, and return whether counting stays within its limit."""
     silence_logs()
+    # One row per seed, with one result per number of partitions.
     runs = [[measure_calls(nodes, count, seed) for count in partitions] for seed in seeds]
     ratios = {}
     for name in CALLS:
         for unit, figure in UNITS.items():
+            # For each seed and cluster, take the median over the call's repetitions.
             costs = [[median(map(figure, each[name])) for each in turn] for turn in runs]
             ratios[name, unit] = _print_row(f"{name}, {unit}", costs)
     worst = max(ratios["count", unit] for unit in UNITS)
@@ -162,6 +164,8 @@ async def _cpu_at_rest_s(contenders: Sequence[_Contender]) -> list[float]:
 
 
 async def _compare(contenders: Sequence[_Contender], plan: RealPlan) -> None:
+    """Run each activity on all real clusters, and print a row for each activity."""
+
     async def measure(name: str, activity: _Activity, times: int = 1) -> None:
         costs = [[await each.cost_s(activity) for each in contenders] for _ in range(times)]
         _print_row(f"{name}, CPU s", costs)
@@ -185,6 +189,7 @@ async def _compare(contenders: Sequence[_Contender], plan: RealPlan) -> None:
 async def _measure_real(
     nodes: int, partitions: Sequence[int], first_port: int | None, plan: RealPlan
 ) -> None:
+    """Start one cluster for each number of partitions, and compare the clusters."""
     async with AsyncExitStack() as stack:
         contenders, formed_s = [], []
         for count in partitions:

@@ -74,6 +74,7 @@ async def running(
     If ``source`` is given, the program imports its packages from that source tree.
     """
     program = str(Path(__file__).with_name("client_program.py"))
+    # -P keeps the program's own folder out of the import path.
     command = [sys.executable, "-P", program, system, way, *addresses]
     if source:
         command = ["/usr/bin/env", python_path(source), *command]
@@ -87,6 +88,7 @@ async def running(
     finally:
         with trio.CancelScope(shield=True):
             assert process.stdin is not None
+            # The program exits at the end of its input.
             await process.stdin.aclose()
             with trio.move_on_after(ENDED_S):
                 await process.wait()

@@ -117,7 +117,10 @@ async def compare_newest(orders: Bucket, valkey: redis.Redis, records: int, turn
 
 
 async def compare_puts(indexed: Bucket, plain: Bucket, records: int, turns: int) -> None:
-    """Compare puts of new keys with and without an index. Each bucket has at most ``records``."""
+    """Compare puts of new keys with and without an index.
+
+    The new keys are numbered from ``records`` on, because neither bucket has more than that.
+    """
     new_numbers = count(records)
     puts = min(records, PUTS_PER_TURN_MAX)
 
@@ -147,7 +150,7 @@ async def study(setup: ClusterSetup, records: int, turns: dict[str, int]) -> Non
         await until_idle(cluster)
         if "find" in turns:
             await trio.to_thread.run_sync(compare_find, cluster.addresses, records, turns["find"])
-        if turns.keys() == {"find"}:
+        if turns.keys() == {"find"}:  # Only the other parts need the next two buckets.
             return
 
         small_records = min(records, SMALL_RECORDS_MAX)

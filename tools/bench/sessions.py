@@ -87,6 +87,7 @@ class Writer:
                 await trio.sleep(TICK_S)
 
     async def _put(self) -> None:
+        """Write one batch of sessions, and free its slot."""
         keys = [secrets.token_hex(16) for _ in range(self._batch)]
         if len(keys) == 1:
             await self._sessions.put(keys[0], VALUE, ttl=self._ttl_s, timeout=30)
@@ -140,7 +141,7 @@ async def beside(cluster: DevCluster, store: Store, *, live_keys: int) -> None:
     await codes.overwrite_many(dict.fromkeys(waiting, VALUE), ttl=CODE_TTL_S)
     expired_s = trio.current_time() + CODE_TTL_S
     async for change in codes.changes():
-        if not change.values:
+        if not change.values:  # The key has expired.
             waiting.discard(change.key)
         if not waiting:
             break

@@ -39,6 +39,7 @@ def standard_set() -> list[LoadPlan]:
     plans = []
     for in_flight in (1, 16, 64, 256):
         plans += [put(in_flight=in_flight), get(in_flight=in_flight)]
+    # These loads use a separate connection for each request in flight.
     plans += [each(is_separate=True) for each in (put, get)]
     plans += [each(value_bytes=1024) for each in (put, get)]
     plans += [each(value_bytes=65_536, in_flight=16, records=500) for each in (put, get)]

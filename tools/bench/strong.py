@@ -83,6 +83,8 @@ async def compare_coordinators(store: Store, load: LoadPlan, turns: int) -> None
     """Print the rate of requests that share one coordinator, relative to spread requests."""
     bucket = store.bucket("strong/sorted/bench")
     numbers = range(min(load.records, KEYS_MAX))
+    # In a sorted bucket, keys with the same part before the slash share a partition, and thus a
+    # coordinator.
     together = [f"group/{number}" for number in numbers]
     spread = [f"{number}/group" for number in numbers]
     await bucket.overwrite_many(dict.fromkeys(together + spread, VALUE), timeout=60)

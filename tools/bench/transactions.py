@@ -44,7 +44,7 @@ async def transfer(store: Store, accounts: Bucket, names: Sequence[str]) -> None
     """Move one unit from the first of two accounts to the second."""
 
     async def move(tx: Transaction) -> None:
-        balances = await tx.read_many(accounts, names, 0)
+        balances = await tx.read_many(accounts, names, 0)  # A missing account has 0.
         payer, payee = names
         tx.write(accounts, payer, balances[payer] - 1)
         tx.write(accounts, payee, balances[payee] + 1)
@@ -55,7 +55,10 @@ async def transfer(store: Store, accounts: Bucket, names: Sequence[str]) -> None
 async def node_cpu_us(
     system: System, call: Callable[[], Awaitable[object]], tasks: int, seconds: float
 ) -> float:
-    """Return the CPU time of all nodes per call, including the removal of the commits' marks."""
+    """Return the CPU time of all nodes per call, with ``tasks`` concurrent callers.
+
+    This includes the background sweep that cleans up after committed transactions.
+    """
     calls = 0
     before_s = sum(cpu_s(server.pid) for server in system.servers)
 
@@ -65,7 +68,7 @@ async def node_cpu_us(
         calls += 1
 
     await per_second(counted, tasks, seconds)
-    await trio.sleep(2 * SWEEP_S)
+    await trio.sleep(2 * SWEEP_S)  # Wait for that sweep.
     return (sum(cpu_s(server.pid) for server in system.servers) - before_s) / calls * 1e6
 
 
@@ -90,7 +93,7 @@ async def compare_cpu(system: System, turns: int, seconds: float) -> None:
 
 
 async def measure_contention(system: System, seconds: float) -> None:
-    """Print the rate, the slowest call and the failures of many stores on two accounts."""
+    """Let many clients transfer between two accounts. Print the rate, worst time and failures."""
     took_s: list[float] = []
     errors: list[DynamoError] = []
     async with AsyncExitStack() as stack:
@@ -129,6 +132,7 @@ async def compare_etcd(ours: System, turns: int, seconds: float, port: int | Non
         programs = [our_program, their_program]
         pairs = []
         for program in programs:
+            # A load of zero seconds runs its operation exactly once.
             _checked(await program.run("open_accounts", warm_up_s=0, seconds=0))
         for turn in range(1, turns + 1):
             rates = {}
