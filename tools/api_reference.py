@@ -152,9 +152,10 @@ class _Page:
         sections |= {f"dynamo_py.{name}": self._module(name) for name in MODULES}
         parts = {title: list(section) for title, section in sections.items()}
         body = "\n\n".join(f"## {title}\n\n" + "\n\n".join(parts[title]) for title in parts)
-        # A field has no heading to link to.
+        # Keep only the names that have a heading, because links need one. A field has none.
         self._names &= set(re.findall(r"^#+ (\S+)$", body, re.M))
         page = f"{HEAD.strip()}\n\n{self._contents(parts)}\n\n{self._with_links(body)}\n"
+        # Each `NEXT` in the page is the placeholder of one signature, in the same order.
         for signature in _formatted(self._signatures):
             page = page.replace(NEXT, f"\n```python\n{signature}\n```\n", 1)
         return re.sub(r"\n{3,}", "\n\n", page)
@@ -173,6 +174,7 @@ class _Page:
             yield from self._described(self._package[path], path.rpartition(".")[2])
 
     def _module(self, name: str) -> Iterator[str]:
+        """Yield the Markdown for a module and its public names."""
         module = self._package[name]
         yield _text(module)
         names = module.exports or [each for each in module.members if module[each].is_public]
@@ -212,8 +214,13 @@ class _Page:
                 yield from self._call_or_constant(each, f"{title}.{each.name}", "####")
 
     def _call_or_constant(self, found: Documented, title: str, level: str) -> Iterator[str]:
+        """Yield the Markdown for a function or constant, under a heading of ``level``.
+
+        The signature is only collected. `text` later puts it in the place of `NEXT`.
+        """
         self._names.add(title)
         signature, text = _signature(found), _text(found)
+        # Hide the earlier names of arguments, both in the signature and in the text.
         for name in EARLIER_NAME.findall(text):
             signature = re.sub(rf"\b{name}: [^,]+, ", "", signature)
         self._signatures.append(signature)
@@ -223,6 +230,8 @@ class _Page:
 
     def _with_links(self, text: str) -> str:
         """Turn each name in backticks into a link, if the page documents that name."""
+        # The parts alternate between text and headings. A heading names the class (`owner`) that
+        # the following text describes.
         parts = re.split(r"^(#{3,4} .+)$", text, flags=re.M)
         owner = ""
         for at, part in enumerate(parts):
@@ -283,6 +292,8 @@ def _signature(found: Documented) -> str:
     if found.is_attribute:
         return f"{found.name} = {found.value}"
     signature = found.signature(return_type=True)
+    # A function that returns an `AsyncIterator` here is an `@asynccontextmanager`. Show the type
+    # that its callers get.
     is_manager = "-> AsyncIterator[" in signature
     signature = signature.replace("-> AsyncIterator[", "-> AbstractAsyncContextManager[")
     for name, value in CONSTANTS.items():

@@ -67,6 +67,7 @@ NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
 def written(page: str, name: str) -> str:
     """Return the text of the page ``name`` with its message reference regenerated."""
     before, _, after = page.partition(HEADING)
+    # Keep the introduction before the first topic, and the sections after the reference.
     introduction, _, _ = after.partition("\n### ")
     end = after.find("\n## ")
     rest = after[end:] if end >= 0 else ""
@@ -92,6 +93,7 @@ def _topic(module: ModuleType) -> str:
         kind = getattr(module, node.name)
         if kind in NO_MESSAGES:
             continue
+        # A request has a reply type, or is a message that nodes send to each other.
         is_request = kind in DECLARED and (DECLARED[kind].answer or DECLARED[kind].nodes_ask)
         if is_request:
             parts += [_section(kind, node), *reversed(postponed)]
@@ -102,6 +104,7 @@ def _topic(module: ModuleType) -> str:
 
 
 def _section(kind: type, node: ast.ClassDef) -> str:
+    """Return the Markdown for one message or structure, whose definition is ``node``."""
     declared = DECLARED.get(kind)
     number = f"{declared.number} " if declared else ""
     parts = [f"#### {number}{kind.__name__}", _markdown(ast.get_docstring(node) or "")]
@@ -131,6 +134,7 @@ def _declaration_sentences(kind: type, declared: Declaration) -> Iterator[str]:
 
 
 def _need(need: Need) -> str:
+    """Return the sentence that names the right which a request requires."""
     if not need.right:
         return "Any user may send this request."
     where = f"the {need.field.replace('_', ' ')}" if need.field else "everything"
@@ -145,7 +149,8 @@ def _rows(kind: type, node: ast.ClassDef, since: int) -> Iterator[str]:
     described = inspect.type_info(kind)
     assert isinstance(described, inspect.StructType | inspect.NamedTupleType)
     for index, field in enumerate(described.fields):
-        # The level that added the field is the number of levels that lacked it.
+        # `FIELDS_BEFORE` has the number of fields at each earlier protocol level. The level that
+        # added this field equals the number of levels that lacked it.
         level = sum(index >= count for count in FIELDS_BEFORE.get(kind, ()))
         meaning = texts.get(field.name, "")
         if level > since:
@@ -158,6 +163,7 @@ def _field_docstrings(node: ast.ClassDef) -> dict[str, str]:
     texts = {}
     for pair in pairwise(node.body):
         match pair:
+            # An annotated name followed by a string is a field with its docstring.
             case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                 texts[name] = _markdown(" ".join(text.split())).rstrip(".")
     return texts
@@ -171,7 +177,8 @@ def _type(field: inspect.Field) -> str:
     if field.default is NODEFAULT:
         return name
     default = field.default
-    if type(default).__module__ == changes.__name__:  # JSON cannot show their bytes.
+    # The default is a structure of the change feed, whose bytes JSON cannot show.
+    if type(default).__module__ == changes.__name__:
         return f"{name}, by default with the defaults of its fields"
     if default is None:
         return f"{name}, default nil"

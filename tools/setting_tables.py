@@ -45,6 +45,7 @@ def _cells(setting: Setting) -> Iterator[str]:
     yield f"`{setting.option}`" if setting.option else ""
     default = "required" if setting.default is NODEFAULT else as_in_toml(setting.default)
     yield default if default in ("required", "none") else f"`{default}`"
+    # The allowed values are either a list of words, or a numeric range.
     yield ", ".join(f"`{word}`" for word in words) or str(setting.range or "")
     yield setting.change.when
 

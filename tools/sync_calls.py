@@ -73,6 +73,8 @@ def written() -> str:
             if isinstance(node, ast.ClassDef) and node.name in names:
                 text = "\n".join(_class(node))
                 classes.append(text)
+                # Import each name that the wrapper's code uses and the async module knows, except
+                # the wrapped classes, which the generated module defines itself.
                 words = set(re.findall(r"\w+", _without_docstrings(text)))
                 for used_name in (words & origins.keys()) - CLASSES:
                     source_module, import_clause = origins[used_name]
@@ -133,6 +135,7 @@ def _is_overload(node: ast.stmt) -> TypeGuard[ast.FunctionDef | ast.AsyncFunctio
 
 
 def _attribute(member: ast.AnnAssign, name: str, text: ast.stmt) -> Iterator[str]:
+    """Yield a property for a declared attribute. ``text`` is its docstring's statement."""
     kind = ast.unparse(member.annotation)
     yield f"    @property\n    def {name}(self) -> {kind}:"
     assert isinstance(text, ast.Expr), f"{name} has no documentation"
@@ -156,8 +159,11 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef, *, is_overloaded: bool
     parameters = CALLBACK.sub(r"Callable[[\1], \2]", ast.unparse(node.args))
     yield f"    def {name}({parameters}) -> {result}:"
     yield text
+    # Build the expression that calls the async object, from the inside out.
     call = f"self._calls.{node.name}"
-    if is_overloaded:  # The arguments of an implementation may match none of its overloads.
+    # Drop the callee's type, because the type checker might find that the arguments of the
+    # implementation match none of its overloads.
+    if is_overloaded:
         yield f"        call: Callable[..., Any] = {call}"
         call = "call"
     if "property" not in map(ast.unparse, node.decorator_list):
@@ -192,6 +198,7 @@ def _original(argument: ast.arg) -> str:
 
 
 def _wrapped(kind: str, value: str) -> str:
+    """Return the expression ``value``, inside its blocking wrapper if its type ``kind`` has one."""
     name = kind.partition("[")[0]
     return f"{name}({value}, self._runner)" if name in CLASSES else value
 
@@ -208,6 +215,7 @@ def _sync(text: str) -> str:
 
 
 def _formatted(source: str) -> str:
+    """Sort the imports of ``source``, and format it with ruff."""
     for command in (["check", "--select", "I", "--fix"], ["format"]):
         ruff = [str(Path(sys.executable).with_name("ruff")), *command, "-q"]
         ruff += ["--stdin-filename", str(TARGET), "-"]
