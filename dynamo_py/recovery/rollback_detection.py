@@ -15,9 +15,12 @@ startup, it serves no requests and none of its replicas counts as in sync, until
    wiped node has missed earlier purges, and could otherwise not tell another node that its
    directory is too old.
 
-Only then does the node report its own progress (`reporter`). Otherwise, its low number would
-replace the numbers that the other members have recorded. `remote_check` asks the other regions
-later. `rollback_rules` makes the decisions of steps 1 and 2.
+A reply can arrive during any of these steps. If it changes the verdict before the result is
+submitted, the node starts again at step 1.
+
+Only after step 4 does the node report its own progress (`reporter`). Otherwise, its low number
+would replace the numbers that the other members have recorded. `remote_check` asks the other
+regions later. `rollback_rules` makes the decisions of steps 1 and 2.
 """
 
 from __future__ import annotations
@@ -122,12 +125,7 @@ class RollbackDetection:
         Raises `StorageError`, in which case the next call repeats all steps of the check.
         """
         if self._replicas.is_suspended:
-            verdict = await self._reach_verdict()
-            if verdict.is_too_old != rules.is_too_old(self._answers.facts()):
-                # A late reply has brought a watermark. A discard needs further answers.
-                verdict = await self._reach_verdict()
-            await self._recover(verdict)
-            await self._store_result(verdict)
+            await self._check_directory()
             self._replicas.resume()
         self.confirmed.set()
         await self._reporter.run()
@@ -137,14 +135,28 @@ class RollbackDetection:
         if not self._replicas.is_suspended:
             self._reporter.report()
 
-    async def _reach_verdict(self) -> rules.Verdict:
-        """Ask the other nodes and judge the directory. After a rollback, stop being a sponsor."""
-        await RollbackInquiry(self._answers, self._membership, self.remote_check).run()
-        verdict = rules.verdict(
+    async def _check_directory(self) -> None:
+        """Repeat the steps until no late reply has changed the verdict, and store the result."""
+        while True:
+            verdict = await self._reach_verdict()
+            await self._recover(verdict)
+            await self.remote_check.prepare(frozenset(self._answers.nodes))
+            latest = self._verdict()
+            if rules.is_same_finding(verdict, latest):
+                break
+        await self._submit_result(latest).wait()
+
+    def _verdict(self) -> rules.Verdict:
+        return rules.verdict(
             self._answers.facts(),
             is_region_open=self._view.regions.is_open(self._view.region),
             holds_replicas=bool(self._replicas.held()),
         )
+
+    async def _reach_verdict(self) -> rules.Verdict:
+        """Ask the other nodes and judge the directory. After a rollback, stop being a sponsor."""
+        await RollbackInquiry(self._answers, self._membership, self.remote_check).run()
+        verdict = self._verdict()
         if verdict.is_rolled_back:
             log.error(
                 "rolled back: the data directory is empty, or older than what this node had; it has"
@@ -211,9 +223,8 @@ class RollbackDetection:
             "rolled back past a tombstone collection: records and hints discarded", records=count
         )
 
-    async def _store_result(self, verdict: rules.Verdict) -> None:
-        """Return when all changes are on disk, so that the next start need not repeat them."""
-        await self.remote_check.prepare(frozenset(self._answers.nodes))
+    def _submit_result(self, verdict: rules.Verdict) -> Commits:
+        """Submit the last changes. Once they are on disk, the next start need not repeat any."""
         commits = Commits()
         reported = sorted(self._answers.all_watermarks)
         if missed := [(node, at) for node, at in reported if at > self._watermarks.of(node)]:
@@ -222,7 +233,7 @@ class RollbackDetection:
         floor = rules.progress_floor(verdict, self._watermarks.of(self._view.me))
         # This is submitted after the replicas' new states, so they reach the disk no later.
         self._progress.confirm(floor, commits.add())
-        await commits.wait()
+        return commits
 
     def _check(self) -> None:
         self._progress._check()

@@ -278,6 +278,11 @@ def verdict(facts: StartFacts, *, is_region_open: bool, holds_replicas: bool) ->
     )
 
 
+def is_same_finding(earlier: Verdict, later: Verdict) -> bool:
+    """Return whether two verdicts agree that the directory is current, rolled back or too old."""
+    return earlier.is_rolled_back == later.is_rolled_back and earlier.is_too_old == later.is_too_old
+
+
 def may_have_lost_majority(
     facts: StartFacts, partition: int, primaries: Iterable[bytes], replica_count: int
 ) -> bool:

@@ -363,6 +363,24 @@ async def test_a_late_watermark_makes_the_node_wait_for_tables_too(
     assert len(found.discarded) == 1
 
 
+@pytest.mark.parametrize("step", ["follow_clocks", "prepare", "prepare_if_current"])
+async def test_a_watermark_counts_until_the_result_is_submitted(start, autojump_clock, step):
+    found = start(3, recorded={} if step == "prepare_if_current" else {1: RECORDED})
+    detection = found.rollback_detection
+
+    async def receive_watermark(*arguments):
+        await trio.lowlevel.checkpoint()
+        detection._answers.add_watermark(RECORDED + 1)
+
+    if step == "follow_clocks":
+        detection._actions = found.actions._replace(follow_clocks=receive_watermark)
+    else:
+        detection.remote_check.prepare = receive_watermark
+    await detection.confirmed.wait()
+    assert len(found.discarded) == 1
+    assert found.progress.now > RECORDED + 1
+
+
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_nothing_is_discarded_until_another_holder_answers_or_all_are_removed(
     start, autojump_clock, caplog, is_lost
