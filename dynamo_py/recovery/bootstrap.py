@@ -31,6 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -40,7 +41,7 @@ from dynamo_py.cluster.changes.replica_count import handover_placement, has_skip
 from dynamo_py.cluster.view import Placement
 from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
 from dynamo_py.copying.remote_puller import is_remote
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.observability.log import get_logger
 from dynamo_py.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.recovery import sources as rules
@@ -48,6 +49,7 @@ from dynamo_py.recovery.last_replicas import replicas_on
 from dynamo_py.recovery.refill import Refill
 from dynamo_py.recovery.sources import Nodes, ReplicaFacts, SourcePlan
 from dynamo_py.replica.commits import Commits
+from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each
@@ -92,7 +94,6 @@ class Bootstrap:
         """The placement digest of each replica that bootstraps only because of a step up of N."""
         self._damaged: set[int] = set()
         """The partitions that are copying their live sources because of damage."""
-        in_sync_replicas.on_in_sync.subscribe(self._damaged.discard)
         in_sync_replicas.on_dropped.subscribe(self._damaged.discard)
 
     def on_placement(self, before: Placement) -> None:
@@ -207,13 +208,24 @@ class Bootstrap:
         """Replace the replica's sources. Exchanges that are already running no longer count."""
         self._added_by_step.pop(partition, None)
         self._in_sync_replicas.hold(partition, plan.sources)
+        self._forget_damage_if_done(partition)
         if plan.is_depleted:
             self._in_sync_replicas.mark_depleted(partition)
         self._work.set()
 
+    def _forget_damage_if_done(self, partition: int) -> None:
+        # `on_in_sync` cannot tell, because a damaged replica may stay out of sync afterwards.
+        if not self._in_sync_replicas.sources(partition):
+            self._damaged.discard(partition)
+
+    def _update_remote_sources(self) -> None:
+        self._refill.update_sources()
+        for partition in list(self._damaged):
+            self._forget_damage_if_done(partition)
+
     def notify(self) -> None:
         """Wake the loop, because a replica may have new sources or a source may be reachable."""
-        self._refill.update_sources()
+        self._update_remote_sources()
         self._work.set()
 
     def is_bootstrapping(self, partition: int) -> bool:
@@ -224,7 +236,7 @@ class Bootstrap:
     async def run(self) -> None:
         """Bootstrap replicas from the sources that are up, and wait for more, until cancelled."""
         while True:
-            self._refill.update_sources()
+            self._update_remote_sources()
             await self._drop_removed_sources()
             for source in self._reachable_sources():
                 try:
@@ -363,9 +375,15 @@ class Bootstrap:
         update fails with it. Raises `StorageError`.
         """
         commits = Commits()
+
+        def on_stored(partition: int, on_commit: OnCommit, error: StorageError | None) -> None:
+            self._forget_damage_if_done(partition)
+            on_commit(error)
+
         for partition, sources in exchanged.items():
             if self._in_sync_replicas.sources(partition) is sources:
-                self._in_sync_replicas.done(partition, source, commits.add())
+                on_commit = partial(on_stored, partition, commits.add())
+                self._in_sync_replicas.done(partition, source, on_commit)
         await commits.wait()
 
     def _check(self) -> None:

@@ -24,6 +24,21 @@ def is_repaired(host):
 
 
 @in_regions({"eu": 3}, **NO_REPAIR)
+async def test_damage_restarts_a_bootstrap_that_follows_one_of_a_distrusted_replica(sim, eu):
+    node = sim.nodes[1]
+    replicas = node.in_sync_replicas
+    replicas.distrust([0])
+    node.replica.report_damage(0)
+    first, second = replicas.sources(0)
+    for source in (first, second):
+        await node.background.bootstrap._record_exchanged(source, {0: replicas.sources(0)})
+    replicas.hold(0, [second])
+    node.replica.report_damage(0)
+    assert replicas.sources(0) == (first, second)
+    replicas.distrust(())
+
+
+@in_regions({"eu": 3}, **NO_REPAIR)
 async def test_each_damage_during_a_long_bootstrap_repeats_the_finished_sources(sim, eu):
     node = sim.nodes[1]
     sim.crash(3)
