@@ -131,7 +131,7 @@ class PartitionAdmissions:
         has_shrunk = any(stored.roster.partitions_of(n) != everything for n in self._view().nodes)
         if has_shrunk and self.is_blank:
             unwanted = everything & ~self._wanted()
-            safety.assert_has_no_data(self._data, unwanted & stored.listed)
+            safety.assert_has_no_data(self._data, unwanted & stored.listed, were_read=False)
             await stored.relist(removed=unwanted, withdrawn_at=self._data.progress())
         else:
             await stored.relist()
@@ -207,15 +207,15 @@ class PartitionAdmissions:
         """Give up the admission to the ``unwanted`` partitions that are empty, and return them."""
         to_read = self._data.may_hold(unwanted)
         empty = unwanted & ~to_read
-        self._give_up(empty)
+        self._give_up(empty, were_read=False)
         for count, partition in enumerate(partitions_in(to_read), start=1):
             if not count % STEP_PARTITIONS:
                 await trio.lowlevel.checkpoint()
             if not self._data.holds(partition):
-                self._give_up(1 << partition)
+                self._give_up(1 << partition, were_read=True)
                 empty |= 1 << partition
         return empty
 
-    def _give_up(self, partitions: Mask) -> None:
-        safety.assert_has_no_data(self._data, partitions)
+    def _give_up(self, partitions: Mask, *, were_read: bool) -> None:
+        safety.assert_has_no_data(self._data, partitions, were_read=were_read)
         self._gate.close(partitions)

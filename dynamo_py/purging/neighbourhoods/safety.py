@@ -2,8 +2,9 @@
 
 From then on, purges no longer ask the node, so a mistake here can bring deleted values back. The
 numbers are those of docs/design/neighbourhoods.md. These checks deliberately share no logic with
-the code that decides. They cover only facts that this node has already checked, so no message and
-no damage can make them fail.
+the code that decides. They cover only facts that this node has already checked, and read the store
+in the same way as the decision did. So no message and no damage can make them fail. Damage that has
+misled the decision is left to the scrub.
 """
 
 from __future__ import annotations
@@ -19,20 +20,21 @@ from dynamo_py.storage.engine import Space
 from dynamo_py.storage.overlay import SKIPPED_ROWS
 
 
-def assert_has_no_data(data: LocalData, partitions: Mask) -> None:
+def assert_has_no_data(data: LocalData, partitions: Mask, *, were_read: bool) -> None:
     """Check the partitions that this node is about to give up.
 
     The caller must have found them empty without an `await` since. Otherwise, new damage could make
-    the store give another answer.
+    the store give another answer. ``were_read`` says whether the caller has read their rows, or has
+    relied on the store's list of occupied partitions. In a damaged store, the two can disagree.
     """
     for partition, _ in data.proposals.undecided():
         assert not partitions >> partition & 1, f"N4: a proposal is left in partition {partition}"
     for space in (Space.RECORDS, Space.HINTS):
-        if partitions.bit_count() > 1:
+        if were_read:
+            to_read = partitions_in(partitions)
+        else:
             occupied = data.store.occupied(space, range(partitions.bit_length()))
             to_read = [partition for partition in occupied if partitions >> partition & 1]
-        else:  # Reading one partition is cheaper than listing all.
-            to_read = partitions_in(partitions)
         for partition in to_read:
             is_empty = not _has_readable_row(data, space, partition)
             assert is_empty, f"N4: {space.name.lower()} are left in partition {partition}"

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
 import trio
 
 from builders import build_committer
@@ -118,3 +119,16 @@ async def test_a_withdrawal_waits_until_each_old_member_has_written_a_listing(au
         await node.stored.merge(RosterDelta(7, 0, [listing]))
         await one_attempt()
         assert node.listed == [0]
+
+
+@pytest.mark.parametrize("unwanted", [0b010000, 0b110000])
+async def test_a_row_that_a_damaged_store_does_not_list_does_not_stop_the_node(
+    autojump_clock, unwanted
+):
+    node = Leaver()
+    node.admissions._near = lambda: EVERYTHING & ~unwanted
+    async with node.running():
+        await commit(node.store, [RowChange(Space.RECORDS, 4, b"key", b"value")])
+        node.store.engine.occupied = lambda space: set()
+        await one_attempt()
+        assert node.stored.listed == EVERYTHING & ~unwanted
