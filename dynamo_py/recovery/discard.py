@@ -62,11 +62,13 @@ async def discard_all(
     discarded = 0
     try:
         for space in (Space.RECORDS, Space.HINTS):
-            stored = copies.store.occupied(space, range(partitions))
+            stored = frozenset(copies.store.occupied(space, range(partitions)))
             for partition in sorted({*stored, *proposals.partitions_in_use()}):
                 if partition not in whole:  # An acknowledged write may be only a proposal so far.
                     _assert_replaceable(evidence, partition, keys=())
                     proposals.drop(partition)
+                if partition not in stored:
+                    continue
                 if space is Space.HINTS:
                     discarded += await _delete_rows(copies, space, partition, frozenset(), evidence)
                 elif partition not in whole:
@@ -117,7 +119,9 @@ def _assert_may_discard(kept: Kept, evidence: Evidence) -> None:
 def _assert_replaceable(evidence: Evidence, partition: int, keys: Collection[bytes]) -> None:
     """Check that another node has a replica of ``partition``, and that it includes ``keys``."""
     if partition not in evidence.stored and partition not in evidence.holders.holders:
-        return  # This node had neither records nor a replica, so its holders were not asked.
+        # The holders were not asked, so this node may delete only proposals.
+        assert not keys, f"D4: records are never discarded without asking (partition {partition})"
+        return
     missing = _missing_elsewhere(evidence.holders, partition)
     assert missing is not None, f"D4: the last replica is never discarded (partition {partition})"
     assert missing.isdisjoint(keys), (

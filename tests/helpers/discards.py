@@ -5,15 +5,18 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from dynamo_py.recovery.discard import Evidence
-from dynamo_py.recovery.last_replica_rules import NO_HOLDERS
+from dynamo_py.recovery.last_replica_rules import HeldReplicas, HolderFacts
 from dynamo_py.replica.trees.trees import Trees
 from indexes import empty_index
 
 
-def evidence():
-    """Return the evidence of a node that is too old, and had no reason to ask any holder."""
+def evidence(partitions=range(4)):
+    """Return the evidence of a node that is too old. Two holders have ``partitions`` in sync."""
+    in_sync = frozenset(partitions)
+    answers = dict.fromkeys([b"a", b"b"], HeldReplicas(frozenset(), in_sync, in_sync))
+    holders = HolderFacts(dict.fromkeys(partitions, answers.keys()), answers, answers, {})
     return Evidence(
-        opened=0, watermark=1, is_serving=False, established=set(), stored=set(), holders=NO_HOLDERS
+        opened=0, watermark=1, is_serving=False, established=set(), stored=set(), holders=holders
     )
 
 

@@ -125,3 +125,15 @@ async def test_the_last_replica_keeps_its_proposals(home):
     proposals = SimpleNamespace(partitions_in_use=lambda: [1, 2], drop=dropped.add)
     await discard(home, [1], proposals=proposals)
     assert dropped == {2}
+
+
+async def test_only_proposals_are_discarded_without_asking_the_holders(home):
+    dropped = set()
+    proposals = SimpleNamespace(partitions_in_use=lambda: [2], drop=dropped.add)
+    arguments = (copies_of(home), proposals, PARTITIONS, Kept(), evidence(partitions=()))
+    await discard_all(*arguments)
+    assert dropped == {2}
+    await fill(home, Space.RECORDS, 1, [b"a"])
+    with pytest.raises(AssertionError, match="D4: records are never discarded without asking"):
+        await discard_all(*arguments)
+    assert home.committer.get(Space.RECORDS, 1, b"a") == b"value"
