@@ -71,8 +71,8 @@ class PurgeRound(NamedTuple):
     wait_s: float
     on_passed: Callable[[BatchPart], None] | None = None
     """Called for each part whose nodes have all answered without a failure."""
-    before: Callable[[BatchPart], None] | None = None
-    """Called for each part before the first request of the round is sent."""
+    before: Callable[[list[BatchPart]], None] | None = None
+    """Called with the parts before the first request of the round is sent."""
 
 
 class _RoundReplies:
@@ -128,8 +128,7 @@ class RoundRunner:
         """Take ``parts`` through ``rounds``. The results are in the parts."""
         current, *later = rounds
         if current.before is not None:
-            for part in parts:
-                current.before(part)
+            current.before(parts)
         awaited = _parts_by_node(parts)
         replies = _RoundReplies(len(awaited))
         for node in sorted(awaited):

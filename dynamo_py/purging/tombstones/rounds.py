@@ -13,6 +13,7 @@ the parts of the batch. `round_runner` sends the requests, and `requests` is the
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from dynamo_py.background.peer_calls import ANSWER_S
 from dynamo_py.cluster.view import ClusterView
@@ -38,6 +39,13 @@ BARRIER_S = 30.0
 """Timeout for a member to finish its running work at a barrier."""
 
 
+class _ParticipantLists(NamedTuple):
+    """The fields of a `ConfirmBatch` that have an item for each participant."""
+
+    sequences: list[tuple[bytes, int]]
+    processes: list[int]
+
+
 class BatchRounds:
     """The rounds of one batch."""
 
@@ -51,6 +59,8 @@ class BatchRounds:
         self._inspections: dict[bytes, Inspection] = {}
         self._inspected: dict[bytes, list[tuple[BatchPart, bytes]]] = {}
         """The keys that each node watches, in the order of its inspection."""
+        self._lists: dict[tuple[int, ...], _ParticipantLists] = {}
+        """The lists for each set of partitions. Building them for each node would be quadratic."""
 
     def in_order(self, choose_rows: Callable[[BatchPart], None]) -> list[PurgeRound]:
         """Return the four rounds. ``choose_rows`` evaluates the inspection of a part."""
@@ -107,16 +117,22 @@ class BatchRounds:
     def _confirm(self, node: bytes, parts: list[BatchPart]) -> ConfirmBatch:
         """Return the request that also makes ``node`` store the watermarks and the retry floor."""
         found = self._inspections
-        nodes = sorted(set().union(*{part.nodes for part in parts}))
+        partitions = tuple(part.partition for part in parts)
+        if partitions not in self._lists:
+            nodes = sorted(set().union(*{part.nodes for part in parts}))
+            self._lists[partitions] = _ParticipantLists(
+                sequences=[(each, found[each].sequence) for each in nodes],
+                processes=[found[each].process for each in nodes if self._names_processes],
+            )
         return ConfirmBatch(
             partitions=[(part.partition, self._placement_digest(node, part)) for part in parts],
             collector=self._view.me,
             number=self._number,
             boot=found[node].boot,
             members=members_digest(self._view),
-            sequences=[(each, found[each].sequence) for each in nodes],
+            sequences=self._lists[partitions].sequences,
             retry_floor=max(part.retry_floor for part in parts),
-            processes=[found[each].process for each in nodes if self._names_processes],
+            processes=self._lists[partitions].processes,
         )
 
     def _on_confirmed(self, node: bytes, parts: list[BatchPart], answer: Confirmed) -> None:
@@ -131,8 +147,8 @@ class BatchRounds:
 
     # --- 4. the collection ------------------------------------------------------------------------
 
-    def _check(self, part: BatchPart) -> None:
-        safety.assert_may_collect(self._view, self.transcript, part)
+    def _check(self, parts: list[BatchPart]) -> None:
+        safety.assert_may_collect(self._view, self.transcript, parts)
 
     def _collect(self, node: bytes, parts: list[BatchPart]) -> CollectBatch:
         rows = [

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Collection, Mapping, Set
+from typing import NamedTuple
 
 from dynamo_py.causality import Record
 from dynamo_py.cluster.view import ClusterView
@@ -26,27 +27,64 @@ from dynamo_py.wire.peer.tombstones import CollectRow, ConfirmBatch
 # --- on the collector -----------------------------------------------------------------------------
 
 
-def assert_may_collect(view: ClusterView, transcript: Transcript, part: BatchPart) -> None:
+class _EqualReports(NamedTuple):
+    """Nodes that have reported the same about the same keys, and the answers of one of them."""
+
+    nodes: list[bytes]
+    answers: NodeAnswers
+
+
+def assert_may_collect(view: ClusterView, transcript: Transcript, parts: list[BatchPart]) -> None:
     """Check the rows that the last round is about to send, against the earlier rounds' messages.
 
     ``view`` is the view with which the batch has started.
     """
+    # All members may take part in every partition. Checking such partitions together keeps the
+    # event loop responsive in a large cluster.
+    by_participants: dict[frozenset[bytes], list[BatchPart]] = {}
+    for part in parts:
+        by_participants.setdefault(view.holders(part.partition), []).append(part)
+    for nodes, their_parts in by_participants.items():
+        _assert_parts(view, transcript, their_parts, nodes)
+
+
+def _assert_parts(
+    view: ClusterView, transcript: Transcript, parts: list[BatchPart], nodes: frozenset[bytes]
+) -> None:
+    """Check parts that all have the participants ``nodes``."""
+    partitions = frozenset(part.partition for part in parts)
     answers = {}
-    for node in view.holders(part.partition):
-        found = transcript.answers_of(node, part.partition)
+    for node in nodes:
+        found = transcript.answers_of(node, partitions)
         assert found is not None, "P2: a participant has not answered all three rounds"
         answers[node] = found
-    assert_others_have_no_records(view, part.partition, asked=answers.keys())
+    for partition in partitions:
+        assert_others_have_no_records(view, partition, asked=nodes)
     _assert_rounds_in_order(answers.values())
     for each in answers.values():
-        _assert_agrees(view, part.partition, each)
+        _assert_agrees(view, partitions, each)
     retry_floor = min(each.confirmation.request.retry_floor for each in answers.values())
+    reports = _equal_reports(answers)
     holders: set[bytes] = set()
-    for key, row in part.rows.items():
-        _assert_old_enough(row, part.candidates[key], part.records.get(key))
-        _assert_floor_covers(row, part.records.get(key), retry_floor)
-        holders |= _holders_of_same_record(view, part.partition, row, answers)
+    for part in parts:
+        for key, row in part.rows.items():
+            _assert_old_enough(row, part.candidates[key], part.records.get(key))
+            _assert_floor_covers(row, part.records.get(key), retry_floor)
+            holders |= _holders_of_same_record(view, part.partition, row, reports)
     _assert_watermarks_sent(holders, answers)
+
+
+def _equal_reports(answers: Mapping[bytes, NodeAnswers]) -> Collection[_EqualReports]:
+    """Group the nodes by their reports. Most nodes of a large cluster have none of the keys."""
+    groups: dict[object, _EqualReports] = {}
+    for node, each in answers.items():
+        report = (
+            id(each.inspection.positions),
+            tuple(each.inspection.answer.states),
+            tuple(each.confirmation.answer.changed),
+        )
+        groups.setdefault(report, _EqualReports([], each)).nodes.append(node)
+    return groups.values()
 
 
 def assert_others_have_no_records(view: ClusterView, partition: int, *, asked: Set[bytes]) -> None:
@@ -72,7 +110,7 @@ def _assert_rounds_in_order(answers: Collection[NodeAnswers]) -> None:
     assert barrier_until < confirming_from, "P2: a confirmation has started before all barriers"
 
 
-def _assert_agrees(view: ClusterView, partition: int, answers: NodeAnswers) -> None:
+def _assert_agrees(view: ClusterView, partitions: Set[int], answers: NodeAnswers) -> None:
     """Check that a node has passed the barrier, and was asked to confirm its own inspection."""
     inspection = answers.inspection.answer
     confirm = answers.confirmation.request
@@ -83,27 +121,27 @@ def _assert_agrees(view: ClusterView, partition: int, answers: NodeAnswers) -> N
     )
     assert is_same, "P2: a participant has confirmed another inspection"
     unflushed = dict(answers.barrier.answer.unflushed)
-    assert partition not in unflushed, "P2: a participant has not passed the barrier"
+    assert partitions.isdisjoint(unflushed), "P2: a participant has not passed the barrier"
     if view.members.has_neighbourhoods:
         names_all = len(confirm.processes) == len(confirm.sequences)
         assert names_all, "N6: the links of earlier processes have not been closed"
 
 
 def _holders_of_same_record(
-    view: ClusterView, partition: int, row: CollectRow, answers: Mapping[bytes, NodeAnswers]
+    view: ClusterView, partition: int, row: CollectRow, reports: Collection[_EqualReports]
 ) -> set[bytes]:
     """Check each participant's reports about one key, and return the nodes that have its record."""
-    holders = set()
+    holders: set[bytes] = set()
     has_value = False
-    for node, each in answers.items():
-        position = each.positions[partition, row.key]
+    for nodes, each in reports:
+        position = each.inspection.positions[partition, row.key]
         state = each.inspection.answer.states[position]
         assert state.digest in (0, row.digest), "P3: a participant has another record"
         assert not state.obstacle, "P4: a participant has reported an obstacle"
         is_changed = position in each.confirmation.answer.changed
         assert not is_changed, "P5: a participant has stored the key since its inspection"
         if state.digest:
-            holders.add(node)
+            holders.update(nodes)
             has_value |= not state.is_gone
     if has_value:
         assert not row.is_dropped, "P3: a participant still sees a value in a purged record"
@@ -115,10 +153,11 @@ def _holders_of_same_record(
 
 def _assert_watermarks_sent(holders: set[bytes], answers: Mapping[bytes, NodeAnswers]) -> None:
     """Check only the watermarks of the ``holders``, so that the cost is not quadratic."""
+    requests = (each.confirmation.request for each in answers.values())
+    distinct_lists = {id(request.sequences): request.sequences for request in requests}
     for holder in holders:
         watermark = (holder, answers[holder].inspection.answer.sequence)
-        for each in answers.values():
-            sent = each.confirmation.request.sequences  # They are sorted by node.
+        for sent in distinct_lists.values():  # Each list is sorted by node.
             index = bisect_left(sent, watermark)
             assert watermark in sent[index : index + 1], "P6: a participant lacks a watermark"
 

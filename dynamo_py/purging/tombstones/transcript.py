@@ -21,6 +21,8 @@ from dynamo_py.wire.peer.tombstones import (
 
 RequestT = TypeVar("RequestT")
 AnswerT = TypeVar("AnswerT")
+Positions = dict[tuple[int, bytes], int]
+"""The index of each partition and key in an inspection, by which the answers refer to it."""
 
 
 class Exchange(NamedTuple, Generic[RequestT, AnswerT]):
@@ -30,16 +32,17 @@ class Exchange(NamedTuple, Generic[RequestT, AnswerT]):
     answer: AnswerT
     sent_at: int
     answered_at: int
+    partitions: list[int]
+    positions: Positions
+    """Empty unless this is an inspection. Inspections of the same keys share one object."""
 
 
 class NodeAnswers(NamedTuple):
-    """One node's answers to the first three rounds, for one partition."""
+    """One node's answers to the first three rounds."""
 
     inspection: Exchange[InspectBatch, Inspection]
     barrier: Exchange[BatchBarrier, BarrierPassed]
     confirmation: Exchange[ConfirmBatch, Confirmed]
-    positions: dict[tuple[int, bytes], int]
-    """The index of each partition and key in the inspection, by which the answers refer to it."""
 
 
 class Transcript:
@@ -47,9 +50,10 @@ class Transcript:
 
     def __init__(self) -> None:
         self._steps = count()
-        self._exchanges: dict[tuple[type, bytes, int], Exchange[Any, Any]] = {}
-        """The exchanges by the type of the answer, the node, and each partition of the request."""
-        self._positions: dict[bytes, dict[tuple[int, bytes], int]] = {}
+        self._exchanges: dict[tuple[type, bytes], list[Exchange[Any, Any]]] = {}
+        """The exchanges by the type of the answer and the node. A split batch has several."""
+        self._positions: dict[tuple[object, ...], Positions] = {}
+        """The positions for each list of inspected keys. Many nodes get the same list."""
 
     def now(self) -> int:
         """Return a number that is higher at each call, and so orders the events of the batch."""
@@ -57,27 +61,39 @@ class Transcript:
 
     def add(self, node: bytes, request: BatchRequest, answer: object, sent_at: int) -> None:
         """Record an answer that has just arrived. Errors and the last round are left out."""
+        positions: Positions = {}
         if isinstance(request, InspectBatch) and isinstance(answer, Inspection):
             partitions = [each.partition for each in request.partitions]
-            self._positions[node] = {key: index for index, key in enumerate(request.addresses())}
+            positions = self._positions_in(request)
         elif isinstance(request, BatchBarrier) and isinstance(answer, BarrierPassed):
             partitions = request.partitions
         elif isinstance(request, ConfirmBatch) and isinstance(answer, Confirmed):
             partitions = [partition for partition, _ in request.partitions]
         else:
             return
-        exchange = Exchange(request, answer, sent_at, self.now())
-        for partition in partitions:
-            self._exchanges[type(answer), node, partition] = exchange
+        exchange = Exchange(request, answer, sent_at, self.now(), partitions, positions)
+        self._exchanges.setdefault((type(answer), node), []).append(exchange)
 
-    def answers_of(self, node: bytes, partition: int) -> NodeAnswers | None:
-        """Return the node's answers about a partition, or None unless it has given all three."""
-        try:
-            return NodeAnswers(
-                self._exchanges[Inspection, node, partition],
-                self._exchanges[BarrierPassed, node, partition],
-                self._exchanges[Confirmed, node, partition],
-                self._positions[node],
-            )
-        except KeyError:
+    def _positions_in(self, request: InspectBatch) -> Positions:
+        keys = tuple((each.partition, *each.keys) for each in request.partitions)
+        if keys not in self._positions:
+            self._positions[keys] = {key: index for index, key in enumerate(request.addresses())}
+        return self._positions[keys]
+
+    def answers_of(self, node: bytes, partitions: frozenset[int]) -> NodeAnswers | None:
+        """Return the node's answers that cover all ``partitions``, or None if one is missing."""
+        inspection = self._latest(Inspection, node, partitions)
+        barrier = self._latest(BarrierPassed, node, partitions)
+        confirmation = self._latest(Confirmed, node, partitions)
+        if inspection is None or barrier is None or confirmation is None:
             return None
+        return NodeAnswers(inspection, barrier, confirmation)
+
+    def _latest(
+        self, answer: type, node: bytes, partitions: frozenset[int]
+    ) -> Exchange[Any, Any] | None:
+        exchanges = self._exchanges.get((answer, node), [])
+        for exchange in exchanges[::-1]:
+            if partitions.issubset(exchange.partitions):
+                return exchange
+        return None
