@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
 from planted_bugs import with_planted_bugs
 
@@ -65,3 +65,39 @@ def test_lost_records_of_the_only_replica_stay_reported_and_affect_no_other_part
         assert list(scrubber.damage.parts) == [part]
 
     simulate(test, nodes=1)
+
+
+def lose_the_record(host):
+    address = the_record(host)
+    host.node.committer.save_memory(is_short=True)  # This empties the cache.
+    host.node.committer.engine.apply([RowChange(*address, None)])
+    host.rows.outdated |= {address[:2]}
+    host.node.background.scrubber.report(host.name, 0)
+
+
+@with_planted_bugs
+def test_lost_records_stay_reported_if_their_only_source_is_removed():
+    async def test(sim):
+        sim.crash(2)
+        lose_the_record(host := sim.host(1))
+        await trio.sleep(20)
+        await sim.store.admin.remove(sim.host(2).name, force=True)
+        await trio.sleep(70)
+        assert host.node.background.scrubber.damage.parts
+        assert (await sim.store.bucket("b").get("k")).degraded
+
+    simulate(test, nodes=2)
+
+
+def test_lost_records_stay_reported_until_their_source_returns():
+    async def test(sim):
+        sim.crash(2)
+        lose_the_record(host := sim.host(1))
+        await trio.sleep(20)
+        assert host.node.background.scrubber.damage.parts
+        sim.restart(2)
+        await trio.sleep(10)
+        assert not host.node.background.scrubber.damage.parts
+        assert the_record(host)
+
+    simulate(test, nodes=2)
