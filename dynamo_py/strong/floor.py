@@ -33,6 +33,11 @@ class RetryFloor:
         self._stored = load_state(store, _KEY, int.from_bytes, missing=0, damaged=0)
         self.value = self._stored
 
+    @property
+    def committed(self) -> int:
+        """Like `value`, but without the changes whose commit is pending or has failed."""
+        return self._stored
+
     def raise_to(self, floor: int, on_commit: OnCommit) -> None:
         """Raise the floor, and call ``on_commit`` when it is on disk. Propagates store errors."""
         if floor <= self._stored:

@@ -183,8 +183,9 @@ def assert_may_confirm(
     """Check what this node promises with its confirmation, after which any replica may delete."""
     for node, sequence in dict(asked.sequences).items():
         if node in view.nodes:  # The watermarks of removed nodes are dropped.
-            assert watermarks.of(node) >= sequence, "P6: this node has not stored a watermark"
-    assert floor.value >= asked.retry_floor, "P7: this node has not stored the retry floor"
+            is_stored = watermarks.committed(node) >= sequence
+            assert is_stored, "P6: this node has not stored a watermark"
+    assert floor.committed >= asked.retry_floor, "P7: this node has not stored the retry floor"
 
 
 # --- on a single node -----------------------------------------------------------------------------

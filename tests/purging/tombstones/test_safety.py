@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
+from dynamo_py.errors import DiskFull
 from dynamo_py.purging.tombstones import safety
 from dynamo_py.purging.tombstones.round_runner import BatchPart, RoundRunner
 from dynamo_py.purging.tombstones.rounds import BatchRounds
+from dynamo_py.replica.tombstones.watermarks import Watermarks
+from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.peer import tombstones as wire
 
 
@@ -42,3 +49,17 @@ async def test_the_checks_of_a_batch_do_not_multiply_participants_by_partitions(
     assert safety.bisect_left.call_count == 3, "once for each holder's watermark"
     reports = safety._holders_of_same_record.call_args.args[-1]
     assert sorted(len(each.nodes) for each in reports) == [3, 27]
+
+
+@pytest.mark.parametrize(("failing", "condition"), [(0, "P6"), (1, "P7")])
+def test_a_participant_must_not_confirm_after_a_failed_commit(failing, condition):
+    callbacks = []
+    store = Mock(get=lambda *row: None, submit=lambda rows, call, durable: callbacks.append(call))
+    watermarks, floor = Watermarks(store), RetryFloor(store)
+    watermarks.advance([(b"a", 9)], ignore, is_removed=lambda node: False)
+    floor.raise_to(5, ignore)
+    for index, on_commit in enumerate(callbacks):
+        on_commit(DiskFull("no room") if index == failing else None)
+    asked = SimpleNamespace(sequences=[(b"a", 9)], retry_floor=5)
+    with pytest.raises(AssertionError, match=condition):
+        safety.assert_may_confirm(SimpleNamespace(nodes={b"a"}), asked, watermarks, floor)
