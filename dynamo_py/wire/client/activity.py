@@ -16,12 +16,13 @@ PAST_STEPS_MAX = 120
 
 
 class KeyFigure(NamedTuple):
-    """A key together with a count or a size. The field that lists it says what the number means."""
+    """A key together with a count or a size, as an entry of a list in `NodeActivity`."""
 
     key: bytes
     """The routing key: the bucket name, a NUL byte and the key."""
     figure: Counter
-    """The count, or the size in bytes."""
+    """The number by which the list is ranked, such as the key's requests in ``hot``, or the size of
+    its value in ``large``."""
 
 
 class ErrorCount(NamedTuple):
@@ -32,7 +33,8 @@ class ErrorCount(NamedTuple):
     errors: Counter
     """The number of errors of this kind."""
     last: str
-    """The message of the most recent error. Empty unless the user may read all keys."""
+    """The message of the most recent error of this kind. It is empty unless the requesting user may
+    read all keys."""
     age_ms: Counter
     """The time since the most recent error."""
 
@@ -77,7 +79,8 @@ class ClientLoad(NamedTuple):
     """The sum of the requests' durations, including ``queued_ms``. Divide it by ``window_ms`` to
     get the average number of requests in flight."""
     queued_ms: Counter
-    """The total time for which pages have waited for their turn."""
+    """The total time for which pages of scans, counts and index queries waited in the node's
+    queue."""
     background: Counter
     """The number of ``scans`` that ran as throttled background work, for example for a backup."""
     commits: Counter = 0
@@ -94,8 +97,9 @@ class KeyClient(NamedTuple):
     host: str
     """The client's address, as in `ClientLoad`."""
     figure: Counter
-    """A count, which the field that lists the key explains. If several nodes report the same key,
-    use the entry with the highest count."""
+    """The number of the client's requests in `NodeActivity.hot_clients`, or the number of siblings
+    in `NodeActivity.sibling_writers`. If several nodes report the same key, use the entry with the
+    highest number."""
 
 
 class HeldLock(NamedTuple):
@@ -168,10 +172,12 @@ class NodeActivity(NamedTuple):
     clients: list[ClientLoad] = []
     """The busiest combinations of user, host and bucket, with the highest ``busy_ms`` first."""
     hot_clients: list[KeyClient] = []
-    """For the keys in ``hot``, the client with the most requests, and the number of them."""
+    """For each key in ``hot``, the client that sent the most requests, with its number of
+    requests."""
     sibling_writers: list[KeyClient] = []
-    """For the keys with the most siblings, the last client whose write through this node left
-    several of them, and their number after that write. The node records this at all times."""
+    """For each of the keys with the most siblings, the last client whose write through this node
+    left siblings, with the number of siblings after that write. The node records this even when no
+    client is watching."""
     locks: list[HeldLock] = []
     """The held locks that this node coordinates, ordered by the longest wait and then by
     age."""
@@ -183,13 +189,14 @@ class NodeActivity(NamedTuple):
     conflicts: Counter = 0
     """The number of ``commits`` that found a key changed, or held by another transaction."""
     conflict_keys: list[KeyFigure] = []
-    """The keys that caused the most ``conflicts``, each with the number of them."""
+    """The keys that caused the most ``conflicts``, each with its number of conflicts."""
     held_keys: list[KeyFigure] = []
-    """The keys on this node that transactions have held for longest, each with the milliseconds
-    since this node noticed the hold. If several nodes report a key, use the highest figure."""
+    """The keys on this node that unfinished transactions have locked for longest, each with the
+    milliseconds since this node noticed that. If several nodes report a key, use the highest
+    figure."""
     swept: Counter = 0
-    """The number of abandoned transactions that this node has finished since it started. Several
-    nodes can count the same transaction."""
+    """The number of abandoned transactions that this node has completed or rolled back since it
+    started. Several nodes can count the same transaction."""
 
 
 @message(103, since=1)

@@ -101,8 +101,9 @@ class SavedValue(NamedTuple):
     expires_ms: Counter
     """The expiry time in milliseconds since 1970, or 0 if the value never expires."""
     fields: dict[str, bytes]
-    """The named fields that are stored with the value, such as its content type. If `expire` has
-    set the expiry time, the field ``:expiry`` holds its stamp, which nodes of level 3 ignore."""
+    """The named fields that are stored with the value, such as its content type. If ``expire`` has
+    set the expiry time, the field ``:expiry`` records when it was called. Nodes of level 3 ignore
+    that field."""
 
 
 def saved_value(sibling: Sibling) -> SavedValue:
@@ -162,7 +163,8 @@ class RestoredMany(Message, frozen=True):
     now: Counter
     """The node's current time, as a hybrid timestamp."""
     has_transactions: bool = False
-    """Whether the cluster has ever run a transaction, which a partial restore could split."""
+    """Whether the cluster has ever run a transaction. If so, restoring only some keys may bring
+    back only a part of a transaction."""
 
 
 @request(
@@ -185,15 +187,16 @@ class RestoreMany(Request[RestoredMany], frozen=True):
     ring: int
     """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     since: Counter = 0
-    """If this is 0, a key that has newer data than the backup is left unchanged. Otherwise it is a
-    hybrid timestamp, and only keys that were written after that time are left unchanged. All other
-    keys are overwritten, even if they already have the saved values, and get a timestamp later than
-    ``since``."""
+    """Selects which existing keys are left unchanged. With 0, these are the keys that have newer
+    data than the backup. Any other value is a hybrid timestamp, and protects only the keys that
+    were written after that time. All other keys are then overwritten, even if they already have the
+    saved values, and get a timestamp later than ``since``."""
     is_trial: bool = False
     """Whether this is a dry run, which returns the result for each key without writing it."""
     is_once: bool = False
-    """Whether the client guarantees that it uses each write id for only one write. If so, a key
-    that remembers the id is not written again, so a delayed attempt cannot undo a later delete."""
+    """Whether the client guarantees that it uses each write id for only one write. If so, the node
+    skips a key whose record shows that it has had a write with this id. A delayed attempt then
+    cannot undo a later delete."""
 
     @property
     def keys(self) -> Scopes:

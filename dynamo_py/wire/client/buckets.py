@@ -49,10 +49,11 @@ class BucketProperties(NamedTuple):
     ttl_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """The time after which a written value expires, or 0 if unset."""
     http: str = ""
-    """A JSON object with the properties that only HTTP clients use. Its member ``index`` holds the
-    names of the indexed fields, and ``ensured_indexes`` the names that an `IndexChange` has added.
-    Between nodes, ``index_history`` replaces that second member. A bucket does not inherit this
-    property from its type. If it is empty, nodes omit it from digests and from stored entries."""
+    """A JSON object with the properties that only HTTP clients use, and with the bucket's indexes.
+    Its member ``index`` lists all indexed fields, and ``ensured_indexes`` lists the fields that
+    were added with an `IndexChange`. In messages between nodes, ``index_history`` takes the place
+    of ``ensured_indexes``. A bucket does not inherit this property from its type. If it is empty,
+    nodes omit it from digests and from stored entries."""
 
     @property
     def indexed(self) -> str:
@@ -103,16 +104,18 @@ NO_PROPERTIES = BucketProperties()
 class BucketEntry(NamedTuple):
     """The committed properties of one bucket, with a version number.
 
-    If two nodes have different entries for a bucket, the higher version wins. From level 4, nodes
-    also keep the indexes that the other entry has ensured or dropped.
+    If two nodes have different entries for a bucket, the higher version wins. Indexes are an
+    exception from level 4: an `IndexChange` in the losing entry is kept.
 
-    Between nodes, a list of entries can also contain a *floor*, which lets them purge the entries
-    of buckets that no longer have properties. Once all members have the same entries, they drop
-    those empty entries and set the floor to the highest version so far. The floor is sent as the
-    ``ttl_ms`` of a special entry whose bucket name is a single NUL, and only as part of a complete
-    list. When a node merges two lists, it uses the more recent floor. An entry whose version is at
-    or below that floor, and which is missing from the list that the floor came with, has been
-    purged and is dropped. The floor stays at 0 while any member is below level 2.
+    The rest of this description concerns only nodes. If all properties of a bucket are unset, an
+    empty entry remains, so that an older entry cannot bring the properties back. Once all members
+    have the same entries, they drop the empty entries, and store the highest version so far as the
+    *floor*. The floor stays at 0 while any member is below level 2.
+
+    When a node merges two lists, it uses the more recent floor. If the list with that floor lacks
+    an entry whose version is at or below the floor, that entry has been purged, so the node drops
+    it. The floor is sent only in a complete list, as the ``ttl_ms`` of a special entry whose bucket
+    name is a single NUL.
     """
 
     bucket: str
@@ -249,9 +252,10 @@ class IndexChange(NamedTuple):
     name: str
     """The name of the index."""
     exists: bool
-    """True to ensure the index, and false to drop it."""
+    """True to add the index unless it already exists, and false to drop it."""
     codec: str
-    """The codec of the client, or empty. A bucket that has no codec gets it with the index."""
+    """The codec that the client uses for the bucket, or empty. If the bucket has no ``codec``
+    property yet, the property is set to this codec when the index is added."""
 
     def check_codec(self, codec: str) -> None:
         """Raise `InvalidRequest` if the bucket's ``codec`` cannot read the client's values."""
@@ -291,13 +295,14 @@ class SetBucket(Request[Buckets], frozen=True):
     ttl_ms: Span | None = None
     """The time after which a written value expires."""
     http: str | None = None
-    """A JSON object with the properties that only HTTP clients use. It also replaces all indexes,
-    including the ensured indexes, unless ``keeps_indexes`` is set."""
+    """A JSON object with the properties that only HTTP clients use. The object also lists the
+    bucket's indexes (see `BucketProperties.http`), so it replaces all of them unless
+    ``keeps_indexes`` is set."""
     indexed: str | None = None
-    """The comma-separated names of the fields that should have a secondary index, in addition to
-    the ensured indexes."""
+    """The comma-separated names of the fields that should have a secondary index. Indexes that were
+    added with ``index_change`` stay even if they are not listed."""
     index_change: IndexChange | None = None
-    """An index to ensure or to drop."""
+    """A single index to add or to drop."""
     keeps_indexes: bool | None = None
     """Whether to ignore the members of ``http`` that describe indexes."""
 
@@ -328,11 +333,12 @@ class KeyCounts(Message, frozen=True):
     next_start: bytes | None
     """The ``start`` to send for the next page, or None if this is the last page."""
     complete: bool = True
-    """Whether the counts come from a replica that is in sync. If a client receives false, no such
-    replica was available and nothing was counted."""
+    """True if the counts come from a replica that is in sync. If no such replica was available, a
+    client receives false and no counts."""
     further: Counter = 0
-    """The number of following partitions that the page covers too. ``next_start`` applies to each
-    of them."""
+    """The number of additional partitions that ``counts`` includes. For example, if you asked for
+    partition 10 and this is 3, the page covers partitions 10 to 13. If ``next_start`` is set, all
+    of these partitions continue after that key."""
 
 
 @request(
@@ -363,5 +369,5 @@ class CountKeys(Request[KeyCounts], frozen=True):
     """The time for deciding which values have expired. Clients send 0, because the receiving node
     fills it in."""
     further: Counter = 0
-    """The maximum number of following partitions that the page may cover too. ``start`` applies to
-    each of them."""
+    """The maximum number of additional partitions after ``partition`` that the node may count in
+    the same page. In each of them, counting begins after the key ``start``."""

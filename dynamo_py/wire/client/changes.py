@@ -1,9 +1,16 @@
 """The change feed.
 
-A reader repeats `ReadChanges` with the position from each reply. The nodes read their change logs
-in *sweeps*: each sweep visits all partitions in order, and can take several pages. If a sweep
-cannot read a partition, that partition *waits* for a later sweep. All times in a position are
-timestamps of the nodes' change logs. A set of partitions is a little-endian bitmap.
+Each node keeps a *change log* for each of its partitions, which lists the keys that it has stored
+and when. A *reader* is a client that follows these changes. It repeats `ReadChanges` with the
+position from each reply, and need not interpret that position.
+
+The nodes read their logs in *sweeps*. A sweep returns the changes of one period of time, visits all
+partitions in order, and can take several pages. If a sweep cannot read a partition, that partition
+*waits* for a later sweep. If a node does not answer, the sweep *skips* it, and a later sweep
+catches up on its log. docs/design/change-feed.md explains the design.
+
+All times in a position are timestamps of the change logs. A set of partitions is a little-endian
+bitmap.
 """
 
 from __future__ import annotations
@@ -41,74 +48,100 @@ PartitionsByTime = Annotated[tuple[tuple[Stamp, Bitmap], ...], Meta(max_length=B
 
 
 class SweepOffset(NamedTuple):
-    """The progress of a sweep, which visits the partitions in order."""
+    """The place up to which a sweep of the change feed has returned its changes.
+
+    A sweep visits the partitions in order, and returns the changed keys of each partition in key
+    order. If a partition has too many changes to sort at once, the sweep splits them by time into
+    several periods. ``floor`` and ``ceiling`` are then the start and the end of the current period.
+    """
 
     partition: Counter = 0
     """The current partition. All lower partitions are done."""
     floor: Stamp = 0
     """The time up to which all changes of the current partition have been returned, or 0."""
     ceiling: Stamp = 0
-    """Normally 0. If the partition has too many changes to sort them all at once, they are read in
-    several periods, and this is the end of the current period."""
+    """The end of the current period, or 0 if the partition's remaining changes are read in one
+    period."""
     key: bytes = b""
     """The last routing key that has been returned for the period from ``floor`` to ``ceiling``."""
 
 
 class Backlog(NamedTuple):
-    """The logs and partitions that a sweep could not read. It is normally empty."""
+    """The logs and partitions that a sweep could not read. It is normally empty.
+
+    Only nodes interpret it. A partition is *waiting* if a sweep had to postpone it. The last three
+    fields let a later sweep notice that a node has lost data which the reader has already received.
+    docs/design/change-feed.md explains how.
+    """
 
     nodes: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
     """Each node that did not answer, with the time up to which its log has been read."""
     partitions: PartitionsByTime = ()
-    """The waiting partitions, which had no majority. They are grouped by the time up to which they
-    have been read."""
+    """The partitions that are waiting because no majority of their replicas answered. Each pair has
+    a time, and the partitions whose changes have been read up to that time."""
     unscanned: Bitmap = b""
     """The partitions whose existing keys have not been listed yet."""
     promises: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
-    """Each node that has yet to be checked for a rollback, with a time at which it answered, or 0.
-    If a node has several entries, only the last is such a time. The earlier entries encode a set of
-    partitions: those in whose last read the node took part."""
+    """Pairs of a node and a time at which it answered the reader, or 0. If the node later claims
+    that it was not running at that time, its data directory has been rolled back. If a node has
+    several pairs, only the last pair holds a time. The numbers in its earlier pairs encode a bitmap
+    of the partitions for which the node took part in the last read."""
     unwitnessed: Bitmap = b""
-    """The waiting partitions whose only complete logs were on nodes that the reader had skipped."""
+    """The waiting partitions for which only nodes that had missed the previous read offered a log
+    that reaches back far enough. Such a log cannot show whether data that the reader has received
+    was lost since."""
     last_read: PartitionsByTime = ()
-    """The waiting partitions, grouped by the time of the last sweep that has read any of their
-    changes."""
+    """Pairs of a time and the waiting partitions that were last read, at least in part, by the
+    sweep of that time."""
 
 
 class FeedPosition(NamedTuple):
-    """A reader's position in the feed."""
+    """A reader's position in the feed.
+
+    The nodes read the feed in sweeps. Each sweep passes over all partitions, and returns the
+    changes between the times ``since`` and ``until``.
+    """
 
     since: Stamp = 0
-    """The time up to which all changes have been read, apart from ``backlog``. 0 starts a feed."""
+    """The time up to which all changes have been read, except in the logs and partitions that
+    ``backlog`` lists. It is 0 for a new feed."""
     until: Stamp = 0
     """The time up to which the current sweep reads, or 0 between two sweeps."""
     offset: SweepOffset = SweepOffset()
     """The progress of the current sweep."""
     backlog: Backlog = Backlog()
-    """The work that earlier sweeps have left to this sweep."""
+    """The logs and partitions that earlier sweeps could not read, and that this sweep has to catch
+    up on."""
     next_backlog: Backlog = Backlog()
-    """The work that this sweep leaves to the next."""
+    """The logs and partitions that this sweep could not read so far. It becomes the ``backlog`` of
+    the next sweep."""
     region: str = ""
     """The id of the region whose logs the times refer to. Other regions reject the position."""
 
 
 @message(151, since=3)
 class ChangePage(Message, frozen=True):
-    """A page of the feed. The sweep is complete if ``next.until`` is 0."""
+    """The reply to `ReadChanges` and `FollowChanges`, with one page of changed keys.
+
+    If ``next.until`` is 0, this page is the last of its sweep (one pass over all partitions).
+    """
 
     offsets: list[SweepOffset]
-    """One offset per change. Its ``key`` is the routing key that has changed."""
+    """One entry for each changed key, with the key's place in the sweep. The entry's ``key`` is the
+    routing key."""
     records: list[bytes | None]
-    """The record of each key, which a majority has stored, or None if the key has no record."""
+    """For each entry of ``offsets``, the key's record, or None if the key has no record. A majority
+    of the replicas has stored each of these records."""
     base: FeedPosition
-    """The basis for resuming within the page. To resume after one change, replace this position's
-    ``offset`` with that change's entry in ``offsets``."""
+    """A template for resuming in the middle of the page. To resume after a particular change, copy
+    this position, and set its ``offset`` to that change's entry in ``offsets``."""
     next: FeedPosition
     """The position that resumes after the whole page."""
     now_ms: Counter
     """The time for deciding which values have expired, in milliseconds since 1970."""
     problem: str = ""
-    """The reason why some partitions were left to the next sweep, or empty."""
+    """The reason why some partitions could not be read and were postponed to the next sweep, or
+    empty."""
     expired: list[Counter] = []
     """If the request set ``for_backup``, the partitions that were skipped because their logs do not
     reach back far enough."""
@@ -137,12 +170,13 @@ class ReadChanges(Request[ChangePage], frozen=True):
     ring: int = 0
     """The `Ring.digest` that the client knows, or 0 if it uses no ring."""
     for_backup: bool = False
-    """Whether a backup is reading. If so, a partition whose log does not reach back far enough is
-    listed in ``expired`` instead of failing the request, and restores do not invalidate the
-    position."""
+    """Whether the reader is an incremental backup. If so, a partition whose log no longer reaches
+    back to ``position`` does not fail the request, but is listed in `ChangePage.expired`. A restore
+    then does not invalidate the position either."""
     cut: bytes = b""
-    """The id of a cut to read the records from, or empty. Use it for all pages of a sweep that
-    starts after the cut. The sweep then ends with a position just before the cut."""
+    """The id of a consistent cut (a snapshot from `TakeCut`) from which to read the records, or
+    empty. Take the cut between two sweeps, and send its id with every page of the next sweep. That
+    sweep ends with a position just before the time of the cut."""
 
 
 @request(
@@ -165,11 +199,14 @@ class AwaitChanges(Request[Done], frozen=True):
 
 @request(149, changes_state=False, needs=read_of("prefix"), about_keys=AboutKeys("range"), since=4)
 class FollowChanges(Request[ChangePage], frozen=True):
-    """Wait for changes and read their next page, in a sweep that other readers share.
+    """Wait for changes, and read their next page.
 
-    Use it after `ReadChanges` has completed a sweep, and keep sending it to the same node. The page
-    is empty if the wait ends without a change, which may happen before ``wait_ms`` has passed. A
-    node that is closing returns the position unchanged.
+    This combines `AwaitChanges` and `ReadChanges`, and costs less because the node reads its logs
+    once for several waiting readers. Use it once `ReadChanges` has caught up (``next.until`` is 0),
+    and keep sending it to the same node.
+
+    The page is empty if the wait ends without a change, which may happen before ``wait_ms`` has
+    passed. A node that is shutting down returns the position unchanged.
     """
 
     prefix: bytes

@@ -181,12 +181,25 @@ class Reason(NamedTuple):
     """One line of a report, with the data that a program needs to act on it.
 
     The wording of ``text`` may change, so decide by ``kind``. Treat an unknown kind as ``other``.
+    The kinds are:
+
+    - ``staged``: a change of ``node`` is staged, and waits for `CommitChanges`.
+    - ``just_staged``, ``unstaged``: this request has staged a change, or has discarded a staged
+      change.
+    - ``tokens_blocked``: a node cannot hand ring tokens over to their new owners.
+    - ``replicas_changing``: a change of the number of replicas has not finished.
+    - ``tombstones_blocked``: the tombstones of some keys cannot be purged yet.
+    - ``all_purging_blocked``: no tombstone can be purged, because ``node`` is down and may have
+      records of any partition.
+    - ``removal_unsettled``: members that are down have not confirmed the removal of other nodes,
+      so purging waits in the partitions of the removed nodes.
+    - ``not_admitted``: a node may not store some of its partitions until members that are down
+      have answered.
+    - ``other``: any other line.
     """
 
     kind: str
-    """``staged``, ``tokens_blocked``, ``replicas_changing``, ``tombstones_blocked``,
-    ``all_purging_blocked``, ``removal_unsettled``, ``not_admitted``, ``just_staged``,
-    ``unstaged`` or ``other``."""
+    """The subject of the line, as listed above."""
     text: str
     """The line for people, without the name of ``node`` at its start."""
     node: str = ""
@@ -202,7 +215,7 @@ class Reason(NamedTuple):
     """The members that are down and cause ``tokens_blocked``, ``removal_unsettled`` or
     ``not_admitted``."""
     removed: SomeNames = SomeNames()
-    """The former members for ``removal_unsettled``."""
+    """For ``removal_unsettled``, the nodes whose removal has not been confirmed."""
 
 
 @message(19, fields_before=(8, 10, 10, 10, 11))
@@ -221,7 +234,8 @@ class Status(Message, frozen=True):
     nodes: list[NodeStatus]
     """The status of each member, sorted by name."""
     waiting_for: list[str]
-    """Everything that must still happen before the cluster is settled, as human-readable lines."""
+    """Everything that the cluster is still waiting for, such as a node that is down or an
+    unfinished membership change, as human-readable lines."""
     partitions: int
     """The number of partitions (Q)."""
     replicas: int
@@ -235,9 +249,11 @@ class Status(Message, frozen=True):
     lost_majorities: list[LostMajority] = []
     """The partitions that cannot serve strong requests and change feeds."""
     wait_reasons: list[Reason] | None = None
-    """The reason for each line of ``waiting_for``, or None from a release before 0.6."""
+    """A machine-readable form of each line of ``waiting_for``, in the same order. It is None if the
+    node is below level 5."""
     warning_reasons: list[Reason] | None = None
-    """The reason for each of the ``warnings``, or None from a release before 0.6."""
+    """A machine-readable form of each line of ``warnings``, in the same order. It is None if the
+    node is below level 5."""
 
 
 @request(18, changes_state=False, needs=READ_ALL)
@@ -296,7 +312,7 @@ class Explanation(Message, frozen=True):
     holder: str = ""
     """If the key is a lock that is currently held, the host name and process id of the holder."""
     is_held: bool = False
-    """Whether an unfinished transaction holds the key, so that its gets and puts wait."""
+    """Whether an unfinished transaction has locked the key, so that its gets and puts wait."""
 
 
 @request(20, changes_state=False, needs=read_of("key"))
@@ -372,8 +388,9 @@ class PairSync(NamedTuple):
     """The reason why the replicas are not known to be identical, or empty if the most recent
     comparison left them identical."""
     problem_kind: str = ""
-    """``not_compared``, ``keys_differed``, ``bootstrapping`` or ``other``. It is empty if there is
-    no problem, or if it comes from a release before 0.6."""
+    """A machine-readable form of ``problem``: ``not_compared``, ``keys_differed``,
+    ``bootstrapping`` or ``other``. It is empty if there is no problem, or if ``node`` is below
+    level 5."""
 
 
 @message(27)

@@ -1,7 +1,8 @@
 """Consistent cuts.
 
-A cut is a state of some keys that contains no write without the writes that preceded it. Pass its
-id to `Scan` or `ReadChanges` to read that state while clients continue to write.
+A *cut* is a consistent snapshot of some keys: if it contains a write, it also contains the writes
+that preceded that write. Pass its id to `Scan` or `ReadChanges` to read the snapshot while clients
+continue to write.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class TakenCut(Message, frozen=True):
     time_ms: Counter
     """The cluster's time at the cut, in milliseconds since 1970."""
     is_outside_home: bool = False
-    """Whether the cut has asynchronous copies of strong keys, and so may split a transaction."""
+    """Whether the cut reads strong keys from replicas outside their home region. These replicas are
+    updated asynchronously, so the cut may contain only some writes of a transaction."""
     has_transactions: bool = False
     """Whether the cluster has ever run a transaction."""
 
@@ -47,13 +49,18 @@ class TakeCut(Request[TakenCut], frozen=True):
     prefixes: tuple[bytes, ...]
     """Between 1 and 1,024 prefixes of the routing keys that the cut covers."""
     may_split_transactions: bool = False
-    """Whether to accept a cut with both ``is_outside_home`` and ``has_transactions``. Otherwise,
-    such a cut fails with ``WrongState``."""
+    """Whether to accept a cut that may contain only some writes of a transaction. That is the case
+    if `TakenCut` would have both ``is_outside_home`` and ``has_transactions``. Without this field,
+    the request then fails with `WrongState`."""
 
 
 @request(167, changes_state=True, needs=ANY_USER, since=3)
 class RenewCut(Request[Done], frozen=True):
-    """Keep a cut for one minute from now, unless it is lost or belongs to another user."""
+    """Keep a cut for one minute from now.
+
+    The request has no effect if the nodes have already discarded the cut, or if it belongs to
+    another user.
+    """
 
     cut: bytes
     """The id of the cut."""
@@ -61,7 +68,7 @@ class RenewCut(Request[Done], frozen=True):
 
 @request(168, changes_state=True, needs=ANY_USER, since=3)
 class ReleaseCut(Request[Done], frozen=True):
-    """Discard a cut, unless it is already lost or belongs to another user."""
+    """Discard a cut. The request has no effect if the cut belongs to another user, or is gone."""
 
     cut: bytes
     """The id of the cut."""

@@ -18,21 +18,28 @@ BY_CLIENT = "client"
 class Condition(NamedTuple):
     """The bounds of a query for one field of an index.
 
-    A compound index compares its fields like a tuple. The lower bound of a query therefore consists
-    of the ``low`` terms of its conditions up to the first empty term, and the upper bound likewise.
-    A field that has no condition, because the list ends before it, has the ``reading`` ``parsed``.
+    A compound index compares its fields like a tuple, and a query has one condition for each
+    leading field. The query's lower bound is the tuple of the conditions' ``low`` terms, and ends
+    before the first empty term. The upper bound is built from the ``high`` terms in the same way.
+
+    JSON has no type for times or decimals, and stores them as texts. ``reading`` says how the query
+    treats such texts, and which types of value it matches:
+
+    - ``text``, ``number``, ``boolean`` and ``bytes`` match only values of that type.
+    - ``decimal`` matches numbers, and texts that hold a number.
+    - ``time`` matches times, and ISO 8601 texts.
+    - ``literal`` matches every type, and sorts all texts as text.
+    - ``times`` is like ``literal``, but sorts ISO 8601 texts by time.
+    - ``parsed`` is like ``times``, but also sorts texts that hold a number as numbers. It applies
+      to the fields of the index that have no condition.
     """
 
     reading: str
-    """The values that match, and how JSON texts are read. ``text``, ``number``, ``boolean`` and
-    ``bytes`` match only that type. ``decimal`` matches numbers and texts that hold a number.
-    ``time`` matches times and ISO 8601 texts. The other three match every type: ``literal`` sorts
-    all texts as text, ``times`` sorts ISO 8601 texts by time, and ``parsed`` also sorts texts that
-    hold a number as numbers."""
+    """The types of value that match, and the interpretation of JSON texts, as listed above."""
     low: bytes
-    """The lowest term to match, or empty for no lower bound. A time is sent as ``w`` and its UTC
-    text, such as ``w2027-01-05T12:00:00.000000``, or as ``w`` and a text with an offset. The term
-    ``0`` stands for a missing field."""
+    """The lowest term to match, or empty for no lower bound. To send a time, use the letter ``w``
+    followed by the time in UTC, as in ``w2027-01-05T12:00:00.000000``, or by a time with a UTC
+    offset. The term ``0`` stands for a missing field."""
     high: bytes
     """The highest term to match, in the same form, or empty for no upper bound."""
 
@@ -110,14 +117,17 @@ class Find(Request[FoundPage], frozen=True):
     quorum: Quorum = Quorum()
     """The read quorum, as in `Get`."""
     conditions: list[Condition] = []
-    """The conditions for the leading fields of the index, which replace ``low`` and ``high``. If
-    there are none, ``low`` and ``high`` form a single ``literal`` condition."""
+    """The bounds for the first, second and further fields of the index, in that order. They are
+    used instead of ``low`` and ``high``. If the list is empty, ``low`` and ``high`` count as one
+    condition whose ``reading`` is ``literal``."""
     where: list[FieldFilter] = []
-    """Up to 16 filters, all of which the matching sibling must pass."""
+    """Up to 16 filters on other fields. A key is returned only if the value that matches the index
+    also passes all of these filters."""
     resolver: str = ""
-    """How the client merges siblings, or empty to follow the bucket's properties. With ``fields``,
-    the node matches the value that is merged by field. With ``client``, the node does not apply
-    ``where`` to a key with siblings, because the client checks its resolved value."""
+    """The resolver with which the client merges siblings, or empty to use the bucket's resolver.
+    With ``fields``, the node merges the siblings field by field, and matches the result. ``client``
+    means a function in the client. The node then does not apply ``where`` to a key with siblings,
+    because the client checks the merged value itself."""
 
     @property
     def needs_home(self) -> bool:

@@ -26,7 +26,8 @@ class Changed(Message, frozen=True):
     staged: list[str]
     """The changes that are now waiting for `CommitChanges`, as human-readable lines."""
     done_reasons: list[Reason] | None = None
-    """The reason for each line of ``done``, or None from a release before 0.6."""
+    """A machine-readable form of each line of ``done``, in the same order. It is None if the node
+    is below level 5."""
 
 
 @request(90, changes_state=True, needs=ADMIN_ALL)
@@ -255,13 +256,17 @@ class ReplicasPlan(Message, frozen=True):
 
 @request(191, changes_state=unless("is_dry_run"), needs=ADMIN_ALL, since=3)
 class SetReplicas(Request[ReplicasPlan], frozen=True):
-    """Change a region's number of replicas (N). It moves there in the background, in steps."""
+    """Start changing a region's number of replicas (N).
+
+    The nodes make the change in the background, by one replica at a time.
+    """
 
     replicas: int
     """The new N."""
     region: str = ""
     """The name of the region. It may be empty if the cluster has only one."""
     force: bool = False
-    """Whether to allow a single replica, or bucket quorums that no longer overlap."""
+    """Whether to make the change even if it leaves a single replica, or if a bucket's read and
+    write quorums would no longer overlap."""
     is_dry_run: bool = False
     """Whether to only validate the request and return the plan."""

@@ -44,7 +44,8 @@ class Region(NamedTuple):
     """The age of the oldest write from another region that it may be missing. While a link is down,
     this is at least the time since the failure was detected."""
     waiting_for: list[str] = []
-    """The reasons that it has not settled or caught up, as human-readable lines."""
+    """The reasons why a change of the region has not finished, or why it has not caught up, as
+    human-readable lines."""
 
 
 @message(188, since=3)
@@ -60,25 +61,28 @@ class GetRegions(Request[Regions], frozen=True):
     """Request the list of regions."""
 
     compare_ms: Span | None = None
-    """If set, the regions compare their data. Each region's ``waiting_for`` then has a line until
-    the region has all writes that were acknowledged at least this many milliseconds ago."""
+    """If this is set, the regions compare their data, to find out whether each region has all
+    writes that were acknowledged at least this many milliseconds ago. Until a region has them, its
+    ``waiting_for`` has a line that says so."""
 
 
 class OtherRegion(NamedTuple):
-    """A region, as a source of writes for the replying node's region."""
+    """Another region, and how far the replying node's region lags behind its writes."""
 
     name: str
     """The name of the region."""
     replicas: Counter
     """The lower of its current number of replicas and the number that it is changing to."""
     lag_ms: Counter
-    """The age of its oldest write that may not have arrived. A node never reports more than its own
-    uptime. If the region is unreachable, this is the time since the failure was detected."""
+    """The age of the oldest write from that region that may not have arrived in the replying node's
+    region. If that region is unreachable, this is the time since the failure was detected. A node
+    never reports more than its own uptime."""
     is_reachable: bool
-    """Whether any of its nodes is up. Always true while it is being filled and has no writes."""
+    """Whether any node of that region is up. It is always true for a new region that is still
+    copying the data, because such a region has no writes of its own."""
     has_reported: bool
-    """Whether enough of its nodes have answered to know the lag. If not, the real lag may be higher
-    than ``lag_ms``."""
+    """Whether enough nodes of that region have answered to determine the lag. If not, the real lag
+    may be higher than ``lag_ms``."""
 
 
 @message(199, since=4)
@@ -101,7 +105,10 @@ class GetOtherRegions(Request[RegionLags], frozen=True):
 
 @request(189, changes_state=True, needs=ADMIN_ALL, since=3)
 class AddRegion(Request[Changed], frozen=True):
-    """Create a region from the nodes that are waiting for it. It then fills in the background."""
+    """Create a region from the nodes that were started with its name, and are waiting to join.
+
+    The new region then copies the existing data in the background.
+    """
 
     name: Name
     """The name of the region. If it already exists, the request changes nothing."""
@@ -148,10 +155,13 @@ class ConfirmEverywhere(Request[Done], frozen=True):
     prefix: bytes
     """A routing key, or a prefix of routing keys."""
     is_key: bool
-    """Whether ``prefix`` is a whole key. Otherwise the regions compare all their partitions."""
+    """True if ``prefix`` is one complete routing key. If it is false, matching keys can be in any
+    partition, so the regions compare all their partitions."""
     w: int = 0
-    """The ``answers`` of the caller's write quorum. 0 selects the bucket's property."""
+    """The caller's write quorum (W), encoded as in `Quorum.answers`. 0 selects the bucket's
+    property."""
     attempt: Counter = 0
     """0 for the first attempt. Increase it by one after each attempt that has failed."""
     age_ms: Span = 0
-    """The time since the first attempt was sent. Later records need not be compared."""
+    """The time since the first attempt was sent. The request need not wait for records that were
+    written after that attempt."""

@@ -49,7 +49,8 @@ class Scrub(Request[ScrubReport], frozen=True):
     """
 
     prefix: bytes
-    """Any prefix of routing keys that the user may read. It does not limit the scrub."""
+    """Any prefix of routing keys that the user may read. It serves only to check the user's rights,
+    and the scrub still covers all data."""
     nodes: list[str]
     """The names of the nodes, or an empty list for all members."""
     runs: list[tuple[str, Counter]]

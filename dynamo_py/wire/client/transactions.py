@@ -56,16 +56,20 @@ class CommitPart(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 class Commit(Request[Done], frozen=True):
     """Apply writes to several strong keys atomically, if all contexts match.
 
-    Send it to the first primary of the first key, and retry it like a `Put`. A `ConditionFailed`
-    has the index of a conflicting part as the fact ``part``. It also has the fact ``is_held`` if
-    another transaction holds that key, in which case the same parts may succeed later.
+    Each key is described by one `CommitPart`. Send the request to the first primary of the first
+    part's key, and retry it like a `Put`.
+
+    If a key has changed since it was read, the request fails with `ConditionFailed`, and the fact
+    ``part`` is that key's index in ``parts``. If another transaction has locked the key, the
+    failure also has the fact ``is_held``, and the same parts may succeed later.
     """
 
     parts: list[CommitPart]
-    """One part for each key, at most 64. The first part must write, unless no part does."""
+    """One part for each key, at most 64. If the transaction writes any key, the first part must be
+    a write."""
     write_id: NodeId
-    """A write id, as in a `Put` to a strong bucket. Its lane must have no other write in flight for
-    any of these keys."""
+    """A write id, as in a `Put` to a strong bucket. No other write of the same lane (see "Write
+    ids") may be in flight for any of these keys."""
     attempt: Counter
     """As in `Put`."""
     ring: int

@@ -85,8 +85,8 @@ class Stored(Message, frozen=True):
     amount: int = 0
     """If the write changed a counter, the counter's new value."""
     is_retried: bool = False
-    """Whether the write took more than one attempt. If so, the client must stop using the lane of
-    this write id."""
+    """Whether the write took more than one attempt. If so, and if the write id belongs to a lane,
+    the client must start a new lane (see "Write ids")."""
 
 
 @request(
@@ -106,6 +106,16 @@ class Put(Request[Stored], frozen=True):
     After a failure with the outcome ``unknown``, you can retry on another node. Send the same `Put`
     with the same ``write_id``, and increase ``attempt`` by one. The cluster treats all attempts as
     a single write.
+
+    Besides ordinary writes, ``data_type`` selects these operations:
+
+    - ``counter``, ``set`` and ``map`` change a CRDT. A change is applied at most once, so a retry
+      has the outcome ``unknown`` if the node cannot confirm that the change was applied.
+    - ``expire`` gives the key's values a new expiry time without writing them again, so they keep
+      their dots. The put must set ``if_unchanged``. Except in a strong bucket, it must also have
+      the ``context`` of a read, and its ``value`` must be the hybrid timestamp of the change (8
+      bytes, big-endian).
+    - ``end`` writes the current value again, with a new expiry time.
     """
 
     key: bytes
@@ -116,9 +126,10 @@ class Put(Request[Stored], frozen=True):
     """The context from your last read or write of the key. The put replaces the values that this
     context covers. If it is empty, the new value becomes a sibling of any existing values."""
     write_id: NodeId
-    """A unique id for this write: either 16 random bytes, or a lane and a sequence number. End the
-    id with the ASCII bytes ``change`` if you computed the value from the previous value. Readers
-    treat equal siblings as a single value, unless two or more of them have such an id."""
+    """A unique id for this write: either 16 random bytes, or a lane and a sequence number (see
+    "Write ids"). If you computed the value from the previous value, as in an increment, end the id
+    with the ASCII bytes ``change``. Readers then keep two such siblings apart even if their values
+    are equal."""
     attempt: Counter
     """0 for the first attempt. Increase it by one after each attempt that may have been applied."""
     quorum: Quorum
@@ -133,19 +144,15 @@ class Put(Request[Stored], frozen=True):
     """The time after which the value expires and counts as deleted. 0 selects the bucket's TTL, if
     it has one."""
     age_ms: Span = 0
-    """The time since the first attempt was sent, or 0 in the first attempt. A retry fails with
-    `DeadlineExceeded` if its write id has no lane and the key has changed too often since then to
-    determine whether the first attempt succeeded."""
+    """The time since the first attempt was sent, or 0 in the first attempt. If the write id is
+    random, and the key has been written too often during this time, the node cannot tell whether
+    the first attempt succeeded. The retry then fails with `DeadlineExceeded`."""
     fields: dict[str, bytes] = {}
     """Named fields to store with the value, such as its content type."""
     data_type: str = ""
-    """Empty for an ordinary put. With ``counter``, ``set`` or ``map``, ``value`` is an encoded
-    change to a CRDT of that type. A change is applied at most once, so a retry has the outcome
-    ``unknown`` if the node cannot confirm that the change was applied. With ``expire``, the key's
-    values get a new expiry time but keep their dots. Such a put must set ``if_unchanged``. Except
-    in a strong bucket, it must also have the ``context`` of a read, and its ``value`` must be the
-    hybrid timestamp of the change (8 bytes, big-endian). With ``end``, the current value is written
-    again with a new expiry time."""
+    """The kind of write. Empty means an ordinary put. With ``counter``, ``set`` or ``map``,
+    ``value`` is an encoded change to a CRDT of that type. The other kinds, ``expire`` and ``end``,
+    change the key's expiry time as described above."""
     if_unchanged: bool = False
     """Whether to fail with `ConditionFailed` if the key has a write that ``context`` does not cover
     (compare-and-set). Except in strong buckets, the first primary that is up checks only its own
@@ -161,12 +168,12 @@ class Put(Request[Stored], frozen=True):
     """The limits for a change to a counter in a strong bucket. If the new value would lie outside
     them, the put fails with `ConditionFailed`."""
     expiry_seen: Counter | None = None
-    """For a put that should keep the key's expiry time, the timestamp of the last ``expire`` that
-    the client has read, or 0 if it has read none. If a later ``expire`` has changed the value that
-    the put replaces, the expiry time from that change overrides ``ttl_ms``.
-
-    With ``if_unchanged``, the highest number (2**64 - 1) makes the put fail if the key holds an
-    expired value, or has no record. Nodes before release 0.5 do not check that."""
+    """Set this if the put should keep the key's expiry time. Send the timestamp of the last
+    ``expire`` that you have read, or 0 if you have read none. If another client has called
+    ``expire`` on the value since, the new value gets that client's expiry time instead of
+    ``ttl_ms``. The number 2**64 - 1 is special: together with ``if_unchanged``, it makes the put
+    fail if the key holds an expired value, or has no record. Nodes below level 4 do not make that
+    check."""
     repeats_delete: bool = False
     """Whether this put only repeats an earlier delete, which ``context`` covers, so that it reaches
     the quorum. The key keeps the time of the earlier delete, so a concurrent value survives even
@@ -263,9 +270,9 @@ class Copy(Message, frozen=True):
     """The name of the replying node."""
     placement_digest: int
     """A hash of the node's view of which nodes store the key. Two replies form a quorum only if
-    this field is equal and not 0. It is 0 if the bucket is strong or its read quorum is not two, if
-    the node is not a primary or may be missing writes, or if other nodes hold hints for a primary
-    that is up."""
+    their hashes are equal and not 0. The node sends 0 if the client must use `Get` instead: the
+    bucket is strong, its read quorum is not two, the node is not a primary, the node may be missing
+    writes, or other nodes hold hints for a primary that is up."""
     is_busy: bool = False
     """Whether other requests reached the node at the same time. If so, use `Get` for the next 0.1
     seconds, because it costs busy nodes less."""
@@ -321,23 +328,25 @@ class ScanPage(Message, frozen=True):
     """Whether too few in-sync replicas took part, as in `Fetched.degraded`. If so, keys from
     acknowledged writes may be missing."""
     expired: Counter = 0
-    """The number of keys in ``deleted`` and ``keys`` together that had already expired. Subtract it
-    to count only the keys that still had a value."""
+    """The number of already expired keys among those that the page has deleted or listed. Subtract
+    it from ``deleted`` plus the length of ``keys`` to count only the keys that still had a
+    value."""
     is_cut: bool = False
     """Whether the page shows the requested ``cut``. If too few replicas still hold that cut, the
     page shows the current records instead."""
     deleted_last: list[Counter] = []
-    """The indexes in ``keys`` of the keys that do not exist under last-write-wins, because their
-    newest write is a delete or has expired. A client that applies that rule itself skips them."""
+    """The zero-based positions in ``keys`` of the keys whose newest write is a delete or has
+    expired, although they still have an older value. A client that resolves siblings by
+    last-write-wins must skip these keys."""
     is_damaged: bool = False
     """Whether the page is ``degraded`` because the partition's only replica is damaged. Reading
     the page again does not help."""
     has_transactions: bool = False
-    """If the request set ``awaits_commits``, whether a replica that answered may have held keys,
-    even outside this page."""
+    """Whether a replica that answered may have keys that an unfinished transaction has locked, even
+    outside this page. It is set only if the request set ``awaits_commits``."""
     further: Counter = 0
-    """The number of following partitions that the page covers too, in order. If it is not 0, all
-    covered partitions are finished."""
+    """The number of additional partitions after the requested partition that this page includes. If
+    it is not 0, the page has all remaining keys of every partition that it includes."""
 
 
 @request(
@@ -352,8 +361,12 @@ class Scan(Request[ScanPage], frozen=True):
     """List one page of the keys in a partition, in byte order.
 
     To list a whole bucket, scan every partition, with the bucket name and a NUL byte as ``prefix``.
-    With ``further``, one page can cover many partitions that have few such keys.
     In a sorted bucket, all keys of a group are in the same partition.
+
+    A small bucket has few keys in each partition, so one request per partition would be wasteful.
+    Set ``further`` to let the node add the following partitions to the same page. For example, with
+    ``partition`` 10 and ``further`` 5, the page may cover partitions 10 to 15. If the reply has
+    ``further`` 3, it covers partitions 10 to 13, and you continue with partition 14.
     """
 
     partition: Counter
@@ -394,18 +407,20 @@ class Scan(Request[ScanPage], frozen=True):
     patient: bool = False
     """Whether to run the scan at low priority, as part of the node's throttled background work."""
     cut: bytes = b""
-    """The id of a cut to read instead of the current records, or empty. A cut needs a majority,
-    regardless of ``quorum``. The nodes may free its records up to ``start``."""
+    """The id of a consistent cut (a snapshot from `TakeCut`) to read instead of the current
+    records, or empty. A cut is always read from a majority, regardless of ``quorum``. The nodes
+    assume that you have received the cut's records up to ``start``, and may discard them."""
     is_local: bool = False
-    """Whether to read a strong bucket from this region's copies, and not from the home region.
-    ``cut``, ``patient`` and a quorum of one imply this."""
+    """Whether to read a strong bucket from this region's replicas, which may be stale, instead of
+    from the home region. ``cut``, ``patient`` and a quorum of one imply this."""
     awaits_commits: bool = False
-    """Whether to wait for the transactions that have yet to write a key in the page's range, even
-    a key that does not exist yet. The scan fails if such a key stays held. ``deletes`` implies
-    this. It has no effect on a cut, or on the copies outside the home region."""
+    """Whether to wait for the unfinished transactions that write a key in the page's range, even a
+    key that does not exist yet. The scan fails if such a transaction does not finish. ``deletes``
+    implies this. It has no effect if the scan reads a cut, or the replicas outside the home
+    region."""
     further: Counter = 0
-    """The maximum number of following partitions that the page may cover too. ``start`` applies to
-    each of them."""
+    """The maximum number of additional partitions after ``partition`` that the node may include in
+    the page. In each of them, the page begins after the key ``start``."""
 
     @property
     def needs_home(self) -> bool:

@@ -24,9 +24,10 @@ class DiskVitals(NamedTuple):
     full_in_s: Counter | None = None
     """The estimated time until no space is left. None unless the free space is falling steadily."""
     is_full: bool = False
-    """Whether the node rejects all writes except deletes."""
+    """Whether the disk is full, so that the node rejects all writes except deletes."""
     failure: str = ""
-    """The error with which the node rejects all writes for another reason. Otherwise empty."""
+    """If the node rejects all writes for another reason than a full disk, the error message.
+    Otherwise empty."""
 
 
 class LinkVitals(NamedTuple):
@@ -64,7 +65,8 @@ class ExpiringCertificate(NamedTuple):
     warning: str
     """The warning in the cluster's status, which ends with the remedy."""
     concern: Concern | None = None
-    """The parts of ``warning``, or None from a release before 0.6."""
+    """The text of ``warning``, split into the problem and the advice. It is None if the node is
+    below level 5."""
 
 
 @part(fields_before=(24, 24, 24, 24, 24))
@@ -94,13 +96,13 @@ class NodeVitals(NamedTuple):
     why_not_serving: str = ""
     """The reason why the node's readiness check fails. Empty if it is ready, joining or leaving."""
     stalled_ms: Counter = 0
-    """How long the node's part in a membership change has made no progress."""
+    """How long the node's work for a membership change has made no progress."""
     obstacles: list[str] = []
-    """The reasons why its part cannot proceed, with the most frequent first."""
+    """The reasons why that work cannot proceed, with the most frequent first."""
     purge_pending: Counter = 0
     """The number of deleted or expired keys that the node has not purged yet."""
     purge_overdue_s: Counter = 0
-    """The time since the oldest of them should have been purged."""
+    """The time since the oldest key in ``purge_pending`` should have been purged."""
     backup_age_s: Counter | None = None
     """The time since the latest `RecordBackup` that reached this node, or None."""
     backup_age_s_max: Counter = 0
@@ -110,9 +112,9 @@ class NodeVitals(NamedTuple):
     exposure: str = ""
     """A warning, with advice, if anyone on the network can use the node. Otherwise empty."""
     security: list[str] = []
-    """Its other warnings about security."""
+    """The node's warnings about security, apart from ``exposure``."""
     notes: list[str] = []
-    """Its warnings about settings that are not in effect."""
+    """The node's warnings about settings that are not in effect."""
     settings: dict[str, str] = {}
     """The settings that are usually equal on all nodes, with their values as JSON. Only an admin of
     everything receives the settings that control access."""
@@ -121,7 +123,8 @@ class NodeVitals(NamedTuple):
     open_files_max: Counter = 0
     """The limit on that number, or 0 if it is unknown."""
     exposure_concern: Concern | None = None
-    """The parts of ``exposure``. None if that is empty, or comes from a release before 0.6."""
+    """The text of ``exposure``, split into the problem and the advice. It is None if ``exposure``
+    is empty, or if the node is below level 5."""
 
 
 @message(217, since=4)

@@ -57,23 +57,26 @@ class RootSums(Message, frozen=True):
     """The reply to `GetRootSums`."""
 
     sums: list[Counter | None]
-    """One entry for each block of 64 partitions, in request order. It is None if a tree is not
-    built yet. Otherwise it is the sum of one number per partition: the XOR of the digests of its
-    records. The list is empty if the replying node has a different placement."""
+    """One hash for each block of 64 requested partitions, in request order. For each partition of
+    the block, the node takes the XOR of the digests of its records. It then hashes these numbers as
+    `GetRootSums` describes. An entry is None if one of the block's Merkle trees is not built yet.
+    The list is empty if the replying node has a different placement."""
 
 
 @node_request(224, changes_state=False, since=4)
 class GetRootSums(Request[RootSums], frozen=True):
-    """Request one hash for each block of partitions, so that equal blocks need no `GetRoots`.
+    """Request one hash for each block of 64 partitions, so that equal blocks need no `GetRoots`.
 
-    The *sum* of some numbers is the digest of a record with an empty key that consists of these
-    numbers, each as a big-endian uint64.
+    In this request and its reply, the *sum* of some numbers is a hash, and not their arithmetic
+    sum. Concatenate the numbers, each as a big-endian uint64, and compute the Merkle tree digest of
+    a record with these bytes and an empty key.
     """
 
     runs: list[tuple[Counter, Counter]]
-    """At most 1,024 partitions, as pairs of a first partition and a count."""
+    """The partitions to compare, as ranges that each have a first partition and a count. At most
+    1,024 partitions are allowed in total."""
     placement_sum: Counter
-    """The sum of the sender's placement digests for these partitions."""
+    """The sum (the hash described above) of the sender's placement digests for these partitions."""
 
 
 @message(56)
@@ -104,9 +107,10 @@ class RangeSum(NamedTuple):
     """The combined digest of a range of consecutive keys in a replica."""
 
     end: bytes | None
-    """The last routing key in the range, or None if the range has no upper bound. A key ends a
-    range if its Merkle tree leaf number is a multiple of 256. While a node divides a range, it may
-    omit such a key, or end a range at another key."""
+    """The last routing key in the range, or None if the range has no upper bound. So that all
+    replicas choose the same ranges, a key ends a range if its Merkle tree leaf number is a multiple
+    of 256. A node that is in the middle of splitting a range may temporarily omit such a boundary,
+    or use another key as a boundary."""
     digest: Counter | None
     """The XOR of the digests of the records in the range, or None if it is currently unknown."""
 
@@ -138,22 +142,28 @@ class SpanSums(Message, frozen=True):
     """The reply to `GetSpanSums`."""
 
     digests: list[Counter | None]
-    """One entry for each bound, which is None if no range of this replica starts or ends there.
-    Otherwise, it is the XOR of the digests of the records after the first usable bound, and up to
-    this bound. The list is empty if the Merkle tree has not been built yet."""
+    """One entry for each requested bound. It is None if the bound is unusable, because no key range
+    of this replica starts or ends there. Otherwise, it is the XOR of the digests of all records
+    from the first usable bound (exclusive) to this bound (inclusive). The XOR of two entries is
+    thus the digest of the span between them. The list is empty if the Merkle tree has not been
+    built yet."""
 
 
 @node_request(228, changes_state=False, since=4)
 class GetSpanSums(Request[SpanSums], frozen=True):
-    """Request the digests of spans of adjacent key ranges, to narrow down a difference."""
+    """Request the digests of *spans*, each of which combines several adjacent key ranges.
+
+    Comparing a few large spans first lets the sender narrow down a difference without fetching
+    every `RangeSum`.
+    """
 
     partition: Counter
     """The partition number."""
     placement_digest: int
     """The sender's placement digest for the partition."""
     bounds: list[bytes | None]
-    """At most 256 ascending routing keys that end ranges. An empty key is the start of the
-    partition, and None is its end."""
+    """The boundaries between the spans, as at most 256 ascending routing keys. Each is the ``end``
+    of a `RangeSum`. An empty key stands for the start of the partition, and None for its end."""
 
 
 class LeafRow(NamedTuple):
@@ -174,7 +184,8 @@ class Leaves(Message, frozen=True):
     rows: list[LeafRow]
     """The records whose digest is not in the request's ``known`` list, in key order."""
     unknown: list[Counter]
-    """The indices in ``known`` of the digests that match no record up to ``reached``."""
+    """The sender's records that this node lacks, as indices into the request's ``known`` list. Only
+    the keys up to ``reached`` have been checked."""
     reached: bytes | None
     """The last routing key that the node examined. Send it as ``start`` to continue. It is None if
     the node examined the whole range."""

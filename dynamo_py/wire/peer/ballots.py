@@ -51,12 +51,15 @@ class Promised(Message, frozen=True):
     next_start: bytes | None
     """The ``start`` to send for the next page of proposals, or None if this is the last page."""
     retry_floor: StrongSequence = 0
-    """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
+    """The highest *retry floor* that the node knows: the sequence number up to which the stored
+    results of strong writes may have been purged. See `Confirm.retry_floor`."""
     home: HomeState = HomeState()
-    """The home region as the node knows it. A node that takes over this node's replica must adopt
-    it, as it adopts the promise."""
+    """The node's knowledge of which region is the home of strong buckets. If the sender is taking
+    over this node's replica, it must adopt this state together with the promise."""
     holders_digest: Counter = 0
-    """A hash of the node's members and roster. It is 0 if the request named a ballot."""
+    """A hash of the node's list of members and of its roster, which together say which nodes may
+    hold proposals. A coordinator that searches for proposals uses it to check that it has asked all
+    of these nodes. It is 0 if the request named a ballot."""
     is_cleared: bool = False
     """Whether the node belongs to a region other than the current home, and has no proposal in any
     partition."""
@@ -94,16 +97,16 @@ class Ballots(Message, frozen=True):
     """The promised ballot of each partition in request order, or 0 if the node has promised none.
     It is None if the node has a different placement for that partition."""
     retry_floor: StrongSequence = 0
-    """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
+    """The highest *retry floor* that the node knows: the sequence number up to which the stored
+    results of strong writes may have been purged. See `Confirm.retry_floor`."""
     home: HomeState = HomeState()
-    """The home region as the node knows it. A node that takes over this node's replica must adopt
-    it, as it adopts the promise."""
+    """The node's knowledge of which region is the home of strong buckets. If the sender is taking
+    over this node's replica, it must adopt this state together with the promise."""
 
 
 @node_request(123, changes_state=False, since=2)
 class GetBallots(Request[Ballots], frozen=True):
-    """Request the highest ballot that the receiving node has promised in each of some
-    partitions."""
+    """Request the highest ballot that the receiving node has promised in each listed partition."""
 
     asked: list[PartitionPlacement]
     """The partitions to report."""
@@ -124,17 +127,22 @@ class ArcPromises(Message, frozen=True):
 
 @node_request(248, changes_state=True, since=4)
 class AskPromises(Request[ArcPromises], frozen=True):
-    """Raise or read the promises of the receiving node's partitions in a range, for fencing tokens.
+    """Raise or read the receiving node's promised ballots in a range of partitions.
 
-    No node proposes under these promises. A node with a different ring replies ``WrongState``.
+    Fencing tokens grow with the ballots, so `GetTokenBound` and `RaiseTokens` use this request to
+    read and to raise the tokens. Unlike `AskPromise`, it does not make the sender a coordinator,
+    and no node proposes records under the raised ballot.
+
+    A node with a different ring replies `WrongState`.
     """
 
     first: Counter
     """The first partition of the range."""
     stop: Counter
-    """The partition before which the range ends."""
+    """The end of the range, exclusive."""
     ring: int
-    """See `GetArc.ring`."""
+    """A hash of the sender's whole ring. Two nodes with the same hash agree on the primaries of
+    every partition."""
     ballot: Counter
     """The minimum to which the node raises its promises, or 0 to change nothing."""
 
@@ -147,7 +155,8 @@ class ChosenRecord(NamedTuple):
     key: bytes
     """The routing key."""
     number: Counter
-    """The record's version number. It consists of the ballot in the upper bits, and a counter."""
+    """The record's version number. Its upper bits are the ballot, and its lower bits are a counter
+    within that ballot."""
 
 
 @node_request(122, changes_state=True, since=2)

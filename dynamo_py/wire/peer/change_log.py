@@ -1,4 +1,14 @@
-"""Reading, watching and handing over change logs."""
+"""Reading, watching and handing over change logs.
+
+Each node keeps a *change log* for each of its partitions, which lists the keys that it has stored
+and when. A client that follows the change feed is a *reader*. The node that serves it collects the
+changes of one period from the logs of all primaries, in a *sweep*. docs/design/change-feed.md
+explains the design.
+
+A node also records its *downtimes*, the periods in which it was not running. They reveal a
+*rollback*: if a node has answered a reader during one of its downtimes, its data directory must
+have been replaced by an older copy since.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +25,8 @@ class LogTime(Message, frozen=True):
     now: Stamp
     """A timestamp that is later than every entry in the node's change log."""
     restores: list[tuple[bytes, Stamp]] = []
-    """If requested, each prefix with the time of its last `ExpireCursors`."""
+    """If ``with_restores`` was set, each restored key prefix with the time of its last
+    `ExpireCursors`."""
 
 
 @node_request(154, changes_state=False, since=3)
@@ -23,7 +34,9 @@ class GetLogTime(Request[LogTime], frozen=True):
     """Request the current time of the receiving node's change log."""
 
     with_restores: bool = False
-    """Whether to list the restores too. A node needs them before it replaces another primary."""
+    """Whether the reply should also list the restores of backups that the node knows of. A node
+    needs this list before it replaces another primary, because a restore invalidates older feed
+    positions."""
 
 
 class ListingEnd(NamedTuple):
@@ -32,65 +45,81 @@ class ListingEnd(NamedTuple):
     partition: Counter
     """The first partition that is not listed completely."""
     ceiling: Stamp
-    """The time up to which that partition's log was read, or 0 if it was read to the end."""
+    """The time up to which the node has read the log of ``partition``, or 0 if it has read the
+    whole requested period."""
     key: bytes | None
     """The last listed key of that partition, or None if all keys up to ``ceiling`` are listed."""
 
 
 @message(157, since=3, fields_before=(9, 9, 9, 9))
 class ChangedKeys(Message, frozen=True):
-    """The reply to `ListChanges`."""
+    """The reply to `ListChanges`.
+
+    Besides the keys, it names the partitions for which this node's log may be unreliable. The
+    sender compares the replies of all primaries, and decides for each partition whether to read it,
+    to postpone it, or to fail with `CursorExpired`.
+    """
 
     keys: list[tuple[Counter, bytes]]
     """Pairs of a partition and a routing key."""
     end: ListingEnd | None
     """The point at which the list ends, or None if it is complete."""
     undecided: list[tuple[Counter, bytes]]
-    """The strong keys with a pending proposal, which may already have been chosen."""
+    """The keys of strong buckets for which the node has a pending Paxos proposal, each with its
+    partition. A majority may already have accepted such a proposal."""
     unfit: list[Counter]
-    """The partitions whose replica is not in sync, is being handed over, or served no readers at
-    the end of the sweep's period."""
+    """The partitions for which this reply does not count. The replica is not in sync or is being
+    handed over, or its log was not available to readers at the time ``until``."""
     late: list[Counter]
     """The partitions whose log started after the requested time, or is damaged."""
     trimmed: list[Counter]
-    """The partitions whose log has been trimmed beyond the requested time, or rolled back."""
+    """The partitions whose log has already deleted entries from after the requested time, or has
+    been rolled back."""
     restored: Stamp
     """The time of the last `ExpireCursors` that overlaps the prefix, or 0."""
     without_cut: list[Counter] = []
     """The partitions for which the node has no complete snapshot of the requested cut."""
     absent: list[Counter] = []
-    """The partitions whose log was on this node at their ``last_read`` time, but was not read."""
+    """The partitions whose last read (see `ListChanges.last_read`) took place without this node,
+    although the node had their log at that time."""
     downtimes: list[tuple[Stamp, Stamp]] = []
     """The periods after the requested times in which the node was not running, each as its start
     and its end. Only the earliest periods are listed."""
     gaps: list[tuple[Counter, Stamp, Stamp]] = []
-    """Each partition with the start and end of a period since the requested time in which its log
-    served no readers."""
+    """The periods after the requested times in which a log was not available to readers, for
+    example because the node was not a primary. Each entry has the partition, the start and the
+    end."""
     is_other_ring: bool = False
     """Whether the node has listed nothing, because its ring differs from the request's ``arc``."""
 
 
 class ListedArc(NamedTuple):
-    """All partitions in a range of which the receiving node is a primary."""
+    """A range of partitions in `ListChanges`. The node lists those of which it is a primary."""
 
     first: Counter
     """The first partition of the range."""
     stop: Counter
-    """The partition before which the range ends."""
+    """The end of the range, exclusive."""
     ring: int
-    """See `GetArc.ring`."""
+    """A hash of the sender's whole ring. Two nodes with the same hash agree on the primaries of
+    every partition."""
     since: Stamp
     """The time after which to list the changes."""
     is_unscanned: bool
-    """Whether to list all stored keys instead."""
+    """Whether to list all stored keys, instead of only the keys that have changed after
+    ``since``."""
 
 
 @node_request(156, changes_state=False, since=3, fields_before=(12, 12, 12, 12))
 class ListChanges(Request[ChangedKeys], frozen=True):
     """List the keys that the receiving node has stored during a period, by partition and key.
 
-    With its reply, the node promises that its later entries have timestamps after ``until``, even
-    if it restarts.
+    The node that serves a reader of the change feed sends this to each primary, to collect the
+    changes of one sweep. The keys are listed in the order of their partitions, and then in key
+    order.
+
+    With its reply, the node promises that its later log entries have timestamps after ``until``,
+    even if it restarts.
     """
 
     prefix: bytes
@@ -99,31 +128,38 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     """For each partition in ascending order: its number, its placement digest, and the time after
     which to list its changes."""
     unscanned: list[Counter]
-    """The partitions for which to list all stored keys instead."""
+    """The partitions for which to list all stored keys instead of only the changed keys, because
+    the reader has not received their existing keys yet."""
     oldest: Stamp
-    """The earliest time in the reader's position. A log that the node has taken over since the
-    reader's last sweep is read from this time, because the reader may have skipped its owner."""
+    """The earliest time in the reader's position. If the node has taken a log over from another
+    node since the reader's last sweep, it lists that log from this time. The reader may have missed
+    the earlier owner's entries, because that owner did not answer."""
     until: Stamp
     """The end of the period, inclusive."""
     advances: bool
-    """Whether ``until`` has just been read from a node's clock. Otherwise it comes from a client,
-    and a node whose clock is behind it rejects the request."""
+    """True if ``until`` has just been read from a node's clock, so the receiver advances its own
+    clock to it. If this is false, ``until`` comes from a client's position, which could be forged,
+    so a node whose clock is behind it rejects the request."""
     offset: SweepOffset
     """The point after which to resume."""
     limit: Counter
     """The maximum number of keys to list."""
     cut: bytes = b""
-    """The id of a cut whose existing keys and pending proposals to list, or empty."""
+    """The id of a consistent cut (a snapshot), or empty. If it is set, existing keys and pending
+    Paxos proposals are listed from that snapshot."""
     promised: Stamp = 0
-    """The ``until`` of the node's last reply to this reader, or 0 if unknown. A node that was down
-    at that time, according to its data directory, has been rolled back."""
+    """The ``until`` of the node's last reply to this reader, or 0 if unknown. If the node's data
+    directory says that it was not running at that time, the directory has been rolled back."""
     ignores_inherited: bool = False
-    """Whether to ignore the downtimes of a log's earlier owners. The node's own still count."""
+    """Whether the check for a rollback should ignore the downtimes that a log has brought along
+    from its earlier owners. The node's own downtimes still count."""
     last_read: list[tuple[Counter, Stamp]] = []
-    """Each partition that has been waiting, with the time at which a majority last answered. A node
-    that is in the reader's backlog gets this time for all its partitions."""
+    """The partitions that earlier sweeps had to postpone, each with the time at which a majority
+    last answered for it. The node reports in `ChangedKeys.absent` whether it missed that read. If
+    the reader is behind on this node's log, the list has all partitions of the node."""
     arc: ListedArc | None = None
-    """The partitions to list. If it is set, ``partitions`` names only the first few of them."""
+    """A compact way to request a whole range of partitions, or None. If it is set, it determines
+    the partitions to list, and ``partitions`` names at most the first few of them."""
 
 
 @message(159, since=3)
@@ -137,7 +173,8 @@ class StoredStates(Message, frozen=True):
     unfit: list[Counter]
     """The partitions whose replica is not in sync, or has no complete snapshot of the cut."""
     proposed: list[tuple[Counter, bytes]] = []
-    """The proposals that were pending at the cut, as pairs of a key's index and a record."""
+    """If the request named a cut, the Paxos proposals that were pending when the cut was taken.
+    Each pair has the key's index in the request, and the proposed record."""
 
 
 @node_request(158, changes_state=False, since=3)
@@ -177,14 +214,16 @@ class LogEntries(Message, frozen=True):
     has_more: bool
     """Whether the log has entries after ``until``."""
     start: Stamp
-    """The time after which the sender's log of this partition is complete."""
+    """The time from which the replying node's log of this partition has every change."""
     downtimes: tuple[tuple[Stamp, Stamp], ...] = ()
-    """The periods in which the log's owner was not running. They reveal a rollback."""
+    """The periods in which the log's owner was not running, as pairs of a start and an end. A node
+    that has answered a reader during such a period must have been rolled back since."""
     restores: list[tuple[bytes, Stamp]] = []
-    """On the last page, each prefix with the time of its last `ExpireCursors`."""
+    """On the last page, each key prefix that was restored from a backup, with the time of its last
+    `ExpireCursors`."""
     gaps: tuple[tuple[Stamp, Stamp], ...] = ()
-    """The periods in which the log served no readers. A period that has not ended yet has the end
-    2^62."""
+    """The periods in which the log was not available to readers, for example because its owner was
+    not a primary. A period that has not ended yet has the end 2^62."""
 
 
 @node_request(161, changes_state=False, since=3)
@@ -215,7 +254,8 @@ class LogsTaken(Message, frozen=True):
     """The reply to `OfferLogs`."""
 
     partitions: list[Counter]
-    """The partitions whose log on the replying primary now covers all that it can."""
+    """The offered partitions for which the replying primary needs no more entries, so that the
+    sender no longer has to keep their logs for it."""
 
 
 @node_request(174, changes_state=True, since=4)

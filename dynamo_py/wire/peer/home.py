@@ -1,4 +1,9 @@
-"""Moving the home region of strong buckets."""
+"""Moving the home region of strong buckets.
+
+The *home* region decides all requests for strong buckets. Each period in which a region is the home
+is a numbered *term*. To take over, a region first *fences* the replicas, so that they stop deciding
+requests, and then adopts their state. docs/design/home-region.md explains the design.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +26,13 @@ class FencedReplica(Message, frozen=True):
     """The reply to `FenceReplica`, with one page of the state that the new home has to adopt."""
 
     home: HomeState
-    """The node's state of the home. If it has a later term, the other fields are not set."""
+    """The node's knowledge of the home region. If the node knows of a later takeover than the
+    sender's, the other fields are not set."""
     ballot: Counter = 0
     """The highest ballot that the node has promised in the partition."""
     retry_floor: StrongSequence = 0
-    """The highest retry floor that the node knows."""
+    """The highest *retry floor* that the node knows: the sequence number up to which the stored
+    results of strong writes may have been purged. See `Confirm.retry_floor`."""
     records: list[tuple[RoutingKey, bytes]] = []
     """The routing keys and the records that may not have reached the new home."""
     proposals: list[tuple[RoutingKey, bytes]] = []
@@ -38,7 +45,8 @@ class FencedReplica(Message, frozen=True):
 class FenceReplica(Request[FencedReplica], frozen=True):
     """Tell a primary that a region has started to take over as the home of strong buckets.
 
-    The primary stores this *claim*, and then stops taking part in Paxos.
+    The primary stores this *claim* to the home, and is then *fenced*: it stops taking part in
+    Paxos. It replies with the state that the new home needs from it.
     """
 
     partition: Counter
@@ -46,13 +54,15 @@ class FenceReplica(Request[FencedReplica], frozen=True):
     placement_digest: int
     """The digest of the partition's placement in the receiver's region."""
     home: HomeState
-    """The sender's state, whose latest term is the claim. If it has no claim, the node only stores
-    the state, which shows that its disk would not block a move."""
+    """The sender's knowledge of the home region. Its latest term is the claim. The sender can also
+    send a state without a claim, as a test. The node then only stores that state, which shows that
+    its disk still accepts writes and would not block the move."""
     regions: list[str]
     """The ids of the regions that are being fenced. The receiver must know the same regions."""
     age_ms: Span | None
-    """The age of the oldest change to return, or None if the sender needs no records. A node in
-    another region rejects the request until it has delivered all older records."""
+    """The reply includes only the records that have changed within this time, because older records
+    have already been replicated. A node in another region than the sender rejects the request until
+    that is true. None if the sender needs no records."""
     start: bytes
     """The routing key after which the page starts. Empty for the first page."""
 

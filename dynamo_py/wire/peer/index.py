@@ -22,17 +22,19 @@ class Entries(Message, frozen=True):
     """The progress of the index build. The index is complete for all partitions whose number is
     less than this."""
     voting: list[tuple[Counter, int]] | None
-    """The partitions whose replicas are in sync on this node, each with its placement digest. None
-    means all partitions that the node is a primary of, according to the ``placement`` in the
-    request."""
+    """The partitions for which this reply counts towards a quorum, because the node's replica is in
+    sync, each with its placement digest. None is short for all partitions that the node is a
+    primary of, according to the ``placement`` in the request."""
     progress: Counter = 0
     """A counter that increases while the node builds its indexes."""
     shapes: list[str] = []
-    """If the first page is empty, the combinations of types that occur in the index, with one
-    letter for each field."""
+    """Set only if the first page is empty, so that the client can be warned if it queries the wrong
+    type. Each text is a combination of value types that occurs in the index, with one letter for
+    each field."""
     records: dict[bytes, bytes] = {}
-    """The records of some of the first entries, by their key without the bucket. It is empty unless
-    ``voting`` is None, and covers only partitions that the node is a primary of."""
+    """The records of some of the first entries, so that the sender need not fetch them. The map's
+    keys omit the bucket name. It is empty unless ``voting`` is None, and covers only partitions
+    that the node is a primary of."""
 
 
 @node_request(127, changes_state=False, since=2, fields_before=(8, 8, 8))
@@ -54,13 +56,15 @@ class GetEntries(Request[Entries], frozen=True):
     reverse: bool
     """Whether to return the entries in descending order."""
     placement: int
-    """The sender's combined placement digest for all partitions."""
+    """One hash of the sender's placement digests for all partitions. It shows whether the two nodes
+    agree on all primaries."""
     each_term: bool = True
-    """Whether the sender needs every matching entry. If this is false, it needs only the first
-    entry of each value within the range, although the reply may still have more."""
+    """Whether the sender needs every matching entry. A value can have several entries, for example
+    if its field is a list. If this is false, the sender needs only the first matching entry of each
+    value, although the reply may still have more."""
     conditions: list[Condition] = []
-    """The conditions, as in `Find`. Only a sender of release 0.3 leaves them empty. That release
-    truncates terms earlier, so if its page involves a long term, the reply has no partition in
-    ``voting``."""
+    """The conditions, as in `Find`. Only a sender of level 2 leaves them empty. Such a sender
+    truncates terms to 256 bytes, so it would misread longer terms. If its page involves such a
+    term, the node leaves `Entries.voting` empty, so that the reply does not count."""
     records_max: Counter = 0
     """The maximum number of records to return with the entries."""

@@ -86,9 +86,10 @@ class MemberEntry(NamedTuple):
     region: str = ""
     """The id of the node's region. If it is empty, it is omitted like ``machine``."""
     joined_with_roster: bool = False
-    """Whether the cluster had neighbourhoods when the node joined. If so, the node has no records
-    until it has a listing in the roster, and ``has_neighbourhoods`` is true. After a merge, the
-    field is true only if it was true in both entries. If it is false, it is omitted like
+    """Whether the cluster had already switched to neighbourhoods when the node joined. Such a node
+    stores no records until it has listed their partitions in the roster (see `ShareRoster`), so
+    purges need not ask it before then. The field implies `Table.has_neighbourhoods`. After a merge,
+    it is true only if it was true in both entries. If it is false, it is omitted like
     ``machine``."""
 
 
@@ -119,8 +120,8 @@ class AccessEntry(NamedTuple):
     """The version of the entry. Each time the entry is granted or revoked, it gets a higher version
     than all other access entries."""
     secret: str = ""
-    """For a password, its hash. For a user that was added by a restore, the version that the entry
-    had at that time."""
+    """For a password, its hash. For a user that a restore has added, the ``version`` that this
+    entry got in that restore."""
 
     def __repr__(self) -> str:
         """Omit the secret."""
@@ -162,7 +163,9 @@ class Table(Request[Done], frozen=True):
     """Whether the cluster has used a transaction, and rejects nodes below level 4. Once this is
     true on one node, it becomes true on all nodes, permanently."""
     has_neighbourhoods: bool = False
-    """Whether the members keep a roster, and reject nodes below level 4. This is permanent too."""
+    """Whether the cluster has switched to neighbourhoods, which limit each partition's records to a
+    few nodes (see `ShareRoster`). It then rejects nodes below level 4. Like ``has_transactions``,
+    this is permanent."""
 
 
 @node_request(47, changes_state=False)
@@ -180,7 +183,11 @@ class TableDigests(Message, frozen=True):
 
 @node_request(250, since=4, changes_state=False)
 class GetTableDigests(Request[TableDigests], frozen=True):
-    """Request the digests of the cluster state, which a large cluster gossips only to partners."""
+    """Request the hashes of the node's cluster state, to check whether two nodes agree.
+
+    Gossip carries these hashes too, but in a large cluster it sends them only to a node's few
+    gossip partners.
+    """
 
 
 @message(75)
@@ -244,6 +251,9 @@ class Progress(Message, frozen=True):
 
     If the starting node finds a lower sequence number in its data directory, that directory is an
     old copy.
+
+    The other fields describe the replying node's own replicas. From them, a node that has lost data
+    decides which replicas it has to copy. docs/design/recovery.md has the rules.
     """
 
     sequence: Counter
@@ -252,36 +262,42 @@ class Progress(Message, frozen=True):
     filling: list[Counter] = msgspec.field(default_factory=list)
     """The partitions whose replicas the replying node is still bootstrapping."""
     refilling: list[Counter] = msgspec.field(default_factory=list)
-    """The partitions in ``filling`` whose replicas wait for another region."""
+    """The partitions in ``filling`` whose replicas are waiting for data from another region."""
     is_starting: bool = False
     """Whether the replying node has yet to rule out a rollback of its own directory."""
     in_sync: list[Counter] = msgspec.field(default_factory=list)
     """The partitions whose replicas on the replying node count towards quorums."""
     lost: list[Counter] = msgspec.field(default_factory=list)
-    """With regions, the partitions of which the replying node may have lost records."""
+    """In a cluster with several regions, the partitions of which the replying node may have lost
+    records."""
     damaged: list[tuple[Counter, Counter]] = msgspec.field(default_factory=list)
-    """The partitions in which the replying process has found damage, each with the milliseconds
-    since the most recent finding."""
+    """The partitions in which the replying node has found damage since it started, each with the
+    milliseconds since the most recent finding."""
     absentees: list[NodeId] | None = None
-    """The members of the region that may have a later report from the starting node, because they
-    have been unreachable at some time since the last report arrived here. None if the replying
-    process has received no report directly."""
+    """The members of the region that may know a higher ``sequence`` for the starting node, because
+    the replying node has at times been unable to reach them since it received the last report. None
+    if the replying node has received no report directly since it started."""
     was_too_old: bool = False
-    """Whether the replying process has found that its own directory predates a tombstone
-    collection. If so, it discards each of its replicas that another node has too."""
+    """Whether the replying node has found, since it started, that its own directory predates a
+    tombstone collection. Such a directory may hold deleted values, so the node discards each
+    replica that another node has too."""
     established: list[Counter] = msgspec.field(default_factory=list)
-    """The partitions outside ``in_sync`` whose replicas have been in sync, or have copied such a
-    replica, and so lack only some writes."""
+    """The partitions whose replicas are not in sync now, but lack only some writes. Such a replica
+    has been in sync before, or has copied a replica that had been."""
 
 
 @node_request(76, changes_state=False)
 class AskProgress(Request[Progress], frozen=True):
     """Ask a member for the last commit sequence number that the sender reported to it.
 
-    A starting node sends this to the members of its region, to detect whether its data directory
-    has been rolled back. It serves no requests until a majority of them, including itself, has
-    replied to both this message and `AskWatermark`. With neighbourhoods, it first asks its
-    sponsors (`ShareRoster`) and gossip partners, whose replies may be enough.
+    Each node tells other members how many batches of writes its store has committed. A starting
+    node asks the members of its region for that number. If its data directory has fewer batches,
+    the directory has been rolled back, for example from a disk snapshot.
+
+    The starting node serves no requests until a majority of these members, including itself, has
+    replied to both this message and `AskWatermark`. In a cluster with neighbourhoods, it first asks
+    the nodes that share its partitions (with `ShareRoster`) and its gossip partners, whose replies
+    may be enough.
     """
 
     node: NodeId
@@ -293,16 +309,18 @@ class ReplicaStates(Message, frozen=True):
     """The reply to `AskReplicaStates`. It is empty if the node is about to replace its store."""
 
     complete: list[Counter]
-    """The partitions that are in sync, and those in ``waiting`` that have lost no records."""
+    """The partitions for which the node has all data: its replica is in sync, or is listed in
+    ``waiting`` and has lost no records."""
     waiting: list[Counter]
-    """The partitions whose bootstrap needs no further source except the asking node."""
+    """The partitions that the node is still bootstrapping, and for which the asking node is the
+    only replica left to copy."""
     damaged: list[Counter]
     """The partitions that stay out of sync because the replying node's store is or was damaged."""
 
 
 @node_request(226, since=4, changes_state=False)
 class AskReplicaStates(Request[ReplicaStates], frozen=True):
-    """Ask a member which of its replicas can make up for the sender's damaged store."""
+    """Ask a member which partitions it could restore if the sender replaced its damaged store."""
 
     node: NodeId
     """The id of the asking node."""
@@ -395,8 +413,8 @@ class NodeFacts(Message, frozen=True):
     """Whether the node owns no token and will not get any, because its share of the ring is less
     than one partition."""
     replica_counts: list[VersionedCount] = []
-    """The current and the target number of replicas that the node has on disk for its region. Empty
-    if they have not been changing since the node started."""
+    """The current and the target number of replicas (N) of the node's region, as stored on the
+    node's disk. The list is empty if no change of N has been in progress since the node started."""
     replica_work: str = ""
     """The node's remaining work for a change of the number of replicas, or empty if it has none."""
     is_damaged: bool = False
@@ -407,9 +425,11 @@ class NodeFacts(Message, frozen=True):
     """The partitions whose replicas are bootstrapping or damaged, as a little-endian bitmap. It is
     empty while the node is ``starting``, because no replica is in sync then."""
     giving_reasons: list[Reason] | None = None
-    """The reason for each entry of ``giving``, or None from a release before 0.6."""
+    """A machine-readable form of each entry of ``giving``, in the same order. It is None if the
+    node is below level 5."""
     warning_reasons: list[Reason] | None = None
-    """The reason for each of the ``warnings``, or None from a release before 0.6."""
+    """A machine-readable form of each line of ``warnings``, in the same order. It is None if the
+    node is below level 5."""
 
 
 @node_request(22, changes_state=False)

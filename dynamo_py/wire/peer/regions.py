@@ -48,8 +48,8 @@ class PullPartition(Request[Done], frozen=True):
     source: NodeId
     """The id of the sender."""
     only: list[tuple[RoutingKey, Counter]] = []
-    """Routing keys, each with the digest of the sender's record. If there are any, the request and
-    its reply cover only these records."""
+    """Empty to cover the whole partition. Otherwise, the routing keys to fetch, each with the
+    digest of the sender's record. The request and its reply then cover only these records."""
 
 
 @message(184, since=3)
@@ -59,7 +59,8 @@ class Delivered(Message, frozen=True):
     placement: int
     """A digest of the placement of all partitions in the replying node's region."""
     partitions: list[Counter]
-    """The partitions whose replica on this node is in sync, and has been delivered."""
+    """The partitions whose replica on this node is in sync, and whose records have reached a
+    majority of the primaries in the requested region."""
 
 
 @node_request(183, changes_state=False, since=3)
@@ -72,7 +73,8 @@ class GetDelivered(Request[Delivered], frozen=True):
     region: str
     """The id of the other region."""
     age_ms: Span
-    """Only records that the receiver stored at least this many milliseconds ago count."""
+    """The minimum age of the records that must have arrived. Records that the receiver has stored
+    more recently are ignored."""
 
 
 @message(186, since=3)
@@ -80,9 +82,11 @@ class RegionReport(Message, frozen=True):
     """The reply to `GetRegionReport`."""
 
     lags_ms: dict[str, Span]
-    """For each other region's id, the age of this node's oldest write that it may be missing."""
+    """For each other region's id, the age of the oldest write on this node that may not have
+    reached that region."""
     waiting: list[Join]
-    """The requests of the nodes that are waiting at this node for their region to be added."""
+    """The `Join` requests that this node has received from nodes of a new region, which wait for
+    `AddRegion`."""
     blocked: dict[str, str]
     """For each region that this node is adding or removing, the reason that it has not finished."""
 

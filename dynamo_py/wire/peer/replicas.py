@@ -64,15 +64,15 @@ class ReplicaPut(Request[ReplicaAck], frozen=True):
     hinted_for: NodeId | None = None
     """If the receiver is a fallback, the id of the primary that it should keep the record for."""
     base: int = 0
-    """The Merkle tree digest of the earlier record that this record was derived from and
-    supersedes, or 0 if unknown. If the receiver has exactly that earlier record, it replaces it
-    without merging."""
+    """A shortcut that saves a merge: the digest of the earlier record from which the sender derived
+    ``record``, or 0 if unknown. If the receiver's record has this digest, the receiver simply
+    replaces it."""
     is_repair: bool = False
     """Whether this is a background repair, which no client request is waiting for."""
     ballot: Counter = 0
-    """In a strong bucket, the record is only a proposal, and this is the ballot that the receiver
-    has promised to the sender. It consists of the ballot number in 24 bits, followed by the first 5
-    bytes of the sender's id. In other buckets it is 0."""
+    """0 in an ordinary bucket. In a strong bucket, ``record`` is only a Paxos proposal, and this is
+    the ballot that the receiver has promised to the sender (see `AskPromise`). It consists of the
+    ballot number in 24 bits, followed by the first 5 bytes of the sender's id."""
 
 
 @message(43)
@@ -171,14 +171,17 @@ class Page(Message, frozen=True):
     """Whether the replica is in sync and no record of the page is damaged. If this is false, keys
     may be missing."""
     undecided: list[tuple[bytes, int]] = []
-    """The keys of strong buckets in this page that have a pending proposal, each with the
-    proposal's number. Such a proposal may already have been chosen."""
+    """The keys of strong buckets in this page for which the node has a pending Paxos proposal, each
+    with the proposal's version number. A majority may already have accepted the proposal, so the
+    key's record may be outdated."""
     proposed: list[tuple[bytes, bytes]] = []
-    """In a page of a cut, the proposals that were pending, as pairs of a key and a record."""
+    """When reading a cut, the Paxos proposals that were pending when the cut was taken, as pairs of
+    a key and a record."""
     has_loss: bool = False
-    """Whether known damage may have lost records of the partition that ``damaged`` cannot list."""
+    """Whether the partition has damage that may have destroyed records without a trace, so that
+    their keys cannot be listed in ``damaged``."""
     has_transactions: bool = False
-    """Whether the node's store may have keys that a transaction holds."""
+    """Whether the node's store may have keys that an unfinished transaction has locked."""
 
 
 @node_request(45, changes_state=False, fields_before=(7, 7, 10))
@@ -210,9 +213,12 @@ class GetPage(Request[Page], frozen=True):
     reverse: bool = False
     """Whether to return the records in descending key order."""
     cut: bytes = b""
-    """The id of the cut to read, or empty. A node without it returns an empty, incomplete page."""
+    """The id of a consistent cut (a snapshot) to read instead of the current records, or empty. If
+    the node does not have that snapshot, it returns an empty page in which ``complete`` is
+    false."""
     received: bytes = b""
-    """The routing key up to which the client has received this range of the cut, or empty."""
+    """When reading a cut, the last routing key that the client has received, or empty. The node may
+    discard the snapshot's records of this range up to that key."""
 
 
 @message(247, since=4)
@@ -222,31 +228,38 @@ class ArcPages(Message, frozen=True):
     stop: Counter
     """The first partition that the reply does not cover."""
     pages: list[tuple[Counter, Page]]
-    """Each partition whose page is not empty. Only a reply that covers one partition can have a
-    page with a ``next_start``."""
+    """Pairs of a partition and its page. Empty pages are omitted. A page can have a ``next_start``
+    only if the reply covers a single partition."""
     unfit: bytes
     """A little-endian bitmap of the partitions whose page is not ``complete``, even if it is empty.
     Bit 0 stands for the first requested partition."""
     placements: list[tuple[Counter, int]] | None
-    """Each covered partition with its placement digest, or None if the rings are equal."""
+    """None if the node's ring matches `GetArc.ring`. Otherwise, each covered partition with the
+    node's placement digest, so that the sender can check the partitions one by one."""
     has_transactions: bool = False
-    """Whether the node's store may have keys that a transaction holds."""
+    """Whether the node's store may have keys that an unfinished transaction has locked."""
 
 
 @node_request(246, changes_state=False, since=4)
 class GetArc(Request[ArcPages], frozen=True):
-    """Request the same page from each of a series of consecutive partitions."""
+    """Request a page of records from each of several consecutive partitions (an *arc*).
+
+    This saves one `GetPage` per partition when a scan finds only a few keys in each.
+    """
 
     first: GetPage
-    """The request for the first partition."""
+    """The request for the first partition. The other partitions are read with the same prefix and
+    bounds."""
     stop: Counter
-    """The partition before which the series ends."""
+    """The end of the range of partitions, exclusive."""
     ring: int
-    """A digest of everything from which the sender derives the placement."""
+    """A hash of the sender's whole ring. Two nodes with the same hash agree on the primaries of
+    every partition. It replaces the placement digests of the individual partitions."""
     rows: Counter
-    """The number of rows after which the node starts no further partition."""
+    """The node reads no further partition once the reply has this many rows."""
     size_bytes: Counter
-    """The maximum size of all records, unless the reply covers only the first partition."""
+    """The maximum total size of the returned records. The page of the first partition alone may
+    exceed it."""
 
 
 @message(223, since=4)
@@ -259,14 +272,19 @@ class ShareCounts(Message, frozen=True):
     stop: Counter
     """The first partition that the reply does not cover."""
     next_start: bytes | None = None
-    """With ``names_only``, the key after which all covered partitions continue, if any."""
+    """If the client's request set ``names_only`` and the node has not finished, the routing key
+    after which the next page must continue in every covered partition. Otherwise None."""
     unfit: bytes = b""
     """A bitmap of the partitions that were left out, because the node has no replica in sync."""
 
 
 @node_request(222, changes_state=False, since=4)
 class CountShare(Request[ShareCounts], frozen=True):
-    """Count the keys in some of the partitions that a client's request covers."""
+    """Count the keys in some of the partitions that a client's `CountKeys` covers.
+
+    The node that serves the client divides the partitions among their primaries, and sends each
+    primary its *share*.
+    """
 
     count: CountKeys
     """The client's request."""

@@ -1,4 +1,9 @@
-"""Taking and keeping the snapshots that form a consistent cut."""
+"""Taking and keeping the snapshots that form a consistent cut.
+
+A *cut* is a consistent snapshot of some keys in the whole cluster, and consists of one snapshot on
+each node. The coordinator sends `ProbeSnapshot`, `TakeSnapshot` and `ConfirmSnapshot` to the nodes,
+in that order. docs/design/cuts.md explains why the result is consistent.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +13,14 @@ from dynamo_py.wire.messages import Counter, Message, Request, message, node_req
 
 @message(170, since=3, fields_before=(3, 3, 3, 3))
 class SnapshotStatus(Message, frozen=True):
-    """The reply to all requests about snapshots. A node sends it even while it delays replies."""
+    """The reply to all requests about snapshots.
+
+    After `TakeSnapshot`, a node holds back its replies about keys, but it still sends this reply.
+    """
 
     partitions: list[Counter]
-    """The partitions for which the node's snapshot counts, or would count, towards a majority."""
+    """The partitions for which the node's snapshot counts towards a majority. In the reply to
+    `ProbeSnapshot`, the partitions for which it would count."""
     log_time: Stamp
     """The current time of the node's change log."""
     refusal: str
@@ -19,7 +28,8 @@ class SnapshotStatus(Message, frozen=True):
     has_transactions: bool = False
     """Whether the node knows that the cluster has run a transaction."""
     bitmap: bytes = b""
-    """A little-endian bitmap that replaces ``partitions`` once all members have level 4."""
+    """The same partitions as a little-endian bitmap. Once all members have level 4, nodes send it
+    instead of ``partitions``."""
 
 
 @node_request(169, changes_state=False, since=3, fields_before=(1, 1, 1, 1))
@@ -29,7 +39,8 @@ class ProbeSnapshot(Request[SnapshotStatus], frozen=True):
     user: str
     """The user who wants the cut, or empty for a client without a credential."""
     pauses_commits: bool = False
-    """Whether to delay new transactions until `TakeSnapshot`, and to wait for running ones."""
+    """Whether the node should wait for its running transactions, and delay new ones until
+    `TakeSnapshot` arrives. This keeps the cut from containing only a part of a transaction."""
 
 
 @node_request(171, changes_state=True, since=3)
@@ -58,11 +69,11 @@ class ConfirmSnapshot(Request[SnapshotStatus], frozen=True):
 
 @node_request(173, changes_state=True, since=3)
 class KeepSnapshot(Request[SnapshotStatus], frozen=True):
-    """Renew or end the lease of a snapshot."""
+    """Keep a snapshot for longer, or discard it. A snapshot expires unless it is renewed."""
 
     cut: bytes
     """The id of the cut."""
     user: str
     """The user who asks. The node ignores the request unless this user owns the cut."""
     keeps: bool
-    """True to renew the lease, or false to discard the snapshot."""
+    """True to renew the snapshot, or false to discard it."""

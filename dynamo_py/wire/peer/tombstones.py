@@ -84,8 +84,8 @@ class InspectKeys(Request[Inspection], frozen=True):
     placement_digest: int
     """The sender's placement digest for the partition."""
     collector: NodeId
-    """The id of the sender. A member watches only the keys of each collector's most recent
-    inspection."""
+    """The id of the sender, which collects the tombstones. A member watches only the keys of each
+    collector's most recent inspection."""
     number: Counter
     """A number that identifies this inspection in the later `Confirm`."""
     keys: list[bytes]
@@ -135,12 +135,14 @@ class Confirm(Request[Confirmed], frozen=True):
     members: Counter
     """The hash of the list of members, which all members reported in their `Inspection`."""
     sequences: list[tuple[NodeId, Counter]]
-    """Each member's id and the ``sequence`` from its `Inspection`. The receiver stores these as
-    watermarks before it replies."""
+    """Each member's id and the ``sequence`` from its `Inspection`. The receiver stores these
+    numbers before it replies. They are the members' *watermarks*: a data directory with a lower
+    sequence number predates this collection, and may hold deleted values."""
     retry_floor: StrongSequence = 0
     """The highest sequence number of any strong write whose receipt is about to be removed. A
-    receipt is the stored result of a write, which lets nodes recognize a retry. The receiver stores
-    this *retry floor* before it replies."""
+    *receipt* is the stored result of a write, which lets nodes recognize a retry. The receiver
+    stores this *retry floor* before it replies. From then on, it rejects a write at or below the
+    floor unless it finds the receipt, because that write may already have been applied."""
 
 
 class CollectRow(NamedTuple):
@@ -202,8 +204,9 @@ class InspectBatch(Request[Inspection], frozen=True):
     collector: NodeId
     """The id of the sender."""
     watch: Counter
-    """A member can watch 16 sets of keys for each collector. This number, modulo 16, selects the
-    set that this inspection replaces."""
+    """A collector can run several inspections concurrently, so a member has 16 slots for each
+    collector's watched keys. This number, modulo 16, selects the slot. The inspection replaces the
+    keys that were in that slot."""
     number: Counter
     """A number that identifies this inspection in each later `ConfirmBatch`."""
 
@@ -224,18 +227,24 @@ class BarrierPassed(Message, frozen=True):
     """The reply to `BatchBarrier`."""
 
     unflushed: list[tuple[Counter, NodeId]]
-    """The partitions that have not passed, each with a participant that did not answer `Flush`."""
+    """The partitions for which the barrier has failed, each with the id of a node that did not
+    answer the member's `Flush`."""
 
 
 @node_request(241, changes_state=False, since=4)
 class BatchBarrier(Request[BarrierPassed], frozen=True):
-    """Like `Barrier`, for several partitions. The member flushes only their participants."""
+    """Like `Barrier`, for several partitions.
+
+    The member sends `Flush` only to the *participants*: the nodes that may have records of these
+    partitions.
+    """
 
     partitions: list[Counter]
     """The partition numbers. At most 200 are allowed."""
     names_processes: bool
-    """Whether `ConfirmBatch.processes` will be filled in. If so, the member does not flush the
-    messages of its earlier processes."""
+    """Whether the following `ConfirmBatch` will have a ``processes`` list. That list makes the
+    nodes close their connections from a member's earlier processes. The member then need not flush
+    the messages that it sent before its last restart."""
 
     def unbatched(self) -> Barrier:
         """Return the request for a node below level 4. There must be exactly one partition."""
@@ -261,13 +270,15 @@ class ConfirmBatch(Request[Confirmed], frozen=True):
     members: Counter
     """The hash of the list of members, which all participants reported in their `Inspection`."""
     sequences: list[tuple[NodeId, Counter]]
-    """The watermarks of the participants of these partitions. See `Confirm.sequences`."""
+    """The id and the `Inspection.sequence` of each member that takes part in this collection. The
+    receiver stores these numbers as the members' watermarks, as in `Confirm`."""
     retry_floor: StrongSequence
-    """See `Confirm.retry_floor`."""
+    """The highest sequence number of any strong write whose stored result is about to be removed,
+    as in `Confirm`."""
     processes: list[Counter]
     """The ``process`` from the `Inspection` of each node in ``sequences``, or empty in a cluster
-    without neighbourhoods. The receiver first closes the links from other processes of these
-    nodes."""
+    without neighbourhoods. The receiver first closes any connection from another process of these
+    nodes, so that a message from before a restart cannot deliver an old record later."""
 
     def unbatched(self) -> Confirm:
         """Return the request for a node below level 4. There must be exactly one partition."""
@@ -324,10 +335,12 @@ class Watermark(Message, frozen=True):
     """
 
     sequence: Counter
-    """The highest sequence number that the replying node has recorded for the node, or 0 if it has
-    none."""
+    """The watermark: the number of batches that the requested node's store had committed at its
+    last tombstone collection, as far as the replying node knows. It is 0 if the replying node knows
+    of none."""
     has_neighbourhoods: bool = False
-    """Whether the cluster uses neighbourhoods, so that this node may have missed collections."""
+    """Whether the cluster uses neighbourhoods. Not every member takes part in a collection then, so
+    the replying node may not know the latest watermark."""
     all_nodes: list[tuple[NodeId, Counter]] = []
     """All watermarks that the replying node has recorded, if the request has asked for them."""
 

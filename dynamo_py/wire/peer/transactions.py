@@ -1,4 +1,9 @@
-"""The steps of transactions."""
+"""The steps of transactions.
+
+One written key of a transaction is its *anchor*, and a single write to that key decides whether the
+transaction commits. Before that, the coordinator *holds* (locks) each other key, by storing an
+*intent* with the key's new value. docs/design/transactions.md explains the design.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +19,28 @@ StepKind = Literal["hold", "decide", "abort", "apply", "drop", "forget"]
 class CommitStep(Put, frozen=True):
     """One step of a transaction on one key. It is routed, batched and retried like a `Put`.
 
-    An ``apply`` fails with `ConditionFailed` only if the key has lost its intent, together with its
-    home region or a majority of its replicas.
+    The message has all fields of `Put`, followed by four fields of its own. ``kind`` selects the
+    step:
+
+    - ``hold`` checks that a key is unchanged, and locks it by storing an *intent* with the new
+      value.
+    - ``decide`` commits the transaction, with one write to its deciding key, the *anchor*.
+      ``abort`` records on the anchor that the transaction can never commit.
+    - ``apply`` makes a key's intent its new value, and ``drop`` discards the intent. Both unlock
+      the key.
+    - ``forget`` removes the record of the decision from the anchor, once all keys are unlocked.
+
+    An ``apply`` fails with `ConditionFailed` only if the intent has been lost. That happens if the
+    home region, or a majority of the key's replicas, has been lost.
     """
 
     kind: StepKind = "hold"
-    """``decide``, ``abort`` or ``forget`` on the anchor, and ``hold``, ``apply`` or ``drop`` on any
-    other key."""
+    """The step, as listed above."""
     writes: bool = False
     """Whether the transaction writes this key."""
     related: tuple[bytes, ...] = ()
-    """On the anchor, the other keys that are written. On any other key, the anchor."""
+    """In a step on the anchor, the routing keys of the other written keys. In a step on any other
+    key, the routing key of the anchor."""
     node: bytes = b""
     """For ``hold``, the id of the node that runs the commit."""
 

@@ -63,9 +63,9 @@ class ConfirmCopy(Request[CopyConfirmed], frozen=True):
     giver: NodeId
     """The id of the node to compare with."""
     next_placement: int
-    """The placement digest that the partition will have after the token has moved. The new replica
-    counts as in sync immediately, but only under exactly this placement. If it is 0, the replica
-    becomes in sync later."""
+    """The placement digest that the partition will have after the token has moved. As soon as the
+    receiver's own placement has exactly this digest, its new replica counts as in sync. With 0, the
+    replica becomes in sync only later."""
 
 
 @message(220, since=4)
@@ -75,14 +75,16 @@ class TransferTurn(Message, frozen=True):
     is_granted: bool
     """Whether the sender now has the turn. If not, it asks again later."""
     entries: list[TableEntry]
-    """The ownership table entries of the latest turns, which the sender must merge first."""
+    """The ownership table entries of the tokens that other nodes have moved in the latest turns.
+    The sender must merge them before it moves its own tokens."""
 
 
 @node_request(219, since=4, changes_state=True)
 class AskTransferTurn(Request[TransferTurn], frozen=True):
     """Ask for the *turn*: the permission to transfer tokens while a member is down.
 
-    Only one owner has the turn at a time. Among the region's members that are up, the member with
+    While a member is down, concurrent transfers could leave a partition without a majority. So only
+    one token owner has the turn at a time. Among the region's members that are up, the member with
     the lowest id grants it.
     """
 
@@ -92,7 +94,10 @@ class AskTransferTurn(Request[TransferTurn], frozen=True):
 
 @node_request(221, since=4, changes_state=True)
 class TokensMoved(Request[Done], frozen=True):
-    """Report the transfers of a turn to their receivers, and then to the node that granted it."""
+    """Report which tokens the sender has moved during its turn (see `AskTransferTurn`).
+
+    The sender tells the tokens' new owners first, and then the node that granted the turn.
+    """
 
     giver: NodeId
     """The sender's id."""
