@@ -39,6 +39,7 @@ Command = Callable[..., int]
 
 
 def _check_faults(context: click.Context, option: click.Parameter, faults: str) -> str:
+    """Validate ``--faults`` for click, so that an unknown kind is reported as a usage error."""
     try:
         kinds_in(faults)
     except InvalidRequest as error:
@@ -192,6 +193,7 @@ def same(*, count: int, as_json: bool, **options: Any) -> int:
     different = []
     runs = [results_with(salt, count=count, **options) for salt in HASH_SEEDS]
     for one, other in zip(*runs, strict=True):
+        # A run without a report has ended with an error, and counts as different.
         if one.report is None or one.report != other.report:
             ends = [result.trace or result.violations[0] for result in (one, other)]
             different.append({"seed": one.run.seed, "ends": ends})
@@ -205,9 +207,12 @@ def same(*, count: int, as_json: bool, **options: Any) -> int:
 
 
 def results_with(salt: str, **options: Any) -> Iterator[RunResult]:
-    """Start a `worker` process with ``salt`` as its ``PYTHONHASHSEED``, and yield its results."""
-    names = {"first": "from", "duration_s": "duration", "run_limit": "run-limit"}
-    flags = [f"--{names.get(name, name)}={value}" for name, value in options.items()]
+    """Start a `worker` process with ``salt`` as its ``PYTHONHASHSEED``, and yield its results.
+
+    ``options`` are the parameters of `worker`, which are passed as command-line options.
+    """
+    option_names = {"first": "from", "duration_s": "duration", "run_limit": "run-limit"}
+    flags = [f"--{option_names.get(name, name)}={value}" for name, value in options.items()]
     command = [sys.executable, "-m", "dynamo_py.testing", "worker", *flags]
     environment = {**os.environ, "PYTHONHASHSEED": salt}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as process:
@@ -254,6 +259,7 @@ def totals_of(results: Sequence[RunResult], *, wall_s: float) -> dict[str, float
         "failed": sum(not result.is_passed for result in results),
         "violations": sum(len(result.violations) for result in results),
         **sums,
+        # ``or 1`` avoids a division by zero, here and below.
         "acknowledged_share": round(sums["acknowledged"] / (sums["operations"] or 1), 4),
         "virtual_s": round(sums["virtual_s"], 3),
         "wall_s": round(wall_s, 3),

@@ -46,6 +46,7 @@ class Distance:
 
     def between(self, source: str, target: str) -> float:
         """Return the one-way latency between two simulated machines."""
+        # The machines of nodes are called n1, n2 and so on.
         are_nodes = source != target and source.startswith("n") and target.startswith("n")
         return self.one_way_s if are_nodes and self.node in (None, source, target) else 0.0
 
@@ -77,8 +78,10 @@ def draw_conditions(
 ) -> Conditions:
     """Choose the conditions of ``run`` from the fault kinds in ``names``, using the run's seed.
 
-    If ``is_mix`` is true, the names come from a preset. Each condition then applies only with some
-    probability, and a scenario is chosen only if ``allows_scenario`` is true.
+    If ``is_mix`` is true, the names come from a preset ("bounded" or "unbounded"). Each condition
+    then applies only with some probability, and a scenario is chosen only if ``allows_scenario`` is
+    true. A scenario's cost is subtracted from the time for random faults. *Drills* are the zone
+    loss and the rolling restart that follow those faults.
     """
     generator = Streams(run.seed).named("conditions")
     scenarios = [SCENARIOS[name] for name in names if name in SCENARIOS]

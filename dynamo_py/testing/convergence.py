@@ -1,4 +1,8 @@
-"""Decides whether a simulated cluster has converged, by looking directly at its nodes."""
+"""Decides whether a simulated cluster has converged, by looking directly at its nodes.
+
+A *neighbourhood* is the set of nodes that may hold records of a partition. A large cluster purges
+by asking only these nodes, and its *roster* lists the partitions of each node.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,10 @@ from dynamo_py.testing.machines.hosts import Host
 
 
 def have_settled(hosts: Sequence[Host]) -> bool:
-    """Return whether the running nodes agree, and have finished all changes that they can."""
+    """Return whether the running nodes agree, and have finished all changes that they can.
+
+    A host may still be starting only if it waits for its region to be added.
+    """
     running = [host for host in hosts if host.is_running]
     nodes = [host.node for host in running if host.node is not None]
     starting = [host for host in running if host.node is None]
@@ -24,6 +31,7 @@ def have_settled(hosts: Sequence[Host]) -> bool:
         return False
     up = frozenset(node.view.me for node in nodes)
     return (
+        # The first two digests cover the ownership tables and the members.
         len({node.membership.state.digest()[:2] for node in nodes}) == 1
         and all(node.view.up == up for node in nodes)
         and all(map(_is_settled, nodes))
@@ -43,14 +51,17 @@ def _lacks_neighbourhoods(node: Node) -> bool:
 
 
 def _have_switched(nodes: Sequence[Node]) -> bool:
-    """Return False while the switch to neighbourhoods is under way and all members are up.
+    """Return whether the cluster has finished switching to neighbourhoods, or need not do so now.
 
-    The switch is worth waiting for, because a crash in its middle would block all purging.
+    The result is True unless all nodes use neighbourhoods and all members are up. The switch is
+    worth waiting for, because a crash in its middle would block all purging.
     """
     if not all(node.replica.gate.is_active and _are_all_up(node.view) for node in nodes):
         return True
-    is_spread = len({node.view.roster.digest for node in nodes}) == 1
-    return is_spread and not any(node.background.neighbourhoods.is_switching for node in nodes)
+    have_same_roster = len({node.view.roster.digest for node in nodes}) == 1
+    return have_same_roster and not any(
+        node.background.neighbourhoods.is_switching for node in nodes
+    )
 
 
 def region_lag_s(nodes: Iterable[Node]) -> float:
@@ -82,10 +93,12 @@ def _is_settled(node: Node) -> bool:
     if member is not None and member.state == JOINING:
         return True
     if _are_all_up(view) and view.regions.deciding != view.regions.next_home:
-        return False  # The home is still moving.
-    is_placed = node.background.sender.is_settled and not is_changing(region)
-    is_held_up = len(view.local_up) < len(view.local_nodes)
-    return node.is_ready and (is_placed or is_held_up) and not is_switch_due(view)
+        # The home, the region that decides strong keys, is still moving.
+        return False
+    has_finished_transfers = node.background.sender.is_settled and not is_changing(region)
+    has_member_down = len(view.local_up) < len(view.local_nodes)
+    # A due switch to another placement rule is a pending change too.
+    return node.is_ready and (has_finished_transfers or has_member_down) and not is_switch_due(view)
 
 
 def _are_all_up(view: ClusterView) -> bool:
@@ -93,10 +106,15 @@ def _are_all_up(view: ClusterView) -> bool:
 
 
 def have_settled_rosters(nodes: Collection[Node]) -> bool:
-    """Return whether all nodes have one roster, in which each lists exactly its neighbourhoods."""
+    """Return whether all nodes have the same roster, and no node needs to change its entry.
+
+    A cluster that neither uses nor needs neighbourhoods always passes.
+    """
     if not any(node.replica.gate.is_active or needs_neighbourhoods(node.view) for node in nodes):
         return True
     if len({node.view.roster.digest for node in nodes}) != 1:
         return False
     services = (node.background.neighbourhoods for node in nodes)
+    # Compare the partitions that the roster lists for the node, those for which it admits records,
+    # and those whose neighbour it is.
     return all(each.stored.listed == each.stored.gate.admitted == each.near() for each in services)

@@ -59,6 +59,7 @@ class FaultSchedule:
                 self._end(self._active[0])
 
     async def _start_and_end_faults(self, end_s: float) -> None:
+        """Until ``end_s``, start faults at random intervals, and end each when it is due."""
         generator = self._injector.random
         next_s = trio.current_time() + generator.expovariate(1 / INTERVAL_S)
         while (now := trio.current_time()) < end_s:
@@ -72,6 +73,11 @@ class FaultSchedule:
             await trio.sleep_until(min(end_s, next_s, *ends))
 
     def _start(self, now: float, until_s: float) -> None:
+        """Start a fault of a random kind, which lasts until ``until_s`` at most.
+
+        Nothing starts if too many faults are active, if an active fault excludes the chosen kind,
+        or if that kind is not possible at the moment.
+        """
         if len(self._active) >= ACTIVE_MAX:
             return
         kind = KINDS[self._injector.random.choice(self._kinds)]

@@ -12,6 +12,10 @@ To add a kind, write a generator in this module, and decorate it with `fault`:
 The code before the ``yield`` starts the fault, and the code after it ends the fault. If the fault
 is not possible at the moment, return without yielding. Faults may overlap, even on the same node,
 so each must undo only its own effects. `dynamo_py.testing.fault_schedule` decides when they happen.
+
+The *victims* are the hosts whose disks a fault may destroy. ``excludes=COPY`` keeps a fault from
+overlapping with a running copy of a data directory. ``Host.boots`` counts a host's processes, so a
+fault can tell whether the process that it hit is still running.
 """
 
 from __future__ import annotations
@@ -121,8 +125,13 @@ class FaultInjector:
         return sum(each.region == host.region for each in self.staying) > least
 
     def has_reported(self, host: Host) -> bool:
-        """Return whether the host has been able to report its store's progress to other nodes for
-        at least `outdated_s_min`, and a node of its region is running to remember that."""
+        """Return whether other nodes would detect that this host has lost an old write.
+
+        A write is old after `outdated_s_min` seconds. Nodes detect its loss from the host's reports
+        of its store's progress. So the host must have been able to send reports for that long, and
+        another node of its region must be running to remember them. If `outdated_s_min` is 0,
+        undetectable losses are allowed too.
+        """
         if not self.outdated_s_min:
             return True
         unheard_s = self.unheard_until_s.get(host.machine, -math.inf)
@@ -173,8 +182,9 @@ class FaultInjector:
         A node that has lost its disk is readmitted only at the address that the other members know.
         """
         peers = {host.name: host.config.peer_listen for host in self.victims}
-        # A peer address may be known only from a handshake, and is then dropped with the link. The
-        # client address always comes from gossip, so it shows whether the move has spread.
+        # Compare both addresses. A member may know a peer address only from a handshake, and
+        # forgets it ("") when that link closes. The client address always comes from gossip, so it
+        # shows whether the member has learned of a move.
         clients = {host.name: host.config.listen for host in self.victims}
         moved = set()
         for host in self.hosts:
@@ -331,6 +341,7 @@ def one_way(injector: FaultInjector) -> Course:
     others = [name for name in injector.nodes if name != source]
     targets = sorted(injector.random.sample(others, injector.random.randint(1, len(others))))
     heal = injector.sim.network.block((source, target) for target in targets)
+    # The node may still receive writes, but cannot report them (see `has_reported`).
     injector.unheard_until_s[source] = math.inf
     yield f"one way: {source} does not reach {' '.join(targets)}"
     heal()
@@ -357,6 +368,7 @@ def ring_of_majorities(injector: FaultInjector) -> Course:
     count = len(names)
     if count < 4:
         return
+    # Each node must form a majority with its reachable neighbours on both sides.
     reach = (count // 2 + 1) // 2  # The number of reachable neighbours on each side.
 
     def distance(one: str, two: str) -> int:
@@ -464,22 +476,22 @@ def pause(injector: FaultInjector) -> Course:
 @fault("stall", ended="resumed", excludes=COPY, lasts_s_max=STALL_S_MAX)
 def stall(injector: FaultInjector) -> Course:
     """Pause one or two nodes for a fraction of a second. Another node may crash meanwhile."""
-    among = [host for host in injector.targets if host.is_running and not host.is_paused]
-    if not among:
+    candidates = [host for host in injector.targets if host.is_running and not host.is_paused]
+    if not candidates:
         return
-    injector.random.shuffle(among)
+    injector.random.shuffle(candidates)
     count = injector.random.randint(1, 2)
-    stalled = {host: host.boots for host in among[:count]}
-    crashing = among[count : count + 1] if injector.random.random() < 0.5 else []
-    for host in stalled:
+    boot_by_stalled_host = {host: host.boots for host in candidates[:count]}
+    crashing = candidates[count : count + 1] if injector.random.random() < 0.5 else []
+    for host in boot_by_stalled_host:
         host.pause()
     then = "".join(f", then {host.name} crashes and restarts" for host in crashing)
-    yield f"stall: {' '.join(host.name for host in stalled)}{then}"
+    yield f"stall: {' '.join(host.name for host in boot_by_stalled_host)}{then}"
     for host in crashing:
         if host.is_running:
             injector.crash(host)
             host.start()
-    for host, boot in stalled.items():
+    for host, boot in boot_by_stalled_host.items():
         if host.is_running_since(boot):
             host.resume()
 
@@ -489,12 +501,13 @@ def short_memory(injector: FaultInjector) -> Course:
     """Make one node low on memory, so that it rejects client requests, including forwarded ones."""
     host = injector.running()
     node = host.node
+    # ``why_closed`` is set if the node already rejects requests.
     if node is None or not node.has_cluster or node.requests.why_closed:
         return
     node.set_memory_shortage("this node is short of memory")
     yield f"short of memory: {host.name}"
     if host.node is node:
-        node.set_memory_shortage("")
+        node.set_memory_shortage("")  # An empty reason ends the shortage.
 
 
 @fault("crash", ended="started", excludes=COPY)
@@ -554,7 +567,10 @@ def damaged_store(injector: FaultInjector) -> Course:
 
 @fault("rollback", ended="started", excludes=COPY)
 def rollback(injector: FaultInjector) -> Course:
-    """Restart one node from an older snapshot of its disk."""
+    """Restart one node from an older snapshot of its disk.
+
+    The fault starts only if the other nodes can detect the rollback (see `has_reported`).
+    """
     host = injector.running(injector.victims)
     copy = host.copy_outdated_since(injector.sim.now - injector.outdated_s_min)
     if copy is None or not injector.has_reported(host):
@@ -567,7 +583,10 @@ def rollback(injector: FaultInjector) -> Course:
 
 @fault("log", ended="started", excludes=COPY)
 def lost_batch(injector: FaultInjector) -> Course:
-    """Restart one node with a damaged batch in the middle of its commit log."""
+    """Restart one node with a damaged batch in the middle of its commit log.
+
+    The fault starts only if the other nodes can detect the loss (see `has_reported`).
+    """
     host = injector.running(injector.victims)
     if not injector.has_reported(host):
         return
@@ -597,7 +616,11 @@ def rot(injector: FaultInjector) -> Course:
 
 
 def _page_of(injector: FaultInjector, host: Host) -> list[Address]:
-    """Choose adjacent rows to damage, and allow the host to replace its store once more."""
+    """Return the addresses of a few adjacent rows in one space, which stand for a page.
+
+    This also deletes the damaged stores that the node has set aside, as an operator would, so that
+    the node may replace its store once more.
+    """
     host.disk.delete(host.database.parent, f"{host.database.name}.damaged-")
     addresses = sorted(host.rows.synced)
     if not addresses:
@@ -609,7 +632,10 @@ def _page_of(injector: FaultInjector, host: Host) -> list[Address]:
 
 
 def _paged_victim(injector: FaultInjector) -> Host:
-    """Return a host whose pages may be damaged. Two damaged nodes would need an operator."""
+    """Return the host whose pages may be damaged, or raise `Impossible` unless its node is ready.
+
+    It is always the first victim, because two damaged nodes would need an operator.
+    """
     hosts = (each for each in injector.victims[:1] if each.is_paged)
     return injector.running(each for each in hosts if each.node and each.node.is_ready)
 
@@ -628,7 +654,10 @@ def lost_page_write(injector: FaultInjector) -> Course:
 
 @fault("zeros", ended="scrubbed", excludes=COPY)
 def zeroed_block(injector: FaultInjector) -> Course:
-    """Make a page of a running node malformed."""
+    """Make a page of a running node malformed.
+
+    The damage remains when the fault ends. The node is then asked to scrub, so that it finds it.
+    """
     host = _paged_victim(injector)
     page = _page_of(injector, host)
     host.disk.damaged(host.database, "zero").zeroed |= {*page}
@@ -647,13 +676,17 @@ def damaged_key(injector: FaultInjector) -> Course:
         return
     address = page[0]
     host.disk.corrupt_row(host.database, address)
+    # A row with a damaged key is *misplaced*: no write to its former address removes it.
     host.rows.misplaced |= {address}
     yield f"damaged key: {host.name}, {address}"
     _request_scrub(host)
 
 
 def _request_scrub(host: Host) -> None:
+    """Make the host's node start a scrub, if it is running."""
     if host.node is not None:
+        # Asking for a report on an unknown run (0) requests a new scrub. It raises while scrubs
+        # fail.
         with suppress(DynamoError):
             host.node.background.scrubber.report(host.name, 0)
 
@@ -667,7 +700,9 @@ def clock_jump(injector: FaultInjector) -> Course:
     host = injector.random.choice(injector.targets)
     seconds = injector.random.choice((-1, 1)) * injector.random.choice(JUMPS_S)
     if host.clock.is_far_off and abs(seconds) > 1:
-        return  # If two jumps cancelled each other out, ending one would make the clock wrong.
+        # A second large jump could cancel the first. Ending one of them would then make a correct
+        # clock wrong again, without the check of the majority below.
+        return
     local = [each for each in injector.hosts if each.region == host.region]
     wrong = [each for each in local if each is host or each.clock.is_far_off]
     are_most_correct = 2 * len(wrong) < len(local)
@@ -714,6 +749,8 @@ def join(injector: FaultInjector) -> Course:
         region = injector.random.choice(injector.regions)
         if sum(host.region == region for host in injector.hosts) < REGION_NODES_MAX:
             yield f"join: n{injector.sim.add(region=region)} in {region}"
+    # Only a large cluster has an ``aim``, and its size is not limited. After the loss of a region,
+    # the node must join the region that remains.
     elif injector.aim or len(injector.hosts) < NODES_MAX:
         survivor = injector.regions[0] if injector.lost_regions else None
         yield f"join: n{injector.sim.add(region=survivor)}"
@@ -751,6 +788,7 @@ def replace_node(injector: FaultInjector) -> Course:
     host = injector.running(injector.victims_staying)
     injector.declare_dead(host)
     text = injector.crash(host)
+    # None lets the simulation choose, which is right if there has only ever been one region.
     region = host.region if len(injector.regions) > 1 or injector.lost_regions else None
     successor = f"n{injector.sim.add(is_staged=True, region=region)}"
     injector.command(lambda admin: admin.replace(host.name, successor), host.region)
@@ -822,6 +860,7 @@ def address(injector: FaultInjector) -> Course:
     other = injector.random.choice(others) if others else host
     if other is host or injector.random.random() < 0.5:
         text = injector.crash(host)
+        # Each boot gets a new pair of ports, for clients and for peers.
         host.move(host.machine, MOVED_PORT + 2 * host.boots)
         yield f"new address: {text}"
         host.start()
@@ -868,6 +907,7 @@ def second_cluster(injector: FaultInjector) -> Course:
 def older_release(injector: FaultInjector) -> Course:
     """Run one node as an earlier release, and upgrade it again later."""
     host = injector.running()
+    # ``level`` is the protocol level of the host's release, and `LEVEL` is the current one.
     if host.level < LEVEL:
         return
     text = injector.crash(host)

@@ -10,6 +10,9 @@ also adds reads to the histories of the register workloads, whose checkers then 
 
 During some visits, *companions* follow equal and different prefixes, and share their sweeps.
 They stall and are cancelled at random times, and are checked like any other reader.
+
+A *visit* is a period in which a reader reads the feed, between two pauses. A *sweep* is one pass
+over the change logs of all replicas (docs/design/change-feed.md).
 """
 
 from __future__ import annotations
@@ -75,7 +78,11 @@ class CheckedReader:
         region: str | None = None,
         prefix: bytes = b"",
     ) -> None:
-        """The reader adds its reads to the histories of ``workloads``."""
+        """Prepare to read the keys of ``region`` that start with ``prefix``.
+
+        The reader adds its reads to the histories of ``workloads``. It also watches the nodes'
+        disks, to know how many change logs the faults may have destroyed.
+        """
         self._sim = sim
         self._name = name
         self._prefix = prefix
@@ -94,10 +101,11 @@ class CheckedReader:
         self._logs_min = min(running, sim.hosts[0].config.replicas)
         """The smallest number of replicas that the region has had since the reader's start."""
         self._displaced = 0
-        """The most live primaries that a forced removal has taken from one partition."""
+        """The highest result of `_displaced` so far."""
         self._placements: dict[Host, Placement] = {}
         sim.on_disk_change.append(self._observe_replicas)
         self._older_boots = {host: host.older_boots for host in sim.hosts}
+        """How often each host had run a release that may lose logs, before the reader's start."""
         any_node = next(iter(sim.nodes.values()))
         self._cursors = CursorCodec(any_node.view.cluster_id.hex(), prefix)
         self._cursor: str | None = None
@@ -140,11 +148,16 @@ class CheckedReader:
             await self._checked_visit(store, stays=True)
 
     async def _checked_visit(self, store: Store, *, stays: bool) -> None:
+        """Make one visit, and report its error unless faults explain it.
+
+        With ``stays``, the visit continues after the reader has caught up.
+        """
         try:
             await self._visit(store, stays=stays)
         except CursorExpired as error:
             self._start_again(error)
         except DynamoError as error:
+            # The feed may be refused with `WrongState` if a node has run an earlier release.
             has_older = any(host.older_boots for host in self._sim.hosts)
             is_unsupported = has_older and isinstance(error, WrongState)
             if not error.retryable and not is_unsupported:
@@ -164,8 +177,10 @@ class CheckedReader:
         self._compare_with_nodes()
 
     def _compare_with_nodes(self) -> None:
+        """Report the keys whose state in the reader's view differs from the stored records."""
         final: dict[bytes, Record] = {}
         for replicas in replicas_of(self._sim):
+            # The cluster has healed, so all replicas are equal.
             first_replica = next(iter(replicas.held.values()))
             final |= {key: decode_record(record) for key, record in first_replica.items()}
         node = next(iter(self._sim.nodes.values()))
@@ -174,7 +189,8 @@ class CheckedReader:
         hidden = {
             key
             for key, record in final.items()
-            if is_last_write_wins(properties_of(key)) and not visible_values(record, now_ms, True)
+            if is_last_write_wins(properties_of(key))
+            and not visible_values(record, now_ms, is_last_write_wins=True)
         }
         self._report(*self._view.differences(final, now_ms, hidden))
 
@@ -193,12 +209,18 @@ class CheckedReader:
         self._cursor = reader.cursor
 
     async def _visit(self, store: Store, *, stays: bool) -> None:
-        """Read pages with a new reader. Unless it ``stays``, it usually ends once it is idle."""
+        """Read and check pages of changes, starting at the saved cursor.
+
+        Any visit may end at random after a change. Otherwise, a visit with ``stays`` continues
+        until it is cancelled, and other visits usually end once no more changes arrive.
+        """
         reader = self._open(store, ReaderLimits(self._random.choice(PAGE_KEYS)), follow=True)
         began_s = self._sim.now
         while True:
             if reader.is_caught_up:
-                began_s = self._sim.now  # Even a shared sweep starts after its request.
+                # The next request gets a sweep that starts after this time, even if other readers
+                # share it. So the view must then include all earlier writes.
+                began_s = self._sim.now
             await reader.fill(WAIT_S)
             is_page_empty = True
             for change in iter(reader.take, None):
@@ -208,7 +230,8 @@ class CheckedReader:
                     return
             self._cursor = reader.cursor
             self._check_cursor()
-            # With a single complete log, a change may have to wait for repair.
+            # Check the view like a scan, unless only one replica's log may be complete. A change
+            # that this replica has missed reaches the feed only after repair.
             if reader.is_caught_up and self._complete_logs_min() > 1:
                 self._record_view(began_s)
             if stays:
@@ -220,30 +243,39 @@ class CheckedReader:
                 return
 
     def _check_cursor(self) -> None:
+        """Assert the invariants of the sweep that the current cursor describes."""
         if self._cursor is not None and self._cursor != NOW:
             with suppress(CursorExpired):  # The nodes have founded another cluster.
                 Sweep(self._cursors.decode(self._cursor))._check()
 
     def _receive(self, change: ChangedRecord) -> None:
+        """Apply a change to the view, check its order, and record a strong value as a read."""
         key = change.key
         record = EMPTY if change.record is None else decode_record(change.record)
         self._cursor = change.cursor
         self._report(*self._view.apply(key, record))
         is_strong = key in self._registers and self._registers[key].workload.is_strong
+        # At the time 0, no value has expired.
         if is_strong and values_at(record, 0):
             # The feed may lag, so the key can have had this value at any earlier time.
             self._record_read(key, began_s=0.0)
 
     def _record_view(self, began_s: float) -> None:
+        """Record the view of each register as a read that started at ``began_s``.
+
+        With several regions, strong keys are skipped, because the feed shows local copies that may
+        lag.
+        """
         has_regions = any(host.region != self.region for host in self._sim.hosts)
         for key, (workload, _) in self._registers.items():
             if not (has_regions and workload.is_strong):
                 self._record_read(key, began_s)
 
     def _record_read(self, routed: bytes, began_s: float) -> None:
+        """Record the view of the routing key ``routed`` as a read that ends now."""
         workload, key = self._registers[routed]
         record = self._view.records.get(routed, EMPTY)
-        found = frozenset(map(write_of, values_at(record, 0)))
+        found = frozenset(map(write_of, values_at(record, now_ms=0)))  # Ignore expiry.
         workload.history.reads.append(
             RecordedRead(
                 key,
@@ -258,6 +290,7 @@ class CheckedReader:
         )
 
     def _observe_replicas(self, host: Host) -> None:
+        """Update the inputs of `_complete_logs_min` after a change of a host's disk."""
         if host.node is not None and host.region == self.region:
             view = host.node.view
             self._logs_min = min(self._logs_min, view.ring.replicas)
@@ -267,7 +300,11 @@ class CheckedReader:
                 self._displaced = max(self._displaced, _displaced(before, view))
 
     def _complete_logs_min(self) -> int:
-        """Return how many logs of each partition must have survived since the reader's start."""
+        """Return a lower bound on the number of complete change logs of any partition.
+
+        Each replica has a log. A log may be incomplete if, since the reader's start, its host has
+        lost data or run an earlier release, or a forced removal has moved the replica.
+        """
         lost = sum(
             host.has_lost or host.older_boots > self._older_boots.get(host, 0)
             for host in self._sim.hosts
@@ -278,18 +315,27 @@ class CheckedReader:
         return self._logs_min - lost - self._displaced
 
     def _has_skipped_a_node(self) -> bool:
+        """Return whether the cursor shows that the reader has advanced without some node's log."""
         if self._cursor is None or self._cursor == NOW:
             return False
         try:
             backlog = self._cursors.decode(self._cursor).backlog
         except CursorExpired:  # The nodes have lost all disks, and founded another cluster.
             return False
+        # ``nodes`` did not answer. ``unwitnessed`` are the partitions whose only complete logs were
+        # on skipped nodes.
         return bool(backlog.nodes or backlog.unwitnessed)
 
     def _start_again(self, error: CursorExpired) -> None:
+        """Restart from the beginning after the cursor has expired.
+
+        The expiry is a violation, unless the faults may have destroyed the logs that the reader
+        needs.
+        """
         logs = self._complete_logs_min()
         is_last_of_several = logs == 1 and self._logs_min > 1
-        # The last surviving log is no witness if the reader has advanced without it.
+        # The feed relies on a single complete log only if the reader has not advanced without that
+        # log (see "Witnesses" in docs/design/change-feed.md).
         is_justified = logs <= 0 or (is_last_of_several and self._has_skipped_a_node())
         if not is_justified:
             self._report(f"no fault justifies this error: {error.message}")
@@ -301,14 +347,15 @@ class CheckedReader:
 
 
 def _displaced(before: Placement, view: ClusterView) -> int:
-    """Return the most live primaries that a partition has lost together with a removed primary.
+    """Return the most primaries that one partition has lost as a side effect of a node's removal.
 
-    The rule for zones can cause this. Their logs reach the new primaries only some time afterwards.
+    Removing one primary can change a partition's other primaries too, because replicas are spread
+    over zones. The logs of these displaced nodes reach the new primaries only some time afterwards.
     """
     counts = [0]
     for old, new in zip(before.preference_lists, view.placement.preference_lists, strict=True):
-        gone = set(old.primaries) - set(new.primaries)
-        removed = set(filter(view.members.is_removed, gone))
+        former_primaries = set(old.primaries) - set(new.primaries)
+        removed = set(filter(view.members.is_removed, former_primaries))
         if removed and len(old.primaries) == len(new.primaries):
-            counts.append(len(gone - removed))
+            counts.append(len(former_primaries - removed))
     return max(counts)

@@ -45,6 +45,7 @@ class FinalState:
         nodes = list(self._sim.nodes.values())
         records = [record for node in nodes if (record := _held(node, routing_key(bucket, key)))]
         merged = merge_all([decode_record(record) for record in records])
+        # Build the reply that a get would return, so that the client's code can decode it.
         answer = wire.Fetched(
             encode_record(merged) if records else None,
             nodes[0].environment.clock.wall_ms(),

@@ -46,8 +46,13 @@ STAGGER_S = 10.0
 
 
 def finish_gossip(nodes: Collection[Node]) -> None:
-    """Give all nodes each other's latest gossip records, and leave them nothing to send."""
+    """Give all nodes each other's latest gossip records, and leave them nothing to send.
+
+    This writes directly into the private state of each node's gossip protocol, as if all messages
+    had been delivered.
+    """
     for node in nodes:
+        # Put the store's latest progress into the node's own record.
         node.background.rollback_detection.report()
     records = [node.membership._agent.me for node in nodes]
     for node in nodes:
@@ -59,6 +64,7 @@ def finish_gossip(nodes: Collection[Node]) -> None:
             if table.get(record.node) is not record:
                 table.put(record, now=now_s)
         queue.take(bytes_max=0, sends_max=0, bytes_of=lambda _: 0)  # This empties the queue.
+        # The node has learned of new members, so reset what it has derived from the member table.
         if len(table) > known:
             swim._unreached = None
             node.membership._rebuild()
@@ -90,7 +96,9 @@ class Formation:
         self._nodes.append(node)
         if len(self._nodes) == self.count:
             for each in self._nodes:
-                # Only a repeated payload is direct, and adds to the size of each probe.
+                # A process gossips its first payload of a topic to all members, and attaches later
+                # ones to its probes. Publish again, so that probes have the size that they have in
+                # a long-running cluster.
                 each.membership._publish_digest()
                 each.membership.publish_progress(each.progress.now)
             finish_gossip(self._nodes)
@@ -99,13 +107,19 @@ class Formation:
 
     @cached_property
     def placement(self) -> Placement:
-        """A balanced placement in which, as after many joins, each token has other neighbours."""
+        """A balanced assignment of tokens to nodes, in a random order, as after many joins.
+
+        The tokens are dealt in rounds, each in a new order, so that a node's tokens have different
+        neighbours on the ring.
+        """
         members, replicas = MemberMap(self._members), self._founded.replicas
         dealt: list[bytes] = []
         while len(dealt) < self._founded.partitions:
             dealt += self._shuffled_within_zones()
         owners = ring.claim(dealt[: self._founded.partitions], claimants(members), replicas)
-        entries = [TableEntry(token, 0, 1, owner) for token, owner in enumerate(owners)]
+        entries = [
+            TableEntry(token, term=0, version=1, owner=owner) for token, owner in enumerate(owners)
+        ]
         return Placement(OwnershipTable(entries), members.ring(owners, replicas))
 
     def _shuffled_within_zones(self) -> list[bytes]:
@@ -130,10 +144,12 @@ class Formation:
 
     @cached_property
     def listings(self) -> dict[bytes, RosterListing]:
-        """The roster, in which each node lists exactly its neighbourhoods."""
+        """The roster: for each node, the partitions of which it may have records."""
         near = {each.node: self.placement.partitions_near(each.node) for each in self._members}
         return {
-            node: RosterListing(node, 1, encode_mask(mask_of(partitions)), 0)
+            node: RosterListing(
+                node, version=1, partitions=encode_mask(mask_of(partitions)), withdrawn_at=0
+            )
             for node, partitions in near.items()
         }
 
@@ -152,41 +168,49 @@ class FormedNode(Node):
         self._formation = formation
 
     async def _cluster_state(self, nursery: trio.Nursery) -> ClusterState:
+        """Store the formation's final cluster state, instead of founding or joining a cluster."""
         formation, me = self._formation, self._storage.node_id
         await formation.enlist(self.config, me)
         replicas = InSyncReplicas(self.committer, self.config.partitions)
         for partition in sorted(formation.placement.partitions_of(me)):
-            replicas.hold(partition, ())
+            replicas.hold(partition, sources=())  # With nothing to copy, it is in sync.
         if formation.table.has_neighbourhoods:
-            row = roster_row(formation.listings.values(), formation.listings[me].partitions, 0)
+            row = roster_row(
+                formation.listings.values(), formation.listings[me].partitions, forgotten_at=0
+            )
             self.committer.submit((row,), None)
         await save(self.committer, formation.table)
         self._storage.join_cluster(formation.table.cluster_id, me)
         await self._seeds.refresh()
         state = ClusterState(self.committer, formation.table)
+        # Use the shared placement object, to save memory.
         state.placement = state._placements[state.region] = formation.placement
         return state
 
     async def _assemble(self, state: ClusterState) -> None:
+        """Build the node's components, and put them in the state of a long-running node."""
         await super()._assemble(state)
         # Skip rollback detection, and let the replicas count as in sync immediately.
         commits = Commits()
-        self.progress.confirm(0, commits.add())
+        self.progress.confirm(recorded=0, on_commit=commits.add())
         await commits.wait()
         self.in_sync_replicas.resume()
         # Treat the final roster as already shared with all nodes.
         sharing = self.background.neighbourhoods._sharing
         digests = (self.view.roster.digest,)
         sharing._shared = dict.fromkeys(self.view.nodes, digests)
-        # The background work starts when `_stagger` confirms the store.
+        # Background work waits until rollback detection has confirmed the store. Wrap the
+        # detection's task in `_stagger`, which confirms the store after a random delay.
         detection = self.background.rollback_detection
         vars(detection)["run"] = partial(self._stagger, detection.run)
-        # Otherwise, each node would announce later that it has no hints, and change every view.
+        # Announce now that this node has no hints. A later announcement would change the view of
+        # every member.
         self.membership.publish_hint_targets(())
         self.background.hint_delivery._published = ()
         await self._formation.introduce(self)
 
     async def _stagger(self, report_progress: Callable[[], Awaitable[None]]) -> None:
+        """Start the background work, and then the progress reports, each after a random delay."""
         draw = self._formation.random.random
         await trio.sleep(draw() * STAGGER_S)
         self.background.rollback_detection.confirmed.set()

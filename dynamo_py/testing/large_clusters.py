@@ -52,7 +52,8 @@ class Aim:
 
     def __init__(self, sim: Simulation, mix: Sequence[Weighted], generator: random.Random) -> None:
         self._sim, self._random = sim, generator
-        # A workload's first key is its hottest.
+        # Take each workload's first key, which is its hottest. Repeating it ``weight`` times makes
+        # a uniform choice follow the weights.
         self._keys = [
             routing_key(workload.name, workload.keys[0])
             for weight, workload in mix
@@ -122,6 +123,7 @@ async def restart_all(testbed: Testbed) -> None:
 
 
 async def _restart(testbed: Testbed, hosts: Sequence[Host]) -> None:
+    """Restart ``hosts`` gracefully, and wait until they are back and the cluster has converged."""
     boots = {host: host.boots for host in hosts}
     for host in hosts:
         host.restart_gracefully()

@@ -42,6 +42,7 @@ def carry_out(run: StandardRun) -> RunResult:
     try:
         report = run_standard(run)
     except BaseException as bug:  # noqa: ASYNC103 - only Ctrl-C is re-raised
+        # Wrapping lets `subgroup` find a Ctrl-C, whether it is bare or nested in a group.
         group = BaseExceptionGroup("", [bug])
         if group.subgroup(KeyboardInterrupt) is not None:
             raise KeyboardInterrupt from None
@@ -96,6 +97,7 @@ def _run_in_child(run: StandardRun, output: IO[bytes], limit_s: float) -> NoRetu
         for stream in (sys.stdout, sys.stderr):
             os.dup2(output.fileno(), stream.fileno())
         faulthandler.dump_traceback_later(limit_s, exit=True)
+        # Spend less time on garbage collection: skip inherited objects, and collect rarely.
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS)
         result = carry_out(run)
@@ -107,12 +109,14 @@ def _run_in_child(run: StandardRun, output: IO[bytes], limit_s: float) -> NoRetu
 
 
 def _result_of(run: StandardRun, output: IO[bytes], status: int) -> RunResult:
+    """Return the result in the last line of a child's ``output``, or "died" if the child failed."""
     with output:
         output.seek(0)
         printed = output.read()
     if status == 0:
         return msgspec.json.decode(printed.rpartition(b"\n")[2], type=RunResult)
     text = printed.decode(errors="replace")[-OUTPUT_CHARACTERS_MAX:].rstrip()
+    # `faulthandler` prints "Timeout (" when it ends a process at the time limit.
     why = "it took too long" if "Timeout (" in text else f"status {status}"
     return RunResult(run, "died", None, f"{text}\nthe process of the run ended: {why}")
 

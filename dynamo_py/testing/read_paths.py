@@ -54,26 +54,37 @@ class ReadPaths:
         return self._violations
 
     async def _check(self) -> None:
-        names = sorted(self._records)
-        got = {name: await self._get_all(self._store.bucket(name, codec="raw")) for name in names}
+        """Make the comparisons in the module's docstring, and record the disagreements."""
+        buckets = sorted(self._records)
+        gets = {
+            name: await self._get_all(self._store.bucket(name, codec="raw")) for name in buckets
+        }
         saved = await self._backed_up()
-        for name in names:
-            self._compare(name, "a backup", saved[name], _existing(got[name]))
-        indexed = [name for name in names if self._index_of(name)]
-        chosen = {self._random.choice(among) for among in (names, indexed) if among}
+        for name in buckets:
+            self._compare(name, "a backup", saved[name], _existing(gets[name]))
+        indexed = [name for name in buckets if self._index_of(name)]
+        # Choose any bucket, and a bucket with an index if there is one.
+        chosen = {self._random.choice(among) for among in (buckets, indexed) if among}
         for name in sorted(chosen):
-            await self._check_bucket(name, got[name])
-        versioned = [
+            await self._check_bucket(name, gets[name])
+        crdts_with_siblings = [
             (name, key)
-            for name in names
+            for name in buckets
             for key, record in self._records[name].items()
-            if len(record.siblings) > 1 and _data_type_in(got[name][key]) in ("counter", "set")
+            if len(record.siblings) > 1 and _data_type_in(gets[name][key]) in ("counter", "set")
         ]
-        for name, key in self._random.sample(versioned, min(len(versioned), CHANGED_KEYS_MAX)):
-            await self._check_empty_change(name, got[name][key])
+        for name, key in self._random.sample(
+            crdts_with_siblings, min(len(crdts_with_siblings), CHANGED_KEYS_MAX)
+        ):
+            await self._check_empty_change(name, gets[name][key])
 
     async def _check_bucket(self, name: str, got: Mapping[Key, Fetched]) -> None:
-        """Compare a bucket's listings, either with or without a resolver in the client."""
+        """Compare a bucket's find, scan, feed and count with ``got``, the results of its gets.
+
+        If the bucket has siblings, a client with last-write-wins may see other keys, so it is a
+        second reader with its own gets. Finds are checked for both readers, and the rest for a
+        random one.
+        """
         readers = [(self._store.bucket(name, codec="raw"), got)]
         if any(len(record.siblings) > 1 for record in self._records[name].values()):
             resolving = self._store.bucket(name, codec="raw", resolver=LAST_WRITE_WINS)
@@ -87,10 +98,12 @@ class ReadPaths:
         changes = bucket.changes(follow=False, timeout=TIMEOUT_S)
         self._compare(name, "a new feed", [each.key async for each in changes if each], existing)
         count = await bucket.count(timeout=TIMEOUT_S)
+        # Each key that expires during the check may or may not be counted.
         if abs(count - len(existing)) > len(self._expiring(name)):
             self._violations.append(f"{name}: a count is {count}, but gets find {len(existing)}")
 
     async def _check_find(self, bucket: Bucket, field: str, got: Mapping[Key, Fetched]) -> None:
+        """Query the index on ``field`` for a stored term, and compare the keys with ``got``."""
         terms = {key: _terms_of(found, field) for key, found in got.items()}
         if known := sorted(set().union(*terms.values())):
             term = self._random.choice(known)
@@ -99,6 +112,7 @@ class ReadPaths:
             self._compare(bucket.name, f"a find of {term}", listed, matching)
 
     async def _check_empty_change(self, name: str, before: Fetched) -> None:
+        """Add 0 to a counter, or no members to a set, and check that its value stays the same."""
         bucket, key = self._store.bucket(name, codec="raw"), before.key
         if _data_type_in(before) == "counter":
             await bucket.counter(key).add(0, timeout=TIMEOUT_S)
@@ -124,12 +138,14 @@ class ReadPaths:
         pages = RecordPages(requests, wait_s=TIMEOUT_S, is_background=False)
 
         async def read(part: WalkedRange, start: bytes) -> Advance:
+            """Read one page, which may also cover ``part.further`` following partitions."""
             page = await pages.read(part.partition, part.prefix, start, part.further)
             for name, key in map(_name_and_key, page.keys):
                 saved[name].append(key)
             return advance_of(page)
 
-        await PartitionWalk(requests, [b""]).run(read)
+        all_buckets = b""  # Every key starts with the empty prefix.
+        await PartitionWalk(requests, prefixes=[all_buckets]).run(read)
         return saved
 
     def _compare(self, name: str, path: str, listed: Collection[Key], wanted: set[Key]) -> None:
@@ -152,7 +168,7 @@ class ReadPaths:
 
 
 def _merged_records(sim: Simulation) -> defaultdict[str, dict[Key, Record]]:
-    """Return the merge of all replicas of each key, by bucket."""
+    """Return the merge of all replicas of each key, by bucket. Equal replicas are decoded once."""
     distinct_rows: dict[tuple[bytes, bytes], None] = {}
     for replicas in replicas_of(sim):
         for rows in replicas.held.values():

@@ -9,6 +9,8 @@ therefore waits for a moment at which there are no such writes, so that all chec
    destroyed. Strong requests resume.
 3. An operator removes the region. If it was only cut off, its nodes keep running until the network
    heals, and must then be rejected.
+
+The *home* is the region that decides strong keys.
 """
 
 from __future__ import annotations
@@ -60,7 +62,12 @@ class RegionLoss:
         """Whether the region may have been the home when it was lost."""
 
     async def step(self, workload: Workload, client: Client) -> None:
-        """Make the client take one step, unless the loss could undo that step."""
+        """Make the client take one step of ``workload``, unless the loss could undo that step.
+
+        A step is at risk if its writes may be stored only in the doomed region. Such steps are
+        counted while they run, so that the loss can wait for them, and are skipped once the loss
+        has begun.
+        """
         region = self._loss.region
         may_be_home = region not in self._injector.lost_regions
         is_at_risk = client.region == region or (workload.is_strong and may_be_home)
@@ -96,6 +103,7 @@ class RegionLoss:
         return [host for host in self._injector.hosts if host.region == region]
 
     def _lose(self) -> None:
+        """Cut the region off, and destroy its nodes if the plan says so."""
         region = self._loss.region
         self.was_home = any(
             node.view.regions[home].name == region
@@ -119,7 +127,11 @@ class RegionLoss:
         )
 
     def _is_dispensable(self) -> bool:
-        """Return whether losing the region now would lose nothing that a client has seen."""
+        """Return whether losing the region now would lose nothing that a client has seen.
+
+        No step at risk may be running, all the region's nodes must be up without hints or undecided
+        proposals, and the surviving region must have all their records.
+        """
         if self._steps_at_risk or any(copy.is_running for copy in self._sim.copies):
             return False
         hosts = self._hosts_in(self._loss.region)

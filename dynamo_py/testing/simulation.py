@@ -380,7 +380,8 @@ class Simulation:
         Raises `trio.TooSlowError` after ``timeout_s`` virtual seconds.
         """
         settled_since_s = math.inf
-        # A write that was made at this very moment has no lag yet.
+        # A write that was made at this very moment has a lag of 0, although other regions lack it.
+        # The margin forces one more poll, at which its lag shows.
         margin_s = POLL_S / 2 if len({host.region for host in self.hosts}) > 1 else 0.0
         with trio.fail_after(timeout_s):
             # The condition spans all nodes, so no single event marks it.
@@ -389,7 +390,9 @@ class Simulation:
                     settled_since_s = min(settled_since_s, self.now)
                 else:
                     settled_since_s = math.inf
-                # Later writes do not count, because the lag is never 0 under a steady load.
+                # A region's lag is never 0 under a steady load, so require only that each region
+                # has the writes from before the nodes settled. While they have not settled, the
+                # duration is negative infinity.
                 settled_for_s = self.now - settled_since_s
                 if region_lag_s(self.nodes.values()) + margin_s <= settled_for_s:
                     return
@@ -404,6 +407,7 @@ class Simulation:
     async def _simulate(
         self, scheduler: Scheduler, main: Callable[[Simulation], Awaitable[T]]
     ) -> T:
+        """Start the cluster, wait until it has settled, and run ``main``."""
         self._build_world(scheduler)
         async with background() as self._nursery:
             for host in self.hosts:
@@ -465,6 +469,11 @@ class Simulation:
             self._nursery.start_soon(fail)
 
     def _initial_configs(self, expect: int) -> list[NodeConfig]:
+        """Return the configurations of the initial nodes.
+
+        With ``expect``, all nodes get the first region's nodes as seeds, and those elect the
+        founder.
+        """
         configs: list[NodeConfig] = []
         for region, count in self._regions.items():
             for _ in range(count):
@@ -486,7 +495,8 @@ class Simulation:
         settings = {**self._settings, "region": region}
         local = [e for e in earlier if (e.region or DEFAULT_NAME) == (region or DEFAULT_NAME)]
         machine, process = divmod(len(local), self._processes)
-        # A machine is named after its first node, whose own setting stays empty.
+        # A machine is named after its first node, which is ``process`` places back in the region's
+        # list. That node leaves the setting empty, which defaults to its own name.
         machine_name = local[-process].name if process else ""
         if self._zones:
             settings["zone"] = self._zones[machine % len(self._zones)]
@@ -546,6 +556,7 @@ async def _start_all(sim: Simulation) -> None:
 
 
 async def _start_formed(sim: Simulation) -> None:
+    """Start all nodes as a `Formation`, and gossip for them until their work has begun."""
     formation = Formation(len(sim.hosts), sim.hosts[0].config, sim.streams.named("formation"))
     for host in sim.hosts:
         host.first_node = partial(FormedNode, formation)

@@ -99,6 +99,7 @@ def small_bounds(by_module: Mapping[str, Mapping[str, float]] = SMALL_BOUNDS) ->
 
 
 def _importers(name: str, value: object) -> list[object]:
+    """Return the loaded modules of `dynamo_py` in which ``name`` refers to ``value``."""
     return [
         module
         for path, module in sys.modules.items()

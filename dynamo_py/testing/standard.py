@@ -10,6 +10,10 @@ are checked.
 
 At each fault and at the end, the monitors report their violations, and each node checks its own
 invariants. The `StandardRun` determines everything, so the same parameters give the same `Report`.
+
+A *preset* is the fault selection "bounded" or "unbounded", as opposed to a list of kinds, and
+``is_mix`` says that a run uses one. *Bounded* faults stay within what the store promises to
+survive.
 """
 
 from __future__ import annotations
@@ -206,9 +210,11 @@ def _allows_scenario(run: StandardRun, *, has_data_types: bool) -> bool:
 
 
 def _workloads(run: StandardRun, *, has_data_types: bool, is_mix: bool) -> list[Weighted]:
+    """Return the run's weighted workloads: a named mix, or the standard mix with its additions."""
     if run.workloads in MIXES:
         return MIXES[run.workloads]()
-    # A short or narrowed run looks for particular bugs, and transactions would dilute its load.
+    # A run that is short, lists its faults or fixes its topology looks for particular bugs. It gets
+    # no transactions, because they would take steps away from the other workloads.
     is_broad = is_mix and run.duration_s >= MIXED_S_MIN and run.topology != FIXED
     added = transactions_mix() if has_data_types and is_broad else []
     if run.nodes > SMALL_NODES_MAX:
@@ -219,6 +225,11 @@ def _workloads(run: StandardRun, *, has_data_types: bool, is_mix: bool) -> list[
 def _topology(
     run: StandardRun, kinds: Sequence[str], conditions: Conditions, *, is_mix: bool
 ) -> Topology:
+    """Choose the run's regions, and the changes that an operator makes to them.
+
+    A "mixed" run gets regions if it names the fault `CUT`. It stays fixed if it has a scenario, is
+    large, or is not eligible for changes. Otherwise its seed decides.
+    """
     name: str = run.topology
     is_eligible = is_mix and run.duration_s >= MIXED_S_MIN and run.nodes >= REPLICAS
     if name == MIXED and CUT in kinds:
@@ -235,8 +246,11 @@ def _topology(
 def _simulation(
     seed: int, kinds: Sequence[str], conditions: Conditions, topology: Topology
 ) -> Simulation:
+    """Return a simulation that is configured for the run's faults, conditions and topology."""
     founding = Streams(seed).named(FOUNDING)
     share = REGION_ELECTED_SHARE if topology.regions else ELECTED_SHARE
+    # In an elected cluster, the nodes choose their founder while they crash. This always happens if
+    # `FOUNDING` is the only fault, and otherwise only sometimes.
     is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < share)
     partitions = REGION_PARTITIONS if topology.regions else PARTITIONS
     if conditions.is_large:
@@ -324,9 +338,12 @@ class _Execution:
             return self._report()
         self.workloads += [workload for _, workload in self.mix]
         self._start_monitors()
-        # The first client reads the feed in the second region, and the absent reader in the first.
+        # Spread the clients over the regions, starting with the second. The follower reads the feed
+        # in the first client's region, and the absent reader in the first region. If a region will
+        # be lost, both read in the survivor.
         regions = list(self.topology.regions) or [self.sim.hosts[0].region]
         placed = {f"c{k}": regions[k % len(regions)] for k in range(1, self.run.clients + 1)}
+        # The follower adds its reads to the workloads' histories only under bounded faults.
         checked = self.workloads if self.is_bounded else ()
         follower_region = self._survivor or placed.get("c1")
         follower = CheckedReader(self.sim, "feed reader", checked, follower_region)
@@ -372,6 +389,7 @@ class _Execution:
         if self.topology.adds_third and clients:
             tasks.append(partial(self._run_late_client, end_s))
 
+        # `in_parallel` calls one function several times, so each call takes the next task.
         not_started = iter(tasks)
         await in_parallel(lambda: next(not_started)(), len(tasks))
 
@@ -458,7 +476,11 @@ class _Execution:
                 await workload.step(client)
 
     async def _run_after_loss(self, clients: Sequence[Client]) -> None:
-        """Run the clients after a forced removal, and again when a new home grants locks."""
+        """Run the clients for a while after a lost region has been removed.
+
+        If that region was the home of the strong keys, the new home grants no locks until the old
+        leases must have expired. The clients then run a second time, after that embargo.
+        """
         if self.loss is None:
             return
         pauses_s = [0.0]
@@ -496,6 +518,7 @@ class _Execution:
                 self.violations.append(str(error))
             ended.set()
 
+        # `in_parallel` calls one function several times, so each call takes the next task.
         tasks = iter([drill(), *map(work, clients)])
         await in_parallel(lambda: next(tasks), len(clients) + 1)
 
@@ -508,6 +531,7 @@ class _Execution:
         )
 
     async def _lose_region(self, loss: RegionLoss) -> None:
+        """Carry out the loss of a region, and report a violation if it does not finish in time."""
         with trio.move_on_after(self.conditions.duration_s + HEALED_S) as scope:
             await loss.run(self.conditions.duration_s)
         if scope.cancelled_caught:
@@ -516,6 +540,7 @@ class _Execution:
             )
 
     def _disturbances(self, injector: FaultInjector) -> list[FaultSchedule | TopologyOperator]:
+        """Return the run's fault schedule and its topology operator, each only if it is needed."""
         found: list[FaultSchedule | TopologyOperator] = []
         if kinds := [kind for kind in self.kinds if kind in KINDS]:
             found.append(FaultSchedule(injector, kinds, note=self._record_event))
@@ -524,6 +549,7 @@ class _Execution:
         return found
 
     def _injector(self, clients: Sequence[Client]) -> FaultInjector:
+        """Return the fault injector, and choose its victims: the hosts that may lose disks."""
         generator = self.sim.streams.named("faults")
         hosts = [host for host in self.sim.hosts if not host.is_retired]
         aim = None
@@ -531,7 +557,9 @@ class _Execution:
         if self.conditions.is_large:
             aim = Aim(self.sim, self.mix, generator).hosts
             hosts = aim() or hosts
-            outdated_s_min += REPORT_S  # A report waits for the next probe.
+            # In a large cluster, a node's progress report waits for the next gossip probe, so other
+            # nodes learn of its writes later.
+            outdated_s_min += REPORT_S
         if not self.is_bounded:
             victims = hosts
         else:
@@ -549,14 +577,16 @@ class _Execution:
         )
 
     def _record_event(self, text: str) -> None:
+        """Add an event to the timeline and the trace, and check the nodes' invariants."""
         self.timeline.append((self.sim.now, text))
         self.sim.trace.note("fault", text)
-        self._purges.total()
+        self._purges.total()  # Save the nodes' counts, which a later crash would lose.
         self._check_nodes()
 
     def _check_nodes(self) -> None:
         for host in self.sim.hosts:
-            if host.node is not None and not host.rows.zeroed:  # The checks read all rows.
+            # The checks read all rows, and would fail on a malformed page.
+            if host.node is not None and not host.rows.zeroed:
                 host.node._check()
         for monitor in self.monitors:
             self.violations += monitor.check()[:SHOWN_MAX]
@@ -614,6 +644,7 @@ class _Execution:
         ]
 
     async def _check_workloads(self) -> None:
+        """Read each workload's final values from the nodes, and collect its violations."""
         if not self.sim.nodes:
             self.violations.append("no node has come up again")
             return
@@ -627,8 +658,11 @@ class _Execution:
             self.violations += workload.violations(checkers, is_lossless=self.is_bounded)
 
     async def _check_feeds(self, *readers: CheckedReader) -> None:
+        """Let each reader catch up with the feed, and collect its violations."""
         if not self.is_bounded:
-            return  # If a majority loses a state, the feed goes back to an older one.
+            # Unbounded faults may destroy a key's latest state on a majority. The feed then rightly
+            # shows an older state.
+            return
         if self.sim.is_converged():  # Otherwise `_heal` has reported a violation.
             for region in sorted({reader.region for reader in readers}):
                 name = f"feed-{region}" if self.topology.regions else "feed"

@@ -72,6 +72,7 @@ def draw_topology(seed: int, name: str) -> Topology:
     if name != REGIONS:
         return Topology(is_changing=name == REPLICAS)
     regions = dict(zip(("eu", "us"), generator.choice(SIZES), strict=True))
+    # The third region is absent, exists throughout, or is added or removed during the run.
     (third,) = generator.choices(("absent", "stays", "added", "removed"), (7, 1, 1, 1))
     if third in ("stays", "removed"):
         regions[THIRD] = THIRD_NODES
@@ -120,21 +121,26 @@ class TopologyOperator:
             await trio.sleep(duration_s)
 
     async def _change_replicas(self) -> None:
-        targets: dict[str, int] = {}
+        """Keep changing the N of random regions, until cancelled."""
+        requested_by_region: dict[str, int] = {}
         await trio.sleep(self._random.uniform(0, PAUSE_S_MAX / 2))
         while True:
             region = self._random.choice(self._regions)
-            counts = self._other_replica_counts(region, targets)
+            counts = self._other_replica_counts(region, requested_by_region)
             if counts:
                 count = self._random.choice(counts)
+                # The cluster accepts a single replica only with ``force``.
                 call = partial(Admin.set_replicas, replicas=count, region=region, force=count == 1)
                 if await self._send(f"replicas: {count} in {region}", call):
-                    targets[region] = count
+                    requested_by_region[region] = count
                     await trio.sleep(self._random.uniform(0, PAUSE_S_MAX - COMMAND_RETRY_S))
             await trio.sleep(COMMAND_RETRY_S)
 
     def _other_replica_counts(self, region: str, targets: Mapping[str, int]) -> list[int]:
-        """Return the values to which a region's N may change. ``targets`` are the latest values."""
+        """Return the values to which a region's N may change.
+
+        ``targets`` holds the N that was last requested for each region, if any.
+        """
         nodes = sum(host.region == region for host in self._injector.staying)
         # A single replica would not survive the loss of a disk.
         may_lose_disk = any(host.region == region for host in self._injector.victims)
@@ -145,6 +151,7 @@ class TopologyOperator:
         return [count for count in range(least, most + 1) if count != current]
 
     async def _move_home(self) -> None:
+        """Keep moving the home, the region that decides strong keys, to another region."""
         home = self._regions[0]
         while True:
             await trio.sleep(self._random.uniform(0, 2 * PAUSE_S_MAX))
@@ -156,6 +163,7 @@ class TopologyOperator:
                 home = region
 
     async def _change_regions(self, delay_s: float) -> None:
+        """After ``delay_s``, add or remove the third region if the topology says so."""
         await trio.sleep(delay_s)
         if self._topology.adds_third:
             for _ in range(THIRD_NODES):

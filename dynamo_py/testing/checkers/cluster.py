@@ -59,7 +59,11 @@ def check_all_is_decided(proposals: Mapping[str, int]) -> list[str]:
 
 
 def check_transactions_are_finished(replicas: Iterable[Replicas]) -> list[str]:
-    """Return a violation for each intent or mark that a primary still stores."""
+    """Return a violation for each transaction entry that a primary still stores.
+
+    A transaction stores such entries (intents and marks) in the records of its keys. None may
+    remain in a cluster that has recovered.
+    """
     return [
         f"{node} keeps {entry} on {key!r}"
         for of_partition in replicas

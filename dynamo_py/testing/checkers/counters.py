@@ -65,6 +65,9 @@ def check_numbers(counter: str, operations: Iterable[Counted]) -> list[str]:
     different addition with an unknown outcome.
 
     ``operations`` must not include additions that are known not to have been applied.
+
+    For example, if an addition returned 5 before another addition started, the second must return a
+    number above 5.
     """
     operations = sorted(operations, key=lambda each: each.ended_s)
     addition_starts_s = sorted(each.began_s for each in operations if not each.is_read)
@@ -81,11 +84,15 @@ def check_numbers(counter: str, operations: Iterable[Counted]) -> list[str]:
             first = additions.setdefault(number, operation)
             if first is not operation:
                 violations.append(f"{counter}: {first}, and so did {operation}")
+        # ``latest`` precedes this operation by its number, so it must not have started after this
+        # operation ended.
         if latest is not None and latest.began_s >= operation.ended_s:
             violations.append(f"{counter}: {operation}, and later {latest}")
-        begun = bisect_left(addition_starts_s, operation.ended_s)
-        if begun < number:
-            violations.append(f"{counter}: {operation}, and only {begun} additions had begun")
+        started_additions = bisect_left(addition_starts_s, operation.ended_s)
+        if started_additions < number:
+            violations.append(
+                f"{counter}: {operation}, and only {started_additions} additions had begun"
+            )
         if latest is None or operation.began_s > latest.began_s:
             latest = operation
     if violations:
@@ -100,6 +107,8 @@ def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
     started before the end of every operation that saw the number, and if the number does not exceed
     its `_highest_number`. Each addition therefore fits an interval of numbers, and it is optimal to
     assign each number to the addition whose interval ends first.
+
+    For example, if additions returned 1 and 3, an addition without a reply must have produced 2.
     """
     answered = sorted(
         ((each.number, each) for each in operations if each.number is not None),
@@ -119,12 +128,12 @@ def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
 
     candidates: list[float] = []
     """A heap with the `_highest_number` of each addition that has started and is still unused."""
-    explained = 0
-    for (number, operation), by_s in zip(answered, seen_by_s, strict=True):
-        while not_started and not_started[0].began_s < by_s:
+    explained_up_to = 0
+    for (number, operation), seen_s in zip(answered, seen_by_s, strict=True):
+        while not_started and not_started[0].began_s < seen_s:
             addition = not_started.popleft()
             heappush(candidates, _highest_number(addition, reads_by_client[addition.client]))
-        for skipped in range(explained + 1, number + 1):
+        for skipped in range(explained_up_to + 1, number + 1):
             if skipped in returned:
                 continue
             while candidates and candidates[0] < skipped:
@@ -136,7 +145,7 @@ def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
                 )
                 return
             heappop(candidates)  # This addition explains the number.
-        explained = number
+        explained_up_to = number
 
 
 def _highest_number(addition: Counted, reads: Iterable[Counted]) -> float:

@@ -22,7 +22,11 @@ class FeedView:
         """The key, dot and write ID of each value that was shown and has disappeared since."""
 
     def apply(self, key: bytes, record: Record) -> list[str]:
-        """Store the key's next state. Return a violation if it is older than an earlier state."""
+        """Store the key's next state. Return a violation if it is older than an earlier state.
+
+        A value is identified by its write: the dot (the write's entry in the version vector) and
+        the write ID.
+        """
         if not key.startswith(self._prefix):
             return [f"{key!r} was shown to a reader of {self._prefix!r}"]
         before = self.records.get(key, EMPTY)
@@ -35,6 +39,8 @@ class FeedView:
         for (dot, write_id), value in new_writes.items():
             if (dot, write_id) in old_writes:
                 continue
+            # The previous state lacked this value. If its version vector covered the value, that
+            # state had already superseded it.
             was_gone = before.vector.covers(dot) or (key, dot, write_id) in self._replaced
             if was_gone:
                 violations.append(
@@ -46,7 +52,8 @@ class FeedView:
     def differences(
         self, final: Mapping[bytes, Record], now_ms: int, hidden: Collection[bytes] = ()
     ) -> list[str]:
-        """Return a violation for each key whose values differ from its ``final`` values.
+        """Return a violation for each key that the feed last showed with other values than the
+        nodes store at the end of the run (``final``).
 
         Last-write-wins hides the values of the keys in ``hidden``, so the feed may omit these keys.
         """

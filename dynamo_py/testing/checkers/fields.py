@@ -26,14 +26,24 @@ class FieldEdit:
 def check_fields(
     edits: Sequence[FieldEdit], final: Mapping[str, int], *, is_lossless: bool
 ) -> Iterator[str]:
-    """Yield the violations in the ``final`` value of one object."""
+    """Yield the violations in the ``final`` value of one object.
+
+    A field's *content* is the number that an edit wrote, or None if the field is absent. If
+    ``is_lossless`` is false, the run may have lost acknowledged edits, so only contents that no
+    edit wrote are violations.
+    """
     for name in sorted({*final, *(each.name for each in edits)}):
-        applied = [e for e in edits if e.name == name and e.outcome is not Outcome.NOT_APPLIED]
-        acknowledged = [e for e in applied if e.outcome is Outcome.ACKNOWLEDGED and is_lossless]
+        maybe_applied = [
+            e for e in edits if e.name == name and e.outcome is not Outcome.NOT_APPLIED
+        ]
+        acknowledged = [
+            e for e in maybe_applied if e.outcome is Outcome.ACKNOWLEDGED and is_lossless
+        ]
         # Maps the content that each edit wrote to the content that it replaced.
-        parents = {each.written: each.replaced for each in applied}
+        parents = {each.written: each.replaced for each in maybe_applied}
         content = final.get(name)
         if content is None:
+            # A removal is an edit that writes None.
             may_be_removed = None in parents
             if acknowledged and not may_be_removed:
                 yield f"the field {name} is lost, although no edit has removed it"

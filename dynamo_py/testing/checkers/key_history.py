@@ -29,6 +29,8 @@ class KeyHistory:
         """Map each write that is superseded by a write in ``names`` to the first such name.
 
         The cost is O(writes + total size of their ``saw`` sets).
+
+        For example, if b saw a, and c saw b, the result for ``["c"]`` is ``{"b": "c", "a": "c"}``.
         """
         superseded: dict[str, str] = {}
         for name in names:

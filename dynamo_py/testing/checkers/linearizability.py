@@ -65,14 +65,17 @@ class _Operation:
     is_certain: bool = True
     """Whether the operation is known to have taken effect."""
     is_listed: bool = False
-    """Whether the operation is a scan or a find, which settles no write."""
+    """Whether the operation is a scan or a find. Unlike a get, it leaves `settles` empty."""
     settles: frozenset[_Operation] = frozenset()
     """For a read, the writes with an unknown outcome that ended before it started. They cannot take
     effect after the read."""
 
 
 class _State(NamedTuple):
-    """A possible value of the key, and the open operations that are already over in this state."""
+    """A possible value of the key, and the open operations that can no longer take effect.
+
+    An operation is in ``over`` if it has taken effect in this state, or if a read has ruled it out.
+    """
 
     value: Names
     over: frozenset[_Operation] = frozenset()
@@ -91,8 +94,15 @@ class _Walk:
     open: dict[_Operation, None] = field(default_factory=dict)
 
     def begin(self, operation: _Operation) -> None:
-        settles_writes = operation.result is None and not operation.is_listed
+        """Open ``operation``, so that it may take effect from now on.
+
+        A read other than a scan or a find also records the writes that it decides: each of them
+        takes effect before the read, or never.
+        """
+        is_read = operation.result is None
+        settles_writes = is_read and not operation.is_listed
         if settles_writes:
+            # An operation that has ended but is still open is a write with an unknown outcome.
             given_up = (each for each in self.open if each.ended_s <= operation.began_s)
             operation.settles = frozenset(given_up)
         self.open[operation] = None
@@ -100,7 +110,8 @@ class _Walk:
     def end(self, operation: _Operation) -> set[Names]:
         """Keep only the states in which ``operation`` has taken effect.
 
-        Returns every value that the key could have had up to that point.
+        From each possible state, this tries the open operations in every order until ``operation``
+        has taken effect. Returns the key's values in all visited states, for the error message.
         """
         seen, pending = set(self.states), list(self.states)
         self.states = set()
@@ -109,13 +120,14 @@ class _Walk:
             if operation in state.over:
                 self.states.add(state)
                 continue
-            further = {state.after(each) for each in self._possible(state)} - seen
-            seen |= further
-            pending += further
+            successors = {state.after(each) for each in self._possible(state)} - seen
+            seen |= successors
+            pending += successors
         self._close(operation)
         return {state.value for state in seen}
 
     def _possible(self, state: _State) -> Iterable[_Operation]:
+        """Return the open operations that the search must try as the next step from ``state``."""
         possible = [
             each
             for each in self.open
@@ -123,12 +135,16 @@ class _Walk:
         ]
         # Values are unique and never recur, so a read of the current value can be applied
         # immediately, without trying other orders. Only the empty state can recur.
-        reads = (each for each in possible if each.result is None and each.expects)
-        first = next(reads, None)
+        reads_of_value = (each for each in possible if each.result is None and each.expects)
+        first = next(reads_of_value, None)
         return possible if first is None else [first]
 
     def _close(self, operation: _Operation) -> None:
-        """Close ``operation``, and writes of unknown outcome that are over in all states."""
+        """Remove ``operation`` from the open operations, and from all states.
+
+        Writes with an unknown outcome are removed too, once they can no longer take effect in any
+        state.
+        """
         over = [each for each in self.open if all(each in state.over for state in self.states)]
         for each in over:
             if each is operation or not each.is_certain:
@@ -137,8 +153,14 @@ class _Walk:
 
 
 def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
+    """Yield the writes that were wrongly rejected, and the first operation that no order explains.
+
+    ``is_ended`` says whether the history includes the key's final value.
+    """
     for write in history.writes.values():
-        # This includes a context that saw no value, which matches whenever there is no value.
+        # ``found`` is the value that a rejected write met, and None for other writes. A write must
+        # not be rejected if it met the value that it expected, which may be "no value". The
+        # exception is a delete that found nothing to delete.
         found_expected_value = write.found == _replaced(history, write)
         had_nothing_to_delete = write.is_delete and not write.found
         if found_expected_value and not had_nothing_to_delete:
@@ -181,7 +203,11 @@ def _events_in_time_order(operations: Iterable[_Operation]) -> Iterator[tuple[_O
 
 
 def _operations(history: KeyHistory) -> Iterator[_Operation]:
-    """Yield the key's reads, the values that rejected writes found, and the writes that matter."""
+    """Yield the operations that a sequential order must explain.
+
+    These are the key's reads, and the writes that may have had a visible effect. A rejected write
+    also counts as a read of the value that it found.
+    """
     for read in history.reads:
         text = f"{described(read)} found"
         observed = _observation(text, read.found, read.began_s, read.ended_s)
@@ -192,9 +218,9 @@ def _operations(history: KeyHistory) -> Iterator[_Operation]:
         if write.found is not None:
             text = f"{_described(write)}, was refused for"
             yield _observation(text, write.found, write.began_s, write.ended_s)
-        # Even if a write was rejected, an earlier attempt may have taken effect and then been
-        # overwritten. A put with an unknown outcome whose value no client saw can be treated as
-        # never applied.
+        # A rejected write can have an unknown outcome too, because an earlier attempt may have
+        # taken effect and then been overwritten. A put with an unknown outcome is omitted if no
+        # client saw its value, because it can then be treated as never applied.
         is_certain = write.outcome is Outcome.ACKNOWLEDGED
         is_observable = write.is_delete or write.write in shown
         if is_certain or (write.outcome is Outcome.UNKNOWN and is_observable):
@@ -217,7 +243,10 @@ def _shown_values(history: KeyHistory) -> set[str]:
 
 
 def _observation(text: str, found: Names, began_s: float, ended_s: float) -> _Operation:
-    return _Operation(f"{text} {_named(found)}", found, None, began_s, ended_s)
+    """Return a read: an operation that expects the value ``found``, and changes nothing."""
+    return _Operation(
+        f"{text} {_named(found)}", expects=found, result=None, began_s=began_s, ended_s=ended_s
+    )
 
 
 def _replaced(history: KeyHistory, write: RecordedWrite) -> Names:
@@ -236,6 +265,10 @@ def _described(write: RecordedWrite) -> str:
 
 
 def _reason(history: KeyHistory, operation: _Operation, possible: set[Names]) -> str:
+    """Return the end of a violation's message, which says why ``operation`` is impossible.
+
+    ``possible`` are the values that the key can have had during the operation.
+    """
     if operation.result is None:
         for name in sorted(operation.expects or ()):
             if reason := why_impossible(history, name, by_s=operation.ended_s):

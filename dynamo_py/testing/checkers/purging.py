@@ -1,4 +1,8 @@
-"""Checks that a recovered node will purge and trim every record that needs it."""
+"""Checks that a recovered node will purge and trim every record that needs it.
+
+A node's *due index* has an entry for each record that will need purging or trimming. The collector
+visits only the records in that index, so a record without an entry would stay forever.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ ROWS_MAX = 1000
 
 
 def check_purging(node: Node) -> list[str]:
-    """Return a violation for an overdue purge, and for each entry that no visit would find."""
+    """Return violations for an unfinished or incomplete due index, and for an overdue purge."""
     name, due = node.config.name, node.copies.due
     if due.unbuilt is not None or not due.is_discovered:
         return [f"{name} has not built its due index"]
@@ -30,9 +34,13 @@ def check_purging(node: Node) -> list[str]:
 
 
 def _unreachable_entries(node: Node, partition: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield (key, entry) for each entry of the due index that a record needs, but that is not
-    stored or lies before the start of its queue."""
+    """Yield (key, entry) for each entry that a record needs, but that the collector would not find.
+
+    The index has one queue for each partition and kind of entry. An entry is not found if it is not
+    stored, or if it sorts before the first entry of its queue.
+    """
     queues = node.copies.due.queues.get(partition)
+    # The index of a ring partition is stored under a negative partition number.
     stored = {entry for entry, _ in _rows(node, Space.META, FIRST_PARTITION - partition)}
     for key, record in _rows(node, Space.RECORDS, partition):
         if record is None:

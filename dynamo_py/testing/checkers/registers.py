@@ -89,6 +89,7 @@ def check_siblings_are_concurrent(history: KeyHistory) -> Iterator[str]:
     for who, names in found:
         if len(names) > 1:
             superseded = history.superseded_by(sorted(names))
+            # ``superseded`` maps each superseded write to the sibling that superseded it.
             for name in names & superseded.keys():
                 newer = superseded[name]
                 yield f"{history.key}: {who} {name} beside {newer}, which superseded it"
@@ -204,6 +205,11 @@ def check_reads_show_nothing_superseded(history: KeyHistory) -> Iterator[str]:
 
 
 def _superseded_reads(history: KeyHistory, region: str) -> Iterator[str]:
+    """Yield a violation for each read in ``region`` that returned an outdated value.
+
+    A value is outdated if a write that the region's reads must see had superseded it before the
+    read started.
+    """
     acknowledged = [write for write in history.writes.values() if write.is_promised_in(region)]
     # Sort by end time, so that `superseded_by` names the first acknowledged write that superseded
     # each value.

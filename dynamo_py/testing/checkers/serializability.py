@@ -60,6 +60,10 @@ def check_serializable(calls: Sequence[ListCall], final: FinalLists) -> list[str
 
 
 def _wrong_writes(committed: Sequence[ListCall], stored: Counter[tuple[str, int]]) -> Iterator[str]:
+    """Yield the differences between the appends of the committed calls and the final lists.
+
+    ``stored`` counts how often each (key, element) occurs in the final lists.
+    """
     written = {each for call in committed for each in call.appends}
     for (key, element), count in stored.items():
         if (key, element) not in written:
@@ -75,16 +79,24 @@ def _wrong_writes(committed: Sequence[ListCall], stored: Counter[tuple[str, int]
 
 
 def _wrong_reads(calls: Sequence[ListCall], final: FinalLists) -> Iterator[str]:
-    """Even an aborted call may read only committed lists, apart from its own appends."""
+    """Yield a violation for each read whose list is not a prefix of the key's final list.
+
+    A call's own appends are ignored. Aborted calls are checked too, because even they may read only
+    committed lists.
+    """
     for call in calls:
         for key, seen in call.reads:
-            foreign = [element for element in seen if (key, element) not in call.appends]
-            if foreign != list(final.get(key, ())[: len(foreign)]):
+            from_others = [element for element in seen if (key, element) not in call.appends]
+            if from_others != list(final.get(key, ())[: len(from_others)]):
                 yield f"uncommitted read: {call} saw {seen}, but {key} ends as {final.get(key)}"
 
 
 def _cycle(calls: Sequence[ListCall], final: FinalLists) -> list[str]:
-    """Return a line that describes one cycle of dependencies, or no line if there is no cycle."""
+    """Return a line that describes one cycle of dependencies, or no line if there is no cycle.
+
+    Vertex ``i`` of the graph is ``calls[i]``. Higher vertices stand for start times (see
+    `_time_dependencies`).
+    """
     graph = TopologicalSorter[int]()
     reasons = {}
     for first, second, reason in (*_data_dependencies(calls, final), *_time_dependencies(calls)):
@@ -105,21 +117,27 @@ def _cycle(calls: Sequence[ListCall], final: FinalLists) -> list[str]:
 
 
 def _data_dependencies(calls: Sequence[ListCall], final: FinalLists) -> Iterator[_Dependency]:
-    writer = {each: number for number, call in enumerate(calls) for each in call.appends}
+    """Yield the write-write, write-read and read-write dependencies, as indexes into ``calls``."""
+    writer_of = {each: number for number, call in enumerate(calls) for each in call.appends}
     for key, elements in final.items():
         for earlier, later in pairwise(elements):
-            yield writer[key, earlier], writer[key, later], "write-write"
+            yield writer_of[key, earlier], writer_of[key, later], "write-write"
     for number, call in enumerate(calls):
         for key, seen in call.reads:
             if seen:
-                yield writer[key, seen[-1]], number, "write-read"
+                yield writer_of[key, seen[-1]], number, "write-read"
             if len(seen) < len(final.get(key, ())):
                 next_element = final[key][len(seen)]
-                yield number, writer[key, next_element], "read-write"
+                yield number, writer_of[key, next_element], "read-write"
 
 
 def _time_dependencies(calls: Sequence[ListCall]) -> Iterator[_Dependency]:
-    """Link the calls through a chain of their start times, which needs only O(calls) edges."""
+    """Yield the real-time dependencies: an acknowledged call precedes all calls that start later.
+
+    An edge for each such pair would be quadratic. Instead, each start time gets a vertex, numbered
+    after the calls, and these vertices form a chain. A start time precedes its calls, and an
+    acknowledged call precedes the first start time after its end.
+    """
     starts_s = sorted({call.began_s for call in calls})
     vertices = {start_s: vertex for vertex, start_s in enumerate(starts_s, len(calls))}
     for earlier, later in pairwise(vertices.values()):

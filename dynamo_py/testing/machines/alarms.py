@@ -40,6 +40,7 @@ class Alarm:
         """Schedule the call for the time ``due``, replacing any earlier schedule. `inf`
         cancels it."""
         deadlines = _run.GLOBAL_RUN_CONTEXT.runner.deadlines
+        # Trio's heap expects cancel scopes, and an alarm has the attributes that the heap uses.
         itself = cast("CancelScope", self)
         if self._registered_deadline != inf:
             deadlines.remove(self._registered_deadline, itself)
@@ -65,7 +66,8 @@ async def sleep_until(due: float) -> None:
     except trio.Cancelled:
         alarm.set(inf)
         raise
-    # The task's host may have been paused, and the task cancelled after the alarm fired.
+    # If the host was paused, the task may have been cancelled between the alarm and this step.
+    # Raise that cancellation, as `trio.sleep_until` would.
     await trio.lowlevel.checkpoint_if_cancelled()
 
 

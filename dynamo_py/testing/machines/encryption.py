@@ -39,12 +39,14 @@ def directory() -> Path:
     path = Path(tempfile.mkdtemp(prefix="dynamo-py-"))
     atexit.register(shutil.rmtree, path, ignore_errors=True)
     # OpenSSL checks validity against the real time, not the simulated time.
+    # The new directory's modification time is the real time.
     now = datetime.fromtimestamp(path.stat().st_mtime, UTC)
     authority = Authority.create("simulation", now, key=Ed25519PrivateKey.generate())
     names = [f"n{k}" for k in range(1, NODES_MAX + 1)]
+    # The certificate lists every host name of a run: nodes, their seed names, and copies.
     in_seeds = [f"{name}.name" for name in names]
     copies = [f"{name}-copy-{boot}" for name in names for boot in range(1, COPIES_MAX + 1)]
-    # The simulated time may be years ahead.
+    # Make the certificates last as long as the CA, because the simulated time may be years ahead.
     nodes = authority.sign_node(
         "nodes", [*names, *in_seeds, *copies, NODE_NAME], days=AUTHORITY_DAYS
     )

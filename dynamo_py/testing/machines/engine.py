@@ -60,6 +60,7 @@ class SimulatedEngine:
             raise self._translated(error) from error
         if self._file.is_damaged:
             raise DamagedStore(f"{path} is damaged")
+        # An empty batch fails on a full disk, and syncs the changes of an earlier process.
         self._write((), is_synced=True)
         # The file may be new, and then its name is not synced yet.
         sync_directory(path.parent, files=files)
@@ -116,6 +117,7 @@ class SimulatedEngine:
         limit: int,
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
+        """Return a page of rows, in which corrupt rows appear only as damaged keys."""
         page = self._rows.scan(space, partition, start, limit, within)
         damaged = tuple(key for key, value in page.rows if type(value) is Corrupt)
         if not damaged:

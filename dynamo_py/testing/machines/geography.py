@@ -24,6 +24,7 @@ class Geography:
         known = self._regions.setdefault(machine, region)
         if known != region:
             raise ValueError(f"{machine!r} is in region {known}: use another name in {region}")
+        # Renew each active cut, so that it also blocks the links of this machine.
         for blocks, isolated in self._cuts.items():
             blocks.callback(self._block(isolated))
 

@@ -227,11 +227,12 @@ class Host:
         self.copies.append(DiskCopy(trio.current_time(), self.disk.snapshot(), self._node_id))
 
     def copy_outdated_since(self, moment_s: float) -> DiskCopy | None:
-        """Return the latest snapshot that was already outdated at ``moment_s``, or None.
+        """Return the latest snapshot after which the disk had changed by ``moment_s``, or None.
 
-        Snapshots of a former node are skipped, because a machine that rejoins gets a new node ID.
-        The result is None if the process started after ``moment_s``, for the reason given in
-        `lose_a_batch`.
+        Restoring it loses a write that is old enough for other nodes to have heard of it. The
+        result is None if the process started after ``moment_s``, because they have not heard of the
+        last writes of an earlier process. Snapshots of a former node are skipped, because a machine
+        that rejoins gets a new node ID.
         """
         node = self._node_id
         if node is None or self.booted_s > moment_s:
@@ -280,6 +281,7 @@ class Host:
         return self.disk.rows(self.database)
 
     def _on_disk_change(self) -> None:
+        """Record the disk's progress, mark all snapshots as outdated, and notify the monitors."""
         sequence = self.rows.synced_sequence
         while self.progress and self.progress[-1].sequence > sequence:
             self.progress.pop()  # The store was wiped or rolled back, and continues from here.
@@ -308,12 +310,14 @@ class Host:
         """
         if self.booted_s > before_s:
             return None
-        known = max((number for at_s, number in self.progress if at_s <= before_s), default=0)
+        last_old_enough = max(
+            (number for at_s, number in self.progress if at_s <= before_s), default=0
+        )
         last = self.rows.synced_sequence
-        needed = [n for n in self.rows.needed() if n <= known and n < last]
-        if not needed:
+        candidates = [n for n in self.rows.needed() if n <= last_old_enough and n < last]
+        if not candidates:
             return None
-        number = generator.choice(needed)
+        number = generator.choice(candidates)
         self.disk.damaged(self.database, "lose batch", number).lose(number)
         return number
 
@@ -338,10 +342,15 @@ class Host:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._boot, nursery)
             if not self._process.cancel_called:
+                # The process exited without a crash, so wait as a service manager would.
                 await trio.sleep(RESTART_DELAY_S)
 
     async def _boot(self, nursery: trio.Nursery) -> None:
-        """Run one process from start to exit."""
+        """Run one process from start to exit.
+
+        `crash` cancels the scope ``_process``, and `restart_gracefully` cancels ``_serving``. A
+        node that has left the cluster or was removed retires the host.
+        """
         if self._process.cancel_called:
             return  # The process crashed before its first step.
         self.boots += 1
@@ -358,7 +367,8 @@ class Host:
                 self._open_storage(environment, files) as storage,
                 ExitStack() as end,
             ):
-                # Closing the storage may set it aside, which the monitors see.
+                # Clear `node` before the storage closes. Closing may set a damaged store aside, and
+                # that disk change calls the monitors, which must see the node as down.
                 end.callback(setattr, self, "node", None)
                 starting = node_type(self.config, environment, storage)
                 starting.unexpected_errors.are_fatal = True  # A bug must fail the run.
@@ -367,7 +377,8 @@ class Host:
                     await trio.lowlevel.checkpoint_if_cancelled()
                     self.node, self.exit_error = node, None
                     if node.view.remote:
-                        # During a cut, being readmitted can take seconds without any reports.
+                        # With regions, starting can take seconds during a cut. The node reports no
+                        # progress meanwhile, so its start counts only from now.
                         self.booted_s = trio.current_time()
                     with trio.CancelScope() as self._serving:
                         await node.wait_finished()

@@ -26,6 +26,8 @@ Invariants:
 - At most `WINDOW_BYTES` are in flight or unread in each direction.
 - A machine has at most one live process.
 - All randomness comes from one generator.
+
+In this module, a *route* is closed while a fault blocks it or its target has no power.
 """
 
 from __future__ import annotations
@@ -464,6 +466,7 @@ class Pipe:
     def put(self, what: bytes | Control, leaves_in_s: float = 0.0) -> None:
         """Send ``what`` in ``leaves_in_s`` seconds, after everything that was put before."""
         if self.is_stopped or not self._is_passable:
+            # The segment gets its arrival time only when the pipe resumes.
             self.in_flight.append(Segment(inf, what))
             self._stop()
             return
@@ -489,6 +492,7 @@ class Pipe:
         self._events.add(segment.due, self._arrive, segment)
 
     def _arrived(self, segment: Segment) -> None:
+        """Deliver a segment whose time has come, or stop the pipe if it can no longer pass."""
         in_flight = self.in_flight
         if not in_flight or in_flight[0] is not segment:
             return  # The segment was dropped, or replaced by a retransmission.
@@ -499,8 +503,10 @@ class Pipe:
         self._deliver(segment.what)
 
     def _stop(self) -> None:
+        """Stop delivering because segments cannot pass, and schedule the first retransmission."""
         if not self.is_stopped:
             self.is_stopped = True
+            # Number the stops, so that `_retransmit` can ignore the timer of an earlier stop.
             self._stops += 1
             self._stopped_s = trio.current_time()
             self._pause_s = RETRANSMISSION_FIRST_S
@@ -513,6 +519,7 @@ class Pipe:
         self._events.add(due, self._retransmit, self._stops)
 
     def _retransmit(self, stop: int) -> None:
+        """Give up, resume, or wait twice as long. ``stop`` numbers the stop that set this timer."""
         if not self.is_stopped or stop != self._stops:
             return  # The stop for which this call was scheduled has ended.
         if trio.current_time() >= self._stopped_s + UNACKED_S:
@@ -531,8 +538,9 @@ class Pipe:
         due = self.route.arrival()
         again, self.in_flight = self.in_flight, deque()
         for segment in again:
-            # A segment that was put while the route was closed has no due time yet. One that was
-            # put before may be due even later, if the route is slow.
+            # A segment that was put while the route was closed has no arrival time yet (`inf`). On
+            # a slow route, an earlier segment's original time may lie after ``due``. It keeps that
+            # time, and the segments behind it must not overtake it.
             due = due if segment.due == inf else max(due, segment.due)
             self._send(Segment(due, segment.what))
         self._last_due = due
@@ -594,6 +602,7 @@ class SimulatedConnection:
             self._put(bytes(data))
 
     async def _send_in_pieces(self, rest: memoryview) -> None:
+        """Send ``rest`` as the window allows. After a crash, it vanishes without an error."""
         while rest:
             if not self._boot.is_alive:
                 await trio.lowlevel.checkpoint()
@@ -630,6 +639,7 @@ class SimulatedConnection:
 
         def read() -> bool:
             """Pass on the input, if there is any. Return False at the end of the stream."""
+            # A crashed process sees neither input nor the end of the stream.
             if not self._boot.is_alive or not self._is_readable:
                 return True
             data = self._receive(max_bytes)
@@ -660,6 +670,11 @@ class SimulatedConnection:
         return bool(self._inbox) or self._has_ended or not self._is_open
 
     def _receive(self, max_bytes: int) -> bytes:
+        """Take up to ``max_bytes`` from the inbox, and free that much of the sender's window.
+
+        Returns no bytes at the end of the stream. Raises `NodeUnavailable` if this end is closed,
+        or if the connection was lost and the inbox is empty.
+        """
         if self._is_closed or not (self._inbox or self._has_ended):
             raise self._loss()
         data = bytes(self._inbox[:max_bytes])
@@ -741,12 +756,17 @@ class SimulatedConnection:
             self._send_reset()
 
     def _probe(self) -> None:
-        """Send a window probe if the window is full and the peer has gone silent."""
+        """Send an empty segment if the window is full and the other end's machine has lost power.
+
+        A sender with a full window has nothing in flight, so it would otherwise never notice the
+        loss.
+        """
         is_full = self._is_open and self._unread_bytes == WINDOW_BYTES
         if is_full and not (self._peer._is_open or self.pipe.in_flight):
             self.pipe.put(b"")
 
     def _shut(self) -> None:
+        """Mark this end as no longer open, and wake the tasks that wait to receive or to send."""
         self._is_open = False
         if self._is_closed:
             self._inbox.clear()
@@ -765,6 +785,7 @@ class SimulatedConnection:
         self._peer._handle_segment(what)
 
     def _handle_segment(self, what: bytes | Control) -> None:
+        """Handle a segment from the other end. Data for an end that is not open causes a reset."""
         if isinstance(what, bytes):
             self._trace.note("segment", self.remote, self._local, crc32(what), len(what))
             if self._is_open:
@@ -934,6 +955,7 @@ class _Attempt:
             await self._settled.wait()
         finally:
             self._settled.set()  # After a cancellation, this makes later replies have no effect.
+        # The call of a crashed process never returns.
         if not self._boot.is_alive or self._result is None:
             await trio.sleep_forever()
         if isinstance(self._result, NodeUnavailable):
@@ -960,6 +982,10 @@ class _Attempt:
         self._network.events.add(route.arrival(), arrive, None)
 
     def _reach_target(self) -> None:
+        """Answer a SYN that has reached the server: refuse it, or establish the connection.
+
+        If the backlog is full, the SYN gets no answer, and the client retries.
+        """
         boot = self._target.boot
         listening = None if boot is None else boot.listenings.get(self._target_address)
         if boot is None or listening is None:
@@ -970,6 +996,7 @@ class _Attempt:
             self._send(self._route_back, partial(self._establish, boot, listening))
 
     def _establish(self, boot: Boot, listening: SimulatedListening) -> None:
+        """Create both ends of the connection, once the server's reply has arrived."""
         network, local, target = self._network, self._local, self._target_address
         ours = SimulatedConnection(network, self._boot, local=local, remote=self._address)
         theirs = SimulatedConnection(network, boot, local=target, remote=local)

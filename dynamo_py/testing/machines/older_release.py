@@ -77,6 +77,8 @@ class EngineWithoutBallots(EngineWithoutChangeLog):
 
 
 def _is_hidden(space: Space, partition: int, key: bytes) -> bool:
+    """Return whether a row is a Paxos promise or proposal."""
+    # `ENTRIES` is not a partition of the ring. It holds the entries of secondary indexes.
     is_of_ring = space is Space.META and partition != ENTRIES
     return is_of_ring and (key == _PROMISE or key.startswith(_PROPOSAL))
 
@@ -144,6 +146,7 @@ class _OlderConnection(_Older):
         self._has_sent = self._has_received = False
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        # The first data in each direction is the handshake message.
         if not self._has_sent:
             self._has_sent = True
             data = _at_level(bytes(data), self._level)
@@ -205,10 +208,13 @@ def check_known(frame: Frame, level: int) -> None:
     name, release = type(message).__name__, release_of(level)
     since = DECLARED[type(message)].since
     assert since <= level, f"release {release} was sent {name}, which it does not know"
-    # The sender may run an even earlier release.
-    known = []
+    # Encode the message as each release up to ``level`` would, because the sender may run an even
+    # earlier release. The frame must equal one of these encodings.
+    valid_bodies = []
     for each in range(since, level + 1):
         with suppress(ProtocolError):  # That release cannot encode it, e.g. for a strong key.
-            known.append(encode_body(message, level=each)[1])
+            valid_bodies.append(encode_body(message, level=each)[1])
     sent = frame.body.joined() if isinstance(frame.body, Segments) else frame.body
-    assert sent in known, f"release {release} was sent fields of {name} that it does not know"
+    assert sent in valid_bodies, (
+        f"release {release} was sent fields of {name} that it does not know"
+    )

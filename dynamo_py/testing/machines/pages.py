@@ -1,4 +1,9 @@
-"""A simulated engine that reacts to damaged pages and keys like `LoggedEngine`, and has a scrub."""
+"""A simulated engine that reacts to damaged pages and keys like `LoggedEngine`, and has a scrub.
+
+The `RowFile` records three kinds of damage: ``zeroed`` rows are in malformed pages, ``misplaced``
+rows have damaged keys, and ``outdated`` parts have lost writes. A *part* is one partition of one
+space.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +47,10 @@ class PagedEngine(SimulatedEngine):
     def scan(
         self, space: Space, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
     ) -> RowPage:
+        """Return a page of rows, and report the misplaced rows in its range as damaged keys.
+
+        Raises `DamagedStore` if the scan meets a malformed page.
+        """
         page = super().scan(space, partition, start, limit, within)
         if any((space, partition, key) in self._file.zeroed for key in page.damaged_keys):
             raise self._malformed()
@@ -88,7 +97,10 @@ class SimulatedScrub:
     def states(self) -> dict[StorePart, PartState]:
         rows = Counter[tuple[int, int]](address[:2] for address in self._file.synced)
         parts = sorted({WHOLE, *rows, *self._verdicts()})
-        return {StorePart(*part): PartState(rows[part], 0, Integrity.INTACT) for part in parts}
+        return {
+            StorePart(*part): PartState(rows[part], scrubbed_ms=0, verdict=Integrity.INTACT)
+            for part in parts
+        }
 
     def step(self, parts: Iterable[StorePart], rows: int) -> list[Integrity]:
         verdicts = self._verdicts()

@@ -75,6 +75,7 @@ class ProcessLoop:
             trio.lowlevel.spawn_system_task(self._run, name="<event loop>", context=self._context)
 
     async def _run(self) -> None:
+        """Run one iteration of the phases whenever there is work, until the loop is stopped."""
         phases = self.phases
         while True:
             await self._has_work.wait()
@@ -83,6 +84,7 @@ class ProcessLoop:
                 await trio.sleep(backlog_s)
             if self._is_stopped:
                 return
+            # Hand over new input only after the read phase has finished its previous readers.
             if not phases.readable:
                 reported, self._with_input = self._with_input, {}
                 phases.readable.update((each, None) for each in reported if not each.has_ended)

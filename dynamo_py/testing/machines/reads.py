@@ -26,18 +26,19 @@ class SimulatedReads:
         self._context = copy_context()
 
     def blocks_read(self) -> int:
-        """See `DiskReads.blocks_read`."""
+        """Return a count that grows with each call while there are delays, as after disk reads."""
         self._blocks += len(self._delays_s)
         return self._blocks
 
     def start(self, read: Callable[[], None], on_end: Callable[[], None], /) -> bool:
-        """See `DiskReads.start`."""
+        """Call ``read`` and then ``on_end`` in a new task, each after a random delay."""
         scope = trio.CancelScope()
         self._running[scope] = None
 
         async def run() -> None:
             with scope:
                 for step in (read, on_end):
+                    # Each of the two delays is half of the read's duration on average.
                     await trio.sleep(self._random.expovariate(2) * sum(self._delays_s))
                     if not scope.cancel_called:
                         step()

@@ -104,9 +104,11 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
     clock = MockClock(autojump_threshold=0)
     scheduler = Scheduler(clock, Streams(seed).named("scheduling"))
     with (
+        # Trio would otherwise reverse batches with its own, unseeded generator.
         _replaced(_run, "_r", _NeverReverses(0)),
         # Hypothesis sets this for the whole process, and trio would then reorder our batches.
         _replaced(_run, "_ALLOW_DETERMINISTIC_SCHEDULING", False),
+        # These three replacements only make the run faster.
         _replaced(trio, "current_time", partial(getattr, clock, "_virtual_base")),
         _replaced(trio, "sleep", alarms.sleep),
         _replaced(trio, "sleep_until", alarms.sleep_until),
@@ -170,6 +172,8 @@ class Scheduler:
             return
         withheld: dict[Task, _Interception | None] = {}
         self._withheld[host] = withheld
+        # Hold back the host's tasks in three places: when they become ready later, in the queue (by
+        # queueing all tasks again), and in the batch that is running now.
         vars(self._queue)["append"] = self._append_unless_withheld
         for task in self._queue.take_all():
             self._queue.append(task)
@@ -185,6 +189,8 @@ class Scheduler:
             # Restore deque's own `append`, so that there is no overhead while no host is paused.
             vars(self._queue).pop("append", None)
         for task, interception in withheld.items():
+            # An intercepted task whose turn has not come yet is still in the running batch, and
+            # must not be queued a second time.
             if interception is None or interception.undo():
                 self._queue.append(task)
 
@@ -217,6 +223,7 @@ class Scheduler:
         raise AssertionError("only when stuck is the scope of main cancelled")
 
     def _install(self) -> None:
+        """Replace the deadlines, run queue, clock jumps and I/O polling of the current trio run."""
         runner = _run.GLOBAL_RUN_CONTEXT.runner
         assert not runner.deadlines._heap, "a deadline was set before main began"
         runner.deadlines = _OrderedDeadlines()
@@ -301,9 +308,11 @@ class _SeldomPolled:
 
     def get_events(self, timeout: float) -> Any:
         """Poll the kernel if a poll is due, and otherwise return no events."""
+        # A call from ``run_sync_soon`` is waiting, and must run before time advances.
         if _run.GLOBAL_RUN_CONTEXT.runner.entry_queue.queue:
             return self._manager.get_events(0)
         self._turns += 1
+        # This advances the clock if no task is ready, and returns False if the run is stuck.
         can_continue = self._prepare()
         is_poll_due = self._turns % TURNS_PER_POLL == 0
         if can_continue and not is_poll_due:
@@ -332,6 +341,7 @@ class _RunQueue(deque[Task]):
         batch = list(_IN_QUEUE(self))
         if len(batch) > 1:
             draw = self._draw
+            # Sort by age first, so that the shuffle does not depend on the order of the queue.
             batch.sort(key=_SPAWNED)
             # Avoid `shuffle`, whose use of random numbers may differ between Python versions.
             batch.sort(key=lambda _: draw())
@@ -396,6 +406,7 @@ class _NeverReverses(random.Random):
     never reverse a batch."""
 
     def random(self) -> float:
+        # Trio reverses a batch if the number is below 0.5.
         return 0.75
 
 
@@ -422,6 +433,7 @@ _IN_QUEUE = deque.__iter__
 def host_of(task: Task) -> str | None:
     """Return the name of the host that a task belongs to, if any."""
     belonging = task.context.get(_BELONGING)
+    # The task that entered `Scheduler.belonging_to` does not itself belong to that host.
     while belonging is not None and belonging.opener == task._counter:
         belonging = belonging.outer
     return None if belonging is None else belonging.host

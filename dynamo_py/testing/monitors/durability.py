@@ -14,6 +14,9 @@ for every acknowledged value that no client has started to replace
 
 The rules apply within the put's region, and within every active region after ``w="everywhere"``. If
 N changes, the promised number is the smallest majority since the put started.
+
+A *voter* is an in-sync primary, whose reply counts towards read quorums. The monitor refers to a
+key by its *number*, which is its index in the list of all watched keys.
 """
 
 from __future__ import annotations
@@ -141,6 +144,10 @@ class DurabilityMonitor:
         return self._held.get((host, self._numbers[workload.name, key]), NOTHING)
 
     def _on_disk_change(self, host: Host) -> None:
+        """Reread a host's disk, and check the keys in its region.
+
+        In a large cluster, only the keys that concern this host are checked.
+        """
         self._read_disk(host)
         numbers = range(len(self._keys))
         if len(self._sim.hosts) <= SMALL_NODES_MAX:
@@ -163,6 +170,7 @@ class DurabilityMonitor:
             host_and_key = host.name, number
             record, hint = rows.get(key.record), rows.get(key.hint)
             old_record, old_hint = self._rows.get(host_and_key, (None, None))
+            # Comparing identities is enough, because a write replaces the row's object.
             if record is old_record and hint is old_hint:
                 continue
             held = _decoded(record, hint)
@@ -179,8 +187,9 @@ class DurabilityMonitor:
                 self._check_region(numbers, region, members.get(region, []))
 
     def _check_region(self, numbers: Sequence[int], region: str, members: list[Node]) -> None:
+        """Check the three rules of the module's docstring for some keys in one region."""
         hosts = [host for host in self._sim.hosts if host.region == region]
-        lost = sum(host.has_lost for host in hosts)
+        lost_disks = sum(host.has_lost for host in hosts)
         names = [host.name for host in hosts if not host.is_retired]
         for number in numbers:
             key = self._keys[number]
@@ -188,18 +197,20 @@ class DurabilityMonitor:
             if not expected:
                 continue
             disks = {name: self._held.get((name, number)) or NOTHING for name in names}
-            readable = []
+            promised_to_reads = []
             for write in expected:
                 put = key.workload.writes[write]
                 if put.is_promised_in(region):
-                    readable.append(write)
+                    promised_to_reads.append(write)
                 elif put.region != region:
-                    continue
-                required = self.quorums.least(region, put.began_s) - lost
+                    continue  # Only the put's own region has promised to store it.
+                required = self.quorums.least(region, put.began_s) - lost_disks
                 self._report(key, check_on_enough_disks([write], disks, required=required))
             # Finding the voters is expensive, and usually every primary has every value.
-            if readable and self._is_missing_on_a_primary(number, readable, members):
-                self._check_quorums(number, key, readable, members)
+            if promised_to_reads and self._is_missing_on_a_primary(
+                number, promised_to_reads, members
+            ):
+                self._check_quorums(number, key, promised_to_reads, members)
 
     def _is_missing_on_a_primary(
         self, number: int, expected: Sequence[str], members: Iterable[Node]
@@ -227,8 +238,10 @@ class DurabilityMonitor:
     def _check_quorums(
         self, number: int, key: _Key, expected: Iterable[str], members: Iterable[Node]
     ) -> None:
+        """Report the ``expected`` writes that a quorum could miss, or that a voter has lost."""
         for (_, quorum), voters in self._voters(number, key, members).items():
             self._report(key, check_every_quorum_finds(expected, voters, answers=quorum))
+            # All writes that each voter with a damaged disk has ever held.
             had = {
                 host.name: self._had.get((host.name, number), NOTHING)
                 for host in self._sim.hosts
@@ -241,8 +254,8 @@ class DurabilityMonitor:
     ) -> dict[tuple[int, int], dict[str, Held]]:
         """Return the key's in-sync primaries among ``members``, with the writes that each holds.
 
-        There is one group for each placement of the partition that these nodes believe to be
-        current, under the placement's digest and the size of its majority.
+        During a membership change, nodes may disagree on the partition's primaries. So the result
+        has one group for each opinion, keyed by (digest of the placement, size of a majority).
         """
         by_placement: dict[tuple[int, int], dict[str, Held]] = {}
         for node in members:

@@ -66,6 +66,11 @@ class OwnershipMonitor:
             self._add(host.config.name, decode_row(row))
 
     def _add(self, host: str, table: Table) -> None:
+        """Record the new entries of a table that ``host`` has stored.
+
+        A new entry is a violation unless ``host`` is its author, which is the token's owner in the
+        previous version. If that version is unknown, the author cannot be checked.
+        """
         names = {member.node: member.name for member in table.members}
         rings = {FIRST: table.entries, **table.rings}
         entries = [(region, entry) for region, ring in rings.items() for entry in ring]

@@ -32,6 +32,7 @@ class QuorumHistory:
             views = [node.view for node in nodes]
             before = self._current.get(region, set())
             self._current[region] = {majority(replicas_in(view)) for view in views}
+            # The previous sizes count as used until now, because they may have only just changed.
             self._used_s[region] |= dict.fromkeys(before | self._current[region], now_s)
             self._states |= {(e.name, e.state) for view in views for e in view.regions.entries}
             self._states |= {(region, view.regions[view.region].state) for view in views}

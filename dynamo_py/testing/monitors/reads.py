@@ -106,14 +106,17 @@ class ReadMonitor:
         return partial(self._on_answer, workload, self._idle_nodes(workload, key))
 
     def _idle_nodes(self, workload: HistoryWorkload, key: str) -> dict[str, _Idle]:
+        """Return a snapshot of each node without pending writes or a running copy, by name."""
         partition = self._disks.partition_of(workload, key)
         copied = {copy.config.name for copy in self._sim.copies if copy.is_running}
         idle = {}
         for node in self._sim.nodes.values():
-            done = node.committer.statistics()
-            if not done.pending_changes and node.config.name not in copied:
+            statistics = node.committer.statistics()
+            if not statistics.pending_changes and node.config.name not in copied:
                 is_in_sync = node.in_sync_replicas.is_voting(partition)
-                idle[node.config.name] = _Idle(node, done.commits, done.failures, is_in_sync)
+                idle[node.config.name] = _Idle(
+                    node, statistics.commits, statistics.failures, is_in_sync
+                )
         return idle
 
     def _on_answer(
@@ -123,12 +126,17 @@ class ReadMonitor:
         read: RecordedRead,
         names: Sequence[str],
     ) -> None:
-        now = self._idle_nodes(workload, read.key)
+        """Check a finished read, which the nodes in ``names`` have answered.
+
+        ``before`` holds the nodes that were idle when the read started. A node's disk is compared
+        with the read only if the node is still idle, and has not changed since.
+        """
+        after = self._idle_nodes(workload, read.key)
         replied = {}
         for name in names:
             held = self._disks.on_disk(name, workload, read.key)
-            if held is not None and name in now and now[name] == before.get(name):
-                replied[name] = Replied(held, now[name].is_in_sync)
+            if held is not None and name in after and after[name] == before.get(name):
+                replied[name] = Replied(held, after[name].is_in_sync)
         lines = check_read_shows_what_is_held(read, workload.expected.of(read.key), replied)
         quorum = self._disks.quorums.least(read.region, read.began_s)
         lines += check_degraded_is_reported(read, names, replied, answers=quorum)

@@ -47,6 +47,7 @@ class ReplyMonitor:
         return [f"{receiver} started {batches} batches while a message from {sender} was unread"]
 
     def _count_batch(self, host: Host) -> None:
+        """Count a batch that ``host`` has started against each unread message from another node."""
         boot = self._sim.network.machine(host.machine).boot
         assert boot is not None
         node_machines = {each.machine for each in self._sim.hosts}
@@ -54,6 +55,8 @@ class ReplyMonitor:
             sender = connection.pipe.route.target.name
             if connection.awaits_read_phase and sender in node_machines:
                 reads, batches = self._overtaken.get(connection, (0, 0))
+                # If the node has not read from the connection since the last counted batch, the
+                # same message is still waiting.
                 is_same_input = reads == connection.reads
                 batches = batches + 1 if is_same_input else 1
                 self._overtaken[connection] = connection.reads, batches

@@ -42,6 +42,7 @@ class ReserveMonitor:
         if change.space is Space.HINTS:
             return True
         values = _values_in(change.value)
+        # A transaction may rewrite the values that the row had ``before``, so that it can finish.
         if before is not None and self._has_transactions and is_strong(change.key):
             values -= _values_in(before)
         return bool(values)

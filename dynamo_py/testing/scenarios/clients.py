@@ -60,6 +60,7 @@ async def _burst(
 ) -> None:
     """Make all clients write ``key`` concurrently while its replicas fail, then wait for the
     cluster to recover."""
+    # Write once without faults, and then leave the key idle for a random time.
     await write(clients[0])
     await trio.sleep(testbed.random.uniform(0, QUIET_S_MAX))
     replicas = await testbed.replicas_of(bucket, key)
@@ -145,14 +146,15 @@ class _IdleUser:
         await self._counters.read(self._client, self._counter)
 
     async def _write_register(self) -> None:
+        """Overwrite the register, or put with the old context or none. Then perhaps delete it."""
         client = self._client_with_random_timeout()
         if client.random.random() < 0.25:
             await self._registers.overwrite(client, self._register)
         else:
             context = client.random.choice((None, self._seen))
             await self._registers.put(client, self._register, context=context)
-        # After a delete, a rejected put that expected no value would succeed if it were executed
-        # again.
+        # The delete exposes late duplicates: if the paused node executes a rejected put again, and
+        # that put expected no value, it would now succeed.
         await self._maybe_delete()
 
     async def _maybe_delete(self) -> None:

@@ -57,6 +57,7 @@ async def recovery(testbed: Testbed) -> None:
         before = await _throughput([counters, registers])
         await _fail(testbed, (await testbed.replicas_of(counters.name, hot))[0])
         await trio.sleep(GRACE_S)
+        # The workloads whose throughput has not recovered yet.
         slow = list(before)
         for _ in range(WINDOWS_MAX):
             after = await _throughput(slow)

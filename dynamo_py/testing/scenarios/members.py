@@ -53,6 +53,7 @@ async def grow(testbed: Testbed) -> None:
         if is_split:
             _split_in_two(testbed, clients)
         nursery.start_soon(concurrently, clients, use)
+        # Add the nodes only after each side of a split considers the other side down.
         await trio.sleep(DETECTION_S if is_split else testbed.random.uniform(0, 1))
         while len(testbed.hosts) < GROWN:
             testbed.note(f"grow: n{testbed.sim.add()} joins")
@@ -122,6 +123,7 @@ async def _take_each(testbed: Testbed, locks: Sequence[Locks]) -> None:
 
 
 async def _install(testbed: Testbed, level: int, text: str) -> None:
+    """Restart all nodes as the release with protocol ``level``, and note ``text``."""
     testbed.note(text)
     for host in testbed.hosts:
         host.level = level
@@ -143,6 +145,7 @@ async def replace_all_nodes(testbed: Testbed) -> None:
     await sim.store.admin.commit()
     await testbed.wait_for("the old nodes to leave", lambda: all(host.is_retired for host in old))
     for host in new:
+        # The old seeds have left, so give each node a configuration with which it can restart.
         seeds = tuple(seed_of(other.config) for other in new if other is not host)
         host.config = msgspec.structs.replace(host.config, seeds=seeds, stage=False)
     await testbed.converge()

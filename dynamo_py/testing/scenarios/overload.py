@@ -135,6 +135,7 @@ async def _request(registers: Registers, client: Client) -> None:
 
 
 async def _successes_per_s(registers: Registers, window_s: float) -> _Goodput:
+    """Wait for ``window_s``, and return the rates of successful requests and gets in that time."""
     requests, gets = registers.statistics.acknowledged, len(registers.history.reads)
     await trio.sleep(window_s)
     return _Goodput(

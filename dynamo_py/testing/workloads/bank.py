@@ -45,12 +45,14 @@ class BankTransfers(Workload):
         await in_parallel(partial(self._call, client), client.random.randint(1, CALLS_MAX))
 
     async def _call(self, client: Client) -> None:
+        """Make one random call after a short delay, and count its outcome."""
         weights = {self._transfer: 12, self._audit: 4, self._rewrite: 2, self._audit_cut: 1}
         (action,) = client.random.choices(list(weights), list(weights.values()))
         await trio.sleep(client.random.uniform(0, CALL_S))
         await self.settle(action(client), ignore)
 
     async def _transfer(self, client: Client) -> None:
+        """Move money between two accounts in a transaction. An empty account is deleted."""
         bucket = client.store.bucket(self.name, codec="json")
         source, target = client.random.sample(ACCOUNTS, 2)
         empties_source = client.random.random() < EMPTIED_SHARE
@@ -83,7 +85,11 @@ class BankTransfers(Workload):
         self._check_total(f"a transaction of {client.name} at {client.now():.3f} s", balances)
 
     async def _audit_cut(self, client: Client) -> None:
-        """Read all accounts from a consistent cut, as a backup does, and check their total."""
+        """Read all accounts from a consistent cut, as a backup does, and check their total.
+
+        A *cut* is a snapshot that includes each transaction completely or not at all. If the nodes
+        lose it during the read, ``pages.is_cut`` becomes false, and the total is not checked.
+        """
         requests = client.store.low_level.requests
         prefixes = [self.name.encode() + SEPARATOR]
         balances: list[int] = []
@@ -95,10 +101,10 @@ class BankTransfers(Workload):
 
             async def read(part: WalkedRange, start: bytes) -> Advance | None:
                 if not pages.is_cut:
-                    return None
+                    return None  # Skip the rest of this range.
                 page = await pages.read(part.partition, part.prefix, start, part.further)
                 for record in page.records:
-                    balances.extend(map(int, values_at(decode_record(record), 0)))
+                    balances.extend(map(int, values_at(decode_record(record), now_ms=0)))
                 return advance_of(page)
 
             with trio.move_on_after(client.timeout_s):

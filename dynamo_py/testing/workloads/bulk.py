@@ -44,6 +44,7 @@ class BackedUp(Listed):
         super().__init__(name, keys_count=keys_count)
 
     async def _read(self, client: Client, key: str) -> None:
+        """Get ``key``, or sometimes read the bucket's keys in its partition as a backup does."""
         if client.random.random() > BACKUPS_SHARE:
             await super()._read(client, key)
             return
@@ -58,14 +59,19 @@ class BackedUp(Listed):
                 page = await pages.read(partitions[key], bucket_prefix(self.name), start)
                 for routing, record in zip(page.keys, page.records, strict=True):
                     name = split_routing_key(routing)[1].decode()
-                    reply = wire.Fetched(record, page.now_ms, [], page.degraded, 0)
+                    # Decode the record as if a get had returned it.
+                    reply = wire.Fetched(
+                        record, page.now_ms, replied=[], degraded=page.degraded, primaries=0
+                    )
                     found[name] = fetched(name, reply, bytes)
                 start = page.next_start
         except DynamoError:
             self.statistics.count(Outcome.NOT_APPLIED)
             return
         if self.is_strong and client.has_other_regions:
-            began_s = 0.0  # A backup reads its own region's copies, which may lag behind the home.
+            # A backup reads its own region's copies, which may lag behind the home region. So it
+            # may return a value from any earlier time.
+            began_s = 0.0
         absent = {k for k in self.keys if partitions[k] == partitions[key]} - found.keys()
         self._record_page(client, found, absent, began_s, degraded=pages.is_degraded)
 
@@ -111,6 +117,7 @@ class NewKeys(Workload):
             self.statistics.count(each.outcome)
 
     async def _restore(self, client: Client, new: dict[str, _NewKey]) -> None:
+        """Restore the ``new`` keys. A key that fails keeps its unknown outcome."""
         saved = [_saved(client, self.name, key, each.values) for key, each in new.items()]
         outcomes = await restore_keys(client.store.low_level.requests, saved, wait_s=TIMEOUT_S)
         for sent, each in zip(saved, new.values(), strict=True):
@@ -118,6 +125,7 @@ class NewKeys(Workload):
                 each.outcome = Outcome.ACKNOWLEDGED
 
     async def _overwrite(self, client: Client, new: dict[str, _NewKey]) -> None:
+        """Write the ``new`` keys in one call, and record the outcome of each."""
         values = {key: each.values[0] for key, each in new.items()}
         errors = {}
         try:
@@ -136,6 +144,8 @@ class NewKeys(Workload):
         """Return violations for values that were lost, duplicated, or stored although rejected."""
         found = []
         for key, each in self._keys.items():
+            # A key with values must have exactly those that were sent. A key without values is
+            # wrong only if its write was acknowledged, and the run may lose nothing.
             if each.final:
                 is_right = each.outcome is not Outcome.NOT_APPLIED and each.final == each.values
             else:
@@ -180,7 +190,7 @@ class ReplacedKeys(Workload):
         names = [f"{prefix}{number}" for number in range(KEYS_MAX)]
         keys = {name: self._keys.setdefault(name, _Replaced()) for name in names}
         for each in keys.values():
-            each.wanted = []
+            each.wanted = []  # If the call fails, no particular value can be expected.
         call = client.random.choice((self._overwrite, self._overwrite, self._restore, self._drop))
         await self.settle(call(client, prefix, keys), ignore)
 
@@ -196,6 +206,7 @@ class ReplacedKeys(Workload):
                 each.readable.add(values[key])
 
     async def _restore(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
+        """Replace the keys' values as a restore does, and expect the values that it has stored."""
         requests = client.store.low_level.requests
         since = await hybrid_time(requests)
         siblings = range(1 if self.name.startswith(STRONG) else SIBLINGS_MAX)
@@ -207,6 +218,7 @@ class ReplacedKeys(Workload):
                 each.wanted = values[key]
 
     async def _drop(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
+        """Delete all keys with ``prefix``. Values that every read must see may never return."""
         begin = bucket_prefix(self.name) + prefix.encode()
         await delete_keys(client.store.low_level.requests, begin, timeout_s=TIMEOUT_S)
         for each in keys.values():
@@ -232,8 +244,13 @@ class ReplacedKeys(Workload):
 
 
 def _saved(client: Client, bucket: str, key: str, values: list[bytes]) -> SavedKey:
-    saved = [SavedValue(value, 0, {}) for value in values]
-    return SavedKey(routing_key(bucket, key), 0, client.store.low_level.requests.write_id(), saved)
+    saved = [SavedValue(value, expires_ms=0, fields={}) for value in values]
+    return SavedKey(
+        routing_key(bucket, key),
+        timestamp=0,
+        write_id=client.store.low_level.requests.write_id(),
+        values=saved,
+    )
 
 
 async def _final_values(read: FinalReader, bucket: str, key: str) -> list[bytes]:

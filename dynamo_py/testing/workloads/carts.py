@@ -67,6 +67,7 @@ class Carts(MergeableWorkload):
             await self.get(client, self._elements.key(customer))
 
     async def _add(self, client: Client, customer: str) -> None:
+        """Add a random item to the customer's cart, under a tag that identifies this addition."""
         key, number = self._elements.use(customer)
         tag = Tag(client.name, number + 1)
         item = client.random.choice(ITEMS)
@@ -81,20 +82,23 @@ class Carts(MergeableWorkload):
         await self.update(client, key, add, on_outcome=on_outcome)
 
     async def _remove(self, client: Client, key: str) -> None:
+        """Remove all additions of a random item that the client sees in the cart."""
         item = client.random.choice(ITEMS)
-        taken: dict[Tag, str] = {}
+        seen_additions: dict[Tag, str] = {}
 
         def remove(value: Any) -> Any:
             cart = cart_in(value)
-            taken.update(
+            seen_additions.update(
                 {each.tag: element_of(*each) for each in cart.additions if each.item == item}
             )
             # `update` may call this function several times. The last call removes the additions
             # that any of the calls has seen.
-            return json.loads(encode_cart(cart.merge(Cart((), TagSet.of(*taken)))))
+            # Merging with a cart that knows these tags but has no additions removes them.
+            removal = Cart((), TagSet.of(*seen_additions))
+            return json.loads(encode_cart(cart.merge(removal)))
 
         def on_outcome(outcome: Outcome) -> None:
-            self._elements.record_removed(key, taken.values(), outcome)
+            self._elements.record_removed(key, seen_additions.values(), outcome)
 
         await self.update(client, key, remove, on_outcome=on_outcome)
 

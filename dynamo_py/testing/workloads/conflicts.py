@@ -42,6 +42,7 @@ class BlindConflicts(Workload):
         await self.settle(self._write(client), ignore)
 
     async def _set_properties(self, client: Client) -> None:
+        """Set the bucket's properties if its resolver must change. A later step retries."""
         is_late = self._last_wins_from_step is not None and self._steps >= self._last_wins_from_step
         resolver = LAST_WRITE_WINS if is_late else ""
         if resolver != self._resolver:
@@ -52,12 +53,13 @@ class BlindConflicts(Workload):
                 self._resolver = resolver
 
     def _write(self, client: Client) -> Awaitable[object]:
+        """Return a random write or delete without a context, for the caller to await."""
         bucket = client.store.bucket(self.name, codec="raw")
         kind = client.random.choice(("value", "counter", "set"))
         ttl_s = client.random.choice(TTLS_S)
         key = f"{kind}-{self._steps // STEPS_PER_KEY}"
         if client.random.random() < DELETES_SHARE:
-            return bucket.delete(key, context=b"", timeout=TIMEOUT_S)
+            return bucket.delete(key, context=b"", timeout=TIMEOUT_S)  # It replaces no value.
         if kind == "counter":
             return bucket.counter(key).add(1, ttl=ttl_s, timeout=TIMEOUT_S)
         if kind == "set":

@@ -64,6 +64,7 @@ class MergedCounters(MergeableWorkload):
             await self.get(client, key)
 
     async def _increment(self, client: Client, key: str) -> None:
+        """Raise the client's cell of a counter to its next number, and record the outcome."""
         cell = f"{key}: {client.name}"
         number = self._attempted[cell] = self._attempted.get(cell, 0) + 1
 
@@ -79,6 +80,7 @@ class MergedCounters(MergeableWorkload):
         await self.update(client, key, increment, on_outcome=on_outcome)
 
     async def _overwrite_own(self, client: Client) -> None:
+        """Write the client's next number to all of its own keys in one call."""
         cells = {key: f"{key}: {client.name}" for key in numbered(f"own-{client.name}", OWN_KEYS)}
         number = max(self._attempted.get(cell, 0) for cell in cells.values()) + 1
         self._own.update(cells)

@@ -56,6 +56,7 @@ class DataTypes(Workload):
         )
 
     async def _change_set(self, client: Client, bucket: Bucket) -> None:
+        """Add a new member to the set, or sometimes remove a member of an earlier addition."""
         key = self._members.key(SET)
         if self._added[key] and client.random.random() < REMOVALS_SHARE:
             removed = client.random.choice(self._added[key])
@@ -73,6 +74,7 @@ class DataTypes(Workload):
         )
 
     async def _change_map(self, client: Client, bucket: Bucket) -> None:
+        """Add to the map's counter and to its set in one operation."""
         key, number = self._members.use(MAP)
         member = f"{client.name}-{number}"
         amount = client.random.randint(1, AMOUNT_MAX)
@@ -107,6 +109,7 @@ class DataTypes(Workload):
             self._amounts[key] = (await read(self.name, key)).one(0)
         for key in self._members.keys:
             value = (await read(self.name, key)).one(frozenset())
+            # The key holds a map, which has both a counter and a set.
             if isinstance(value, dict):
                 self._amounts[key] = value[AMOUNT]
                 value = value[MEMBERS]

@@ -46,6 +46,11 @@ class FieldEdits(Workload):
         await self.settle(self._write(client, key, edit), partial(setattr, edit, "outcome"))
 
     async def _write(self, client: Client, key: str, edit: FieldEdit) -> Stored:
+        """Apply ``edit`` with `update`, or with a put that is based on a new or an earlier form.
+
+        A *form* is a value with its context, like a web form that a user has loaded and saves
+        later. Each result is kept as another form.
+        """
         bucket = client.store.bucket(self.name, codec="json", resolver=BY_FIELD)
         number = edit.written
         removes = client.random.random() < REMOVALS_SHARE

@@ -53,7 +53,9 @@ class ListAppends(Workload):
         await in_parallel(partial(self._call, client), client.random.randint(1, CALLS_MAX))
 
     async def _call(self, client: Client) -> None:
+        """Make one random call on a few of the current keys, after a short delay."""
         random = client.random
+        # The window of active keys moves on as the steps are counted. A key may be drawn twice.
         first = self._steps // STEPS_PER_KEY
         keys = [f"list-{first + random.randrange(ACTIVE_KEYS)}" for _ in range(ACTIVE_KEYS)]
         keys = keys[: random.randint(2, ACTIVE_KEYS)]
@@ -72,7 +74,12 @@ class ListAppends(Workload):
                 await self._put(client, keys[0])
 
     async def _transact(self, client: Client, plan: list[tuple[str, bool]]) -> None:
-        """Read each key of ``plan``, and append to the keys that are paired with True."""
+        """Read each key of ``plan``, and append to the keys that are paired with True.
+
+        Each attempt of the transaction is recorded as a separate call. Some transactions are
+        cancelled at a random moment. If the outcome is unknown, the client sometimes finds it out
+        with a get.
+        """
         bucket = self._bucket(client)
         random = client.random
         attempts: list[ListCall] = []
@@ -107,7 +114,9 @@ class ListAppends(Workload):
             _end(client, [call], outcome)
 
     async def _put(self, client: Client, key: str) -> None:
-        # Not `update`, which shows a function the unsent results of the same store's other updates.
+        """Append to a list with a get and a conditional put, without a transaction."""
+        # `update` is unsuitable: it may pass its function the result of another update on the same
+        # client before that is stored, which the checker would count as an uncommitted read.
         found = await self._get(client, key)
         if found is None:
             return
@@ -133,6 +142,7 @@ class ListAppends(Workload):
         return client.store.bucket(self.name, codec="json")
 
     def _begin(self, client: Client) -> ListCall:
+        """Record the start of a call, which counts as not applied until `_end` sets its outcome."""
         self._calls.append(ListCall(client.name, client.now(), math.inf, Outcome.NOT_APPLIED))
         return self._calls[-1]
 
@@ -147,7 +157,7 @@ class ListAppends(Workload):
         self._final = {key: json.loads((await read(self.name, key)).one(b"[]")) for key in keys}
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Return the violations of strict serializability, which lost majorities do not keep."""
+        """Return the violations of strict serializability, unless the run may have lost writes."""
         if not is_lossless or self._final is None:
             return []
         return [f"{self.name}: {line}" for line in check_serializable(self._calls, self._final)]

@@ -90,6 +90,7 @@ class SortedRegisters(Listed):
         self._choose = lambda random: random.choice(self.keys)
 
     async def _read(self, client: Client, key: str) -> None:
+        """Get ``key``, or usually scan one page of the group and record it as reads."""
         if client.random.random() > PAGES_SHARE:
             await super()._read(client, key)
             return
@@ -105,6 +106,7 @@ class SortedRegisters(Listed):
             self.statistics.count(Outcome.NOT_APPLIED)
             return
         keys = [each.key for each in shown]
+        # A page may have fewer keys than the limit only if it is the last, and so has no cursor.
         is_short = len(keys) < limit and page.cursor is not None
         if is_short or keys != sorted(set(keys), reverse=reverse):
             self._wrong.append(f"{client.name} got {keys} of {limit} at {client.now():.3f} s")
@@ -141,7 +143,7 @@ class IndexedRegisters(Listed):
             self._put_until_s[key] = client.now()
 
     async def step(self, client: Client) -> None:
-        """Perform one action. The first step also creates an index, and a later step a compound."""
+        """Perform one action. The first step creates an index, and a later one a compound index."""
         if not self._is_indexed:
             try:
                 await client.store.admin.set_bucket(
@@ -162,17 +164,18 @@ class IndexedRegisters(Listed):
         return json.dumps(value | {"meta": {"at": client.random.choice(TIMES)}}).encode()
 
     async def _read(self, client: Client, key: str) -> None:
+        """Get ``key``, or usually query an index, check the results and record them as reads."""
         if client.random.random() > PAGES_SHARE:
             await super()._read(client, key)
             return
         kind = client.random.choice([None, *range(KINDS)])
-        asked = () if kind is None else (kind,)  # Without a term, the query lists the whole index.
+        terms = () if kind is None else (kind,)  # Without a term, the query lists the whole index.
         bucket = client.store.bucket(self.name, codec="raw")
         reverse = client.random.random() < 0.5
         began_s = client.now()
         is_compound = self._has_compound and client.random.random() < 0.5
         field = COMPOUND if is_compound else "kind"
-        page = bucket.find(field, *asked, reverse=reverse, timeout=TIMEOUT_S)
+        page = bucket.find(field, *terms, reverse=reverse, timeout=TIMEOUT_S)
         try:
             results = [each async for each in page]
         except DynamoError:
@@ -184,11 +187,11 @@ class IndexedRegisters(Listed):
             if ranks != sorted(ranks, reverse=reverse):
                 self._wrong.append(f"{client.name} found {list(found)} in the wrong order")
         for name, each in found.items():
-            if asked and kind not in [json.loads(value)["kind"] for value in each.values]:
+            if terms and kind not in [json.loads(value)["kind"] for value in each.values]:
                 self._wrong.append(f"{client.name} found {name} by {kind}, which it does not have")
-        # A put between two pages may move its key past the cursor, so a key counts as absent only
-        # if no put overlapped with the query.
-        absent = () if asked else self._keys_without_puts_since(began_s) - found.keys()
+        # Only a query of the whole index shows that a key is absent. A put between two pages may
+        # move its key past the cursor, so no put of the key may have overlapped with the query.
+        absent = () if terms else self._keys_without_puts_since(began_s) - found.keys()
         self._record_page(client, found, absent, began_s, degraded=page.degraded)
 
     def _keys_without_puts_since(self, since_s: float) -> set[str]:

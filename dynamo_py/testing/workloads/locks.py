@@ -71,6 +71,7 @@ class Locks(Workload):
             release = stack.pop_all()  # Leaving the block must not release an abandoned lease.
         if client.random.random() >= self._habits.abandoned_share:
             async with trio.open_nursery() as nursery:
+                # Make a renewal race with the release.
                 if client.random.random() < self._habits.raced_share:
                     nursery.start_soon(self._renew, lease)
                     await trio.sleep(client.random.uniform(0, 0.001))
@@ -80,6 +81,7 @@ class Locks(Workload):
 
     async def _hold(self, client: Client, lease: Lease) -> Held:
         """Hold the lease for a while, perhaps renew it, and return the period of its validity."""
+        # ``lease.left`` is the lease's remaining time in seconds, and 0 once it has expired.
         since_s = client.now()
         renewed_s = None
         until_s = since_s + lease.left

@@ -44,6 +44,8 @@ class Recreate(HistoryWorkload):
         if key is None or self._only_reads(client, key):
             await self.get(client, self._choose(client.random))
             return
+        # The owner alternates between reading and writing. If its last step was not a successful
+        # get, it reads now. Otherwise it creates or deletes the key, depending on what it found.
         found = self._found.pop(key, None)
         if found is None:
             seen = await self.get(client, key)

@@ -121,6 +121,7 @@ class StrongCounters(Workload):
         await self._call(client, key, is_read=True)
 
     async def _call(self, client: Client, key: str, *, is_read: bool) -> None:
+        """Read a counter or add 1 to it, and record the operation unless it was not applied."""
         counter = client.store.bucket(self.name).counter(key)
         began_s, outcome = client.now(), Outcome.UNKNOWN
         number: int | None = None
@@ -154,6 +155,7 @@ class StrongCounters(Workload):
         wrong = check_counters(self._final, acknowledged=acknowledged, attempted=attempted)
 
         for key, history in sorted(self._history.items()):
+            # The final value counts as a read that follows all operations.
             operations = list(history)
             if key in self._final:
                 final = self._final[key]

@@ -109,10 +109,14 @@ class Workload:
     ) -> None:
         """Await the write ``change``, count it, and call ``on_outcome`` with its outcome.
 
+        A `DynamoError` becomes the outcome, and is not raised. ``operations`` is the number of gets
+        and writes that ``change`` consists of.
+
         The outcome is also counted and reported if the write is cancelled.
         """
         outcome, degraded = Outcome.UNKNOWN, True
         try:
+            # Some calls return a result without this attribute, such as None.
             degraded = getattr(await change, "degraded", False)
             outcome = Outcome.ACKNOWLEDGED
         except DynamoError as error:
