@@ -126,6 +126,7 @@ class CheckedLoad(HistoryWorkload):
         self._phases.append((trio.current_time(), name))
 
     def _on_failure(self, operation: str, key: str, began_s: float, error: DynamoError) -> None:
+        """Record a failed request, together with the phase of the study in which it began."""
         took_s = trio.current_time() - began_s
         earlier_phases = [(at_s, name) for at_s, name in self._phases if at_s <= began_s]
         since_s, phase = earlier_phases[-1]
@@ -156,6 +157,7 @@ class CheckedLoad(HistoryWorkload):
         bucket, waiting = store.bucket(self.name), iter(self.keys)
 
         async def read() -> None:
+            # All tasks share one iterator, so each key is read once.
             for key in waiting:
                 found = await bucket.get(key, r="all", timeout=FINAL_S)
                 self.history.final[key] = writes_shown(found)

@@ -71,6 +71,7 @@ class FileTally:
     def report(self) -> int:
         """Print the totals so far, and return the exit status."""
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        # macOS reports the peak in bytes, and Linux in KiB.
         unit_bytes = 1 if sys.platform == "darwin" else 1024
         peak_mb = peak * unit_bytes // 10**6
         click.echo(

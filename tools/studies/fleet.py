@@ -45,6 +45,7 @@ ESTABLISHED = "01"
 
 
 async def _start(scene: Scene, nodes: range) -> None:
+    """Start three nodes, add all others in one staged change, and wait until they have settled."""
     scene.use_network(near=nodes)
     scene.partitions = 2 ** round(math.log2(TOKENS_PER_NODE * len(nodes)))
     staged = nodes[3:]
@@ -86,6 +87,7 @@ def _sent_bytes(server: Server) -> int:
 
 
 async def _print_rest(servers: Sequence[Server]) -> None:
+    """Measure the idle nodes for `REST_S`, and print their use of resources."""
     before = [(server, cpu_s(server.pid), _sent_bytes(server)) for server in servers]
     await trio.sleep(REST_S)
     used_cpu_s = [cpu_s(server.pid) - old_cpu_s for server, old_cpu_s, _ in before]
@@ -143,6 +145,8 @@ async def study(count: int, calm_s: float) -> list[Objective]:
         returned = [key for key in keys if (await doomed.get(key, r="all")).exists]
     for line in (*violations, f"{load.statistics.acknowledged:,} requests were acknowledged"):
         click.echo(line)
+    # A node that is down blocks purging only where it may hold records. Assume that a key involves
+    # `SMALL_NODES_MAX` of the ``count`` nodes.
     allowed = min(100, 100 * BLOCKED_MARGIN * SMALL_NODES_MAX / count)
     return [
         Objective("acknowledged writes lost or missed", len(violations), 0),

@@ -40,12 +40,22 @@ def request_of(workload: str, flood: bytes, number: int) -> Message:
     ``flood`` is the unique ID of the `Flood` that sends the request.
     """
     if workload == "get":
-        return Get(b"flood\0%d" % (number % KEYS), Quorum(), 0)
+        return Get(b"flood\0%d" % (number % KEYS), Quorum(), ring=0)
     write_id = flood + number.to_bytes(8, "big")
-    return Put(b"flood\0%b" % write_id.hex().encode(), VALUE, b"", write_id, 0, Quorum(), 0)
+    return Put(
+        b"flood\0%b" % write_id.hex().encode(),
+        VALUE,
+        context=b"",
+        write_id=write_id,
+        attempt=0,
+        quorum=Quorum(),
+        ring=0,
+    )
 
 
 class _Connection:
+    """A non-blocking connection to a node. Creating it blocks until the handshake is complete."""
+
     def __init__(self, address: str, now_s: Callable[[], float]) -> None:
         self.socket = socket.create_connection(split_address(address))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -110,6 +120,8 @@ class Flood:
 
     def step(self, now_s: float) -> None:
         """Send the requests that are due, and process the responses that have arrived."""
+        # ``due`` is the total number of requests that should have been sent by now. Without a rate,
+        # it covers only the first requests, and each response below triggers another.
         due = CONNECTIONS * IN_FLIGHT
         if self._rate is not None:
             due = int((now_s - self._first_s) * self._rate)
@@ -141,6 +153,7 @@ class Flood:
 
     def _count(self, frame: Frame, now_s: float) -> None:
         if frame.number not in ANSWERS:
+            # One error frame may answer several requests.
             self.refused += 1 + len(frame.other_ids)
         elif now_s - self._started_s[frame.request_id] <= WAIT_S:
             self.in_time += 1

@@ -40,6 +40,7 @@ class Study:
     """Runs the rounds on a cluster, using a backup and an export of one bucket."""
 
     def __init__(self, store: Store, addresses: Sequence[str], folder: Path, keys: int) -> None:
+        """Fill the bucket, with a TTL on every second key, and create its backup and its export."""
         self._store = store
         self._bucket = store.bucket(BUCKET)
         self._folder = folder
@@ -74,7 +75,11 @@ class Study:
     def round(
         self, command: Sequence[str], kill_s: float, event: str, chance: random.Random
     ) -> str:
-        """Run one round, and return its verdict."""
+        """Kill ``command`` after ``kill_s``, cause ``event``, and run the command again.
+
+        Returns "right" or "WRONG" for the bucket's contents, or the reason why they were not
+        checked.
+        """
         self._store.admin.drop_bucket(BUCKET)
         first = self._start(command)
         try:
@@ -96,6 +101,7 @@ class Study:
         if event == "drop":
             self._store.admin.drop_bucket(BUCKET)
         elif event == "notes removed":
+            # The *notes* are the progress files of restores and imports.
             for note in (*self._folder.glob("dyn-cli/*"), *self._folder.glob("*.importing*")):
                 note.unlink()
         else:
@@ -103,6 +109,8 @@ class Study:
             written = dict.fromkeys(chance.sample(list(self._good), FOREIGN_KEYS), b"foreign")
             extra = {"extra": b"foreign"}
             self._bucket.overwrite_many(written | extra)
+            # An import overwrites the keys in its file, so only the extra key survives. A restore
+            # keeps all newer values, unless it has ``--replace``.
             if "--replace" not in command:
                 return extra if command[0] == "import" else written | extra
         return {}

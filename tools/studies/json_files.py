@@ -3,6 +3,9 @@
 ``python -m studies.json_files --files N`` writes random rows in random shapes, annotations and
 encodings, damages some of them, and compares the result of an import with the rows.
 ``--fuzz-minutes M`` mutates such files and checks the rules that hold for any input.
+
+*Annotations* are the type wrappers of MongoDB and DynamoDB exports, such as ``{"N": "7"}``, and
+``unwrap`` names their kind. A *page* is a DynamoDB response, whose rows are in the array ``Items``.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ class Generated(NamedTuple):
 
 
 def _value(random: Random, depth: int) -> Any:
+    """Return a random JSON value. From ``depth`` 3 on, it is never a list or an object."""
     match random.randrange(8 if depth < 3 else 5):
         case 0 | 1:
             return random.choice(_STRINGS) * random.choice((1,) * 30 + (900,))
@@ -105,6 +109,7 @@ def _damaged(text: str, random: Random) -> tuple[str, bool]:
     tokens = list(_TOKEN.finditer(text))
     if random.random() < 0.4:  # Insert an invalid value.
         at = random.choice([each for each in tokens if each[0] == ":"]).end()
+        # The bad value takes the field's place, and the original value moves to a new field.
         return f'{text[:at]}{random.choice(_BAD_VALUES)},"moved":{text[at:]}', True
     token = random.choice(tokens)
     if random.random() < 0.25:  # Truncate the row.
@@ -135,6 +140,7 @@ def generate(seed: int) -> Generated:
         head = f"[{margin}"
         tail = f"{margin[:1]}]{tail}"
     if is_page:
+        # This field says that more pages exist, so the file lacks rows.
         more = ',"LastEvaluatedKey":{"_id":{"S":"k0"}}' if is_incomplete else ""
         head = f'{{"Items":{head}'
         tail = f'{tail},"Count":{len(rows)}{more}}}'
@@ -165,6 +171,7 @@ def _rows_and_texts(
         if unwrap == "dynamodb":
             written = {"Item": written["M"]} if has_item else written["M"]
         text = json.dumps(written, indent=indent, separators=separators, ensure_ascii=is_ascii)
+        # Turn the strings that `_annotated` has marked with "#" back into numbers.
         texts[key] = _NUMBER_MARK.sub(r"\1", text)
     return rows, texts
 
@@ -174,6 +181,8 @@ def _damage_some(random: Random, texts: dict[str, str], shape: str) -> tuple[set
     # Never damage adjacent rows, because two consecutive faults can cancel each other out.
     every_fourth = list(texts)[random.randrange(4) :: 4]
     damaged = {key for key in every_fourth if random.random() < 0.3}
+    # With one row per line and enough lines, the reader finds the next row even after unbalanced
+    # quotes or brackets.
     has_evident_lines = shape == "lines" and len(texts) > 2
     is_exact = True
     for key in sorted(damaged):
@@ -188,6 +197,7 @@ def _exactly(document: bytes) -> Any:
 
 
 def _with_decimals(value: Any) -> Any:
+    """Return ``value`` with each float replaced by a `Decimal`, for comparison with `_exactly`."""
     if isinstance(value, dict):
         return {name: _with_decimals(each) for name, each in value.items()}
     if isinstance(value, list):
@@ -203,23 +213,28 @@ def _require(condition: object, fault: str) -> None:
 def check_generated(path: Path, seed: int) -> None:
     """Import the file for a seed. Raises `Violation` if the result differs from the generated
     rows."""
-    made = generate(seed)
+    generated = generate(seed)
     random = Random(-seed)
     encoding = random.choice(ENCODINGS)
-    data = made.text.encode(encoding)
+    data = generated.text.encode(encoding)
     path.write_bytes(gzip.compress(data, 1) if random.random() < 0.2 else data)
-    is_intact = not (made.damaged or made.is_incomplete)
-    wishes = ImportOptions(key="_id", value=".", unwrap=None if is_intact else made.unwrap)
+    is_intact = not (generated.damaged or generated.is_incomplete)
+    # The reader must detect the annotations itself, unless the file is damaged.
+    wishes = ImportOptions(key="_id", value=".", unwrap=None if is_intact else generated.unwrap)
     if encoding == "utf-16-be":
         wishes = wishes._replace(encoding=encoding)
     try:
         plan, _ = find_plan(path, wishes)
         columns = choose_columns(path, plan, wishes)
     except Refused as error:
-        may_be_refused = made.damaged == made.rows.keys() or not made.is_exact
-        _require(may_be_refused or (made.damaged and len(made.rows) < 3), f"refused: {error}")
+        # The reader may refuse a file if all rows are damaged, if the damage hides where rows
+        # start, or if a damaged file has fewer than three rows.
+        may_be_refused = generated.damaged == generated.rows.keys() or not generated.is_exact
+        _require(
+            may_be_refused or (generated.damaged and len(generated.rows) < 3), f"refused: {error}"
+        )
         return
-    _compare(made, _import_rows(_checked_rows(path, plan, random), columns))
+    _compare(generated, _import_rows(_checked_rows(path, plan, random), columns))
 
 
 class _Imported(NamedTuple):
@@ -271,31 +286,38 @@ def _compare(made: Generated, imported: _Imported) -> None:
 
 
 def _checked_rows(path: Path, plan: ReadingPlan, random: Random) -> list[SourceRow]:
-    """Return all rows, after checking that they cover the file and that reading can resume."""
-    rows = list(read_plan(path, plan, 0, 1))
+    """Return all rows, after checking that they cover the file and that reading can resume.
+
+    A rejected row has the reason as its content, which is a string. Only separators may lie between
+    two rows, except in pages, which have other fields too.
+    """
+    rows = list(read_plan(path, plan, end=0, line=1))
     with open_text(path, plan.encoding) as stream:
         text = stream.read()
     assert plan.json is not None
-    start = 0
+    previous_end = 0
     for row in rows:
         if not isinstance(row.end, int):
             _require(row is rows[-1] and isinstance(row.content, str), "a row has no end")
             continue
-        end_min = start + 1 if row.text else start
+        end_min = previous_end + 1 if row.text else previous_end
         _require(row.end >= end_min, f"line {row.line} overlaps the row before it")
         if not isinstance(row.content, str):
             begin = row.end - len(row.text)
             _require(
-                begin >= start and text[begin : row.end] == row.text, "a row is not as written"
+                begin >= previous_end and text[begin : row.end] == row.text,
+                "a row is not as written",
             )
             _require(text.count(b"\n", 0, begin) + 1 == row.line, f"line {row.line} is wrong")
-            is_covered = plan.json.shape.has_pages or _BETWEEN.fullmatch(text, start, begin)
+            is_covered = plan.json.shape.has_pages or _BETWEEN.fullmatch(text, previous_end, begin)
             _require(is_covered, f"text before line {row.line} is skipped")
-        start = row.end
-    _require(plan.json.shape.has_pages or _BETWEEN.fullmatch(text, start), "the end is skipped")
+        previous_end = row.end
+    _require(
+        plan.json.shape.has_pages or _BETWEEN.fullmatch(text, previous_end), "the end is skipped"
+    )
     for index in random.sample(range(len(rows)), min(RESUMES, len(rows))):
         if isinstance(end := rows[index].end, int):
-            resumed = list(read_plan(path, plan, end, 1))
+            resumed = list(read_plan(path, plan, end, line=1))
             _require(resumed == rows[index + 1 :], f"resuming at {end} gives other rows")
     return rows
 
@@ -314,6 +336,7 @@ def check_input(path: Path, data: bytes) -> None:
         if isinstance(row.content, Fields):
             with suppress(RecursionError):
                 json.loads(row.content.document, parse_int=str)
+        # Converting a row may reject it, but any other exception is a crash.
         for codec in (None, "cbor"):
             with suppress(*UNREADABLE_ROW):
                 if isinstance(row.content, Saved):

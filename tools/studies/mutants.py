@@ -137,6 +137,7 @@ def unchanged(mutant: Mutant) -> Mutant:
     """Return a mutant's control: the same faults, workloads and ``given`` edits, but no bug."""
     conditions = "" if mutant.workloads == WORKLOADS else f", {mutant.workloads}"
     conditions += "" if mutant.topology == TOPOLOGY else f", {mutant.topology}"
+    # "Otherwise set" marks a control that includes the harmless ``given`` edits.
     conditions += ", otherwise set" if mutant.given else ""
     name = f"(unchanged: {'its test' if mutant.test else mutant.faults}{conditions})"
     return replace(mutant, name=name, why="to compare with", assertion="", change=())
@@ -230,7 +231,8 @@ def look_for(
     arguments = ["dynamo_py.testing", "many", "--json", *options, "--faults", mutant.faults]
     arguments += ["--workloads", mutant.workloads]
     if mutant.topology != TOPOLOGY or mutant.faults in (FAULTS, "unbounded"):
-        # With a preset, the simulator would otherwise draw a topology for each seed.
+        # With the fault presets "bounded" and "unbounded", even the default topology must be
+        # named, because the simulator would otherwise draw one for each seed.
         arguments += ["--topology", mutant.topology]
     with copy_of(root) as folder:
         try:
@@ -254,7 +256,10 @@ def look_for(
 
 
 def _try_test(mutant: Mutant, run_many: RunMany, folder: Path) -> MutantFinding:
-    """Run the test of ``mutant`` on the packages of ``folder``."""
+    """Run the test of ``mutant`` on the packages of ``folder``.
+
+    The test counts as one seed, and the name of the first failed test as the violation.
+    """
     settings = ("-q", "--tb=no", "-pno:cacheprovider", "-c", str(ROOT / "pyproject.toml"))
     printed = run_many(["pytest", *settings, str(ROOT / mutant.test)], folder).decode()
     failed = [line for line in printed.splitlines() if line.startswith("FAILED")]

@@ -193,6 +193,7 @@ async def _study(
     nodes: int,
     parent: Path | None,
 ) -> list[Objective]:
+    """Overload the nodes with each workload in turn, print the rates, and return the objectives."""
     trio.lowlevel.add_instrument(clock)
     async with _nodes(nodes, parent) as addresses:
         gc.collect()

@@ -95,9 +95,11 @@ def multipart(values: list[SentValue]) -> bytes:
 
 
 def _response(random: Random, status: int, lines: bytes, body: bytes) -> bytes:
+    """Return an HTTP response with the header ``lines``, and with a length or in random chunks."""
     head = b"HTTP/1.1 %d Status\r\nServer: MochiWeb\r\n%s" % (status, lines)
     if random.random() < 0.5:
         return b"%sContent-Length: %d\r\n\r\n%s" % (head, len(body), body)
+    # The second term limits a large body to about 500 chunks.
     size = random.choice((1, 7, 100, 100_000)) + len(body) // 500
     pieces = [body[at : at + size] for at in range(0, len(body), size)]
     chunks = b"".join(b"%x\r\n%s\r\n" % (len(piece), piece) for piece in (*pieces, b""))
@@ -105,6 +107,7 @@ def _response(random: Random, status: int, lines: bytes, body: bytes) -> bytes:
 
 
 def _damaged(random: Random, data: bytes) -> bytes:
+    """Return ``data`` after up to four random edits, each of which may insert and remove bytes."""
     for _ in range(random.randint(1, 4)):
         at, other = random.randint(0, len(data)), random.randint(0, len(data))
         repeats = 3000 if random.random() < 0.02 else 1
@@ -137,6 +140,7 @@ def _read_object(response: bytes) -> tuple[list[bytes], list[tuple[bytes, object
 
 
 def _naive_bodies(body: bytes) -> list[bytes]:
+    """Return the bodies of the siblings in a multipart body, by splitting it at the delimiters."""
     inside = body.rstrip().removesuffix(_DELIMITERS[1])
     parts = (b"\r\n" + inside.removeprefix(b"\r\n")).split(_DELIMITERS[0])
     assert not parts[0], "data before the first sibling"
@@ -146,6 +150,7 @@ def _naive_bodies(body: bytes) -> list[bytes]:
 def check_object(random: Random) -> None:
     """Check a random object; raises `AssertionError` or the parser's unexpected exception."""
     values = [random_value(random) for _ in range(random.choice((1, 2, 2, 5)))]
+    # Riak sends a single value with status 200, and siblings as a multipart body with status 300.
     if len(values) == 1:
         status, lines, body = 200, header_lines(values[0].headers), values[0].body
     else:
@@ -155,8 +160,11 @@ def check_object(random: Random) -> None:
     stored = [(each.body, each.fields) for each in values if each.fields is not None]
     assert _read_object(response) == ([each.body for each in values], stored, "")
     assert _unless_refused(_read_object, response[: random.randrange(len(response))]) is None
+    # A response that is damaged anywhere may give any result, but must not crash the parser.
     _unless_refused(_read_object, _damaged(random, response))
     if status == 300:
+        # A body that lacks more than its final line break must be refused, even in a valid
+        # response.
         cut = body[: random.randrange(len(body) - 2)]
         assert _unless_refused(_read_object, _response(random, status, lines, cut)) is None
         body = _damaged(random, body)
@@ -171,6 +179,7 @@ def _read_listing(response: bytes) -> list[str]:
 
 
 def _naive_keys(body: bytes) -> list[str]:
+    """Return the keys in a series of ``{"keys": [...]}`` objects, using Python's JSON parser."""
     text, keys = body.decode(), []
     while text := text.lstrip(" \t\r\n"):
         pairs, end = json.JSONDecoder(object_pairs_hook=list).raw_decode(text)
@@ -202,6 +211,7 @@ def check_listing(random: Random) -> None:
     assert _unless_refused(_read_listing, response[: random.randrange(len(response))]) is None
     timed_out = _response(random, 200, b"", start + b'{"error":"timeout"}')
     assert _unless_refused(_read_listing, timed_out) is None
+    # A response that is damaged anywhere may give any result, but must not crash the parser.
     _unless_refused(_read_listing, _damaged(random, response))
     body = _damaged(random, body)
     found = _unless_refused(_read_listing, _response(random, 200, b"", body))

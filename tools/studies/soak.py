@@ -240,6 +240,7 @@ async def _restart(cluster: DevCluster) -> None:
     moments = random.Random(1)
     for number, is_kill in cycle(product(RESTARTED, (True, False))):
         await trio.sleep(RESTART_S - DOWNTIME_S)
+        # End the node up to four times. Each repetition launches it and ends it during its startup.
         for _ in range(moments.randint(1, 4)):
             if cluster.state(number) is ProcessState.STOPPED:
                 cluster.launch(number)
@@ -249,6 +250,7 @@ async def _restart(cluster: DevCluster) -> None:
                     await cluster.stop(number)
                 except TimedOut as error:
                     print_progress(error.message)
+            # This also kills a node that did not stop in time.
             if cluster.state(number) is not ProcessState.STOPPED:
                 await cluster.kill(number)
         await trio.sleep(DOWNTIME_S)
@@ -304,6 +306,7 @@ async def _running(parent: Path | None) -> AsyncIterator[tuple[DevCluster, Path]
 
 
 async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
+    """Run the load and the faults for ``minutes``, check the data, and return objectives."""
     load = MixedLoad()
     sets = Sets(keys_count=16)
     usage = Usage()
@@ -348,6 +351,7 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
 
 
 def _print_growth(usage: Usage, from_s: float, to_s: float) -> None:
+    """Print each node's median resource usage in the first and in the last third of a period."""
     rows = []
     for name, samples in sorted(usage.nodes.items()):
         first, last = first_and_last(samples, from_s, to_s)

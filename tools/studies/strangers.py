@@ -81,6 +81,7 @@ def _kinds(authorities: str) -> dict[str, _Kind]:
     own = Authority.load(known.read_bytes(), known.with_name("ca.key").read_bytes(), now)
 
     def showing(authority: Authority, days: float) -> _Kind:
+        """Return a client with a certificate from ``authority`` that expires in ``days``."""
         signed, file = authority.sign_user("admin", days=days), known.with_name("refused.pem")
         write_private(file, signed.certificate + signed.key)
         return _Kind(HELLO, context=connecting_context(authorities, str(file)))
@@ -93,10 +94,10 @@ def _kinds(authorities: str) -> dict[str, _Kind]:
         "HTTP": _Kind(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
         "a handshake without TLS": _Kind(HELLO),
         "TLS without a credential": _Kind(HELLO, context=context),
-        "an expired certificate": showing(own, -1),
-        "a foreign certificate": showing(Authority.create("foreign", now), 1),
+        "an expired certificate": showing(own, days=-1),
+        "a foreign certificate": showing(Authority.create("foreign", now), days=1),
         # Records that follow a replayed ClientHello are invalid in any new session, so an arbitrary
-        # record is just as good.
+        # record is just as good. This one has the header of application data, and 64 zero bytes.
         "replayed TLS": _Kind(hello + b"\x17\x03\x03\x00\x40" + bytes(64)),
         "half a TLS handshake": _Kind(hello[:100], SILENT_S),
         "silence": _Kind(b"", SILENT_S),
@@ -131,6 +132,7 @@ class _Unauthenticated:
         return time.monotonic() - self._connected_at_s
 
     def _shake_hands(self, handshake: TlsSession, data: bytes) -> None:
+        """Continue the TLS handshake with ``data``, and send the payload once it is complete."""
         if handshake.advance(data):
             self._handshake = None
             encrypted = b"".join(handshake.encrypted(self._payload))
@@ -157,7 +159,12 @@ def _send_waves(
     pipe: Connection, kind: str, authorities: str, address: str, count: int, is_low_priority: bool
 ) -> None:
     """Send a wave of connections each time that the parent process requests one through
-    ``pipe``."""
+    ``pipe``.
+
+    A *wave* is ``count`` concurrent connections. For each wave, this process reports that it is
+    ready, waits for the parent's message, and replies with the longest lifetime of a connection.
+    """
+    # As root, `_apart_from` raises the priority of the node and the client instead.
     if is_low_priority and os.geteuid() != 0:
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     target, its_kind = split_address(address), _kinds(authorities)[kind]
@@ -267,14 +274,20 @@ def _apart_from(node: int) -> Iterator[None]:
 async def _compare(
     cluster: DevCluster, name: str, kind: _Kind, count: int, seconds: float, waves: int
 ) -> tuple[Objective, ...]:
+    """Measure one kind of unauthenticated client, and return its objectives.
+
+    First, waves go to each of the node's ports while a legitimate client connects. Then a client's
+    get latency during waves is compared with its latency during pauses.
+    """
     node, authorities = cluster.node(1), cluster.variables["DYN_TLS"]
     closed_s, connected_s = [], []
 
     async def record_connected() -> None:
         connected_s.append(await _connected_s(cluster))
 
+    is_low_priority = False
     for address in (node.client, node.peer, node.http):
-        async with _wave_process(name, authorities, address, count, False) as others:
+        async with _wave_process(name, authorities, address, count, is_low_priority) as others:
             for _ in range(waves):
                 await others.ready()
                 async with trio.open_nursery() as nursery:
@@ -284,9 +297,10 @@ async def _compare(
     during_wave_s: list[float] = []
     pid = cluster.pid(1)
     assert pid is not None, "it runs"
+    is_low_priority = True
     with _apart_from(pid):
         async with (
-            _wave_process(name, authorities, node.client, count, True) as others,
+            _wave_process(name, authorities, node.client, count, is_low_priority) as others,
             connect(node.client, **cluster.access) as store,
         ):
             bucket = store.bucket("beside others")

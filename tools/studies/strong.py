@@ -86,6 +86,7 @@ class Answers(Recorder):
             started_s = trio.current_time()
             try:
                 answer: Message = await ask(message, timeout_s=timeout_s)
+            # A failed condition is a regular answer of the cluster, and not an outage.
             except ConditionFailed:
                 self._record(message, started_s)
                 raise
@@ -103,10 +104,12 @@ class Answers(Recorder):
             self._answered[message.key].append((started_s, trio.current_time()))
 
     def _record_error(self, message: Message, error: DynamoError, timeout_s: float) -> None:
+        """Count the error of a get or put. Missing quorums are counted apart from other errors."""
         if not isinstance(message, Get | Put):
             return
         if isinstance(error, WriteExpired) and error.outcome == "not_applied":
             return  # The client retries with a new write ID, so the call has not failed.
+        # This is allowed while one of the key's replicas is moving (see the module's docstring).
         if isinstance(error, QuorumNotMet):
             self.without_majority += 1
         else:
@@ -181,12 +184,14 @@ async def _load(
 
 
 async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
+    """Run the load under failures for ``minutes``, check the history, and return the objectives."""
     answers, failures = Answers(), list[NodeFailure]()
     set_recorder(answers)
     registers = StrongRegisters(keys_count=KEYS)
     workloads = (registers, Locks())
     async with temporary_cluster(parent=directory) as cluster:
-        await _load(cluster, workloads, minutes * 30, failures)
+        half_s = minutes * 30  # The load has two halves.
+        await _load(cluster, workloads, half_s, failures)
         async with connect(*cluster.addresses) as store:
 
             async def read(bucket: str, key: str) -> Fetched:

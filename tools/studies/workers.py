@@ -64,6 +64,7 @@ def run_program(how: str, additions: int, environment: Mapping[str, str]) -> Non
 
 def run_server(command: Sequence[str], additions: int, environment: Mapping[str, str]) -> None:
     """Run a web server, and send it requests that make its workers increment the counter."""
+    # Let the kernel choose a free port, and release it for the server.
     with socket.create_server(("127.0.0.1", 0)) as free:
         at = f"127.0.0.1:{free.getsockname()[1]}"
     server = subprocess.Popen(
@@ -88,6 +89,7 @@ def _visit(url: str, _: int) -> None:
 
 
 async def _study(ways: Sequence[str], additions: int, parent: Path | None) -> Sequence[Objective]:
+    """Run each way of creating workers with its own counter, and report the lost additions."""
     objectives = []
     async with temporary_cluster(parent=parent, is_secure=True) as cluster:
         environment = {

@@ -42,6 +42,8 @@ def application(
 def main(how: str, times: int) -> None:
     """Create workers that each increment the counter ``times`` times, and wait for them."""
     if how == "C code":
+        # Calling libc directly bypasses Python's fork handlers, as a server that is written in C
+        # may do.
         fork = ctypes.PyDLL(None).fork
         for _ in range(WORKERS):
             if fork() == 0:

@@ -1,4 +1,8 @@
-"""Property checks for the CSV reader. Each check raises `Violation` if a property fails."""
+"""Property checks for the CSV reader. Each check raises `Violation` if a property fails.
+
+``wishes`` are the import options that a user gives. *Guesses* are the reader's messages about the
+options that it has detected itself.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ def check_file(path: Path, wishes: ImportOptions, random: Random) -> Reading:
     Raises `Refused` if the reader refuses the file.
     """
     plan, guesses = find_plan(path, wishes._replace(format="csv"))
-    reading = Reading(plan, guesses, list(read_plan(path, plan, 0, 1)))
+    reading = Reading(plan, guesses, list(read_plan(path, plan, end=0, line=1)))
     _check_coverage(path, reading)
     for row in reading.rows:
         if isinstance(row.content, Fields):
@@ -71,11 +75,14 @@ def check_file(path: Path, wishes: ImportOptions, random: Random) -> Reading:
             for codec in (None, "json", "cbor"):
                 with suppress(*UNREADABLE_ROW):  # Any other error is a crash.
                     values_of(row.content, codec)
+    # Resuming after any row must give the remaining rows, even with a plan that was saved as JSON.
     saved_plan = msgspec.json.decode(msgspec.json.encode(plan), type=ReadingPlan)
     for at in random.sample(range(len(reading.rows)), min(_RESUMES_MAX, len(reading.rows))):
         end = reading.rows[at].end
         assert isinstance(end, int)
-        again = [(row.end, row.text, row.content) for row in read_plan(path, saved_plan, end, 1)]
+        again = [
+            (row.end, row.text, row.content) for row in read_plan(path, saved_plan, end, line=1)
+        ]
         expected = [(row.end, row.text, row.content) for row in reading.rows[at + 1 :]]
         _require(again == expected, f"resuming at offset {end} gives other rows")
     return reading
@@ -86,21 +93,27 @@ def _check_coverage(path: Path, reading: Reading) -> None:
     with open_text(path, reading.plan.encoding) as stream:
         text = stream.read()
     blank = b' \t\r\n\v\f\0"' + reading.layout.dialect.delimiter.encode()
-    at = reading.layout.begin
+    covered_to = reading.layout.begin
     for row in reading.rows:
         assert isinstance(row.end, int)
         start = row.end - len(row.text)
-        _require(start >= at and text[start : row.end] == row.text, f"line {row.line} is misplaced")
-        _require(not text[at:start].strip(blank), f"text before line {row.line} is in no row")
+        _require(
+            start >= covered_to and text[start : row.end] == row.text,
+            f"line {row.line} is misplaced",
+        )
+        _require(
+            not text[covered_to:start].strip(blank), f"text before line {row.line} is in no row"
+        )
         _require(row.line == text.count(b"\n", 0, start) + 1, f"line {row.line} is miscounted")
-        at = row.end
-    _require(not text[at:].strip(blank), "the end of the file is in no row")
+        covered_to = row.end
+    _require(not text[covered_to:].strip(blank), "the end of the file is in no row")
 
 
 def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
     """Check that a stored row has the same cells as Python's `csv` module finds in its text."""
     dialect = layout.dialect
     stored = list(json.loads(fields.document, parse_int=str, parse_float=str).values())
+    # Python's `csv` module does not decode escapes such as \N, so there is nothing to compare with.
     if dialect.quoting == "backslash":
         return
     reader = csv.reader(
@@ -110,11 +123,13 @@ def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
         quoting=csv.QUOTE_MINIMAL if dialect.quoting == "double" else csv.QUOTE_NONE,
     )
     cells = [cell if layout.is_exported else cell.rstrip("\0") for cell in next(reader)]
+    # Write the cells of numeric columns as JSON does: "1.250,5" becomes "1250.5".
     for at in layout.numbers:
         if at < len(cells):
             whole, mark, fraction = cells[at].partition(layout.decimal)
             point = "." if mark else ""
             cells[at] = re.sub("[.,]", "", whole) + point + fraction
+    # Missing, null and empty cells all count as equal.
     width = max(len(cells), len(stored))
     expected = cells + [""] * (width - len(cells))
     found = [cell or "" for cell in stored] + [""] * (width - len(stored))
@@ -130,6 +145,9 @@ def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
         try:
             reading = check_file(path, wishes, random)
         except Refused as refusal:
+            # A truncated gzip file must be refused. Any other refusal must name an option that
+            # helps. It is allowed only for a damaged table or during detection, and never for an
+            # ordinary table.
             if table.damage != "cut gzip":
                 _require("--" in str(refusal), f"the refusal names no option: {refusal}")
                 _require(table.damage or wishes is table.needed, f"needless refusal: {refusal}")
@@ -165,6 +183,8 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
             continue  # A stray quote in an earlier row may have taken the first lines of this one.
         for name, cell in row.items():
             found = by_key[key].get(name)
+            # A number may also be stored as its original text, or be changed if a guess names its
+            # column.
             is_as_written = found == str(cell).replace(".", table.style.decimal)
             is_reported = not isinstance(cell, str) and name in guesses
             _require(found == cell or is_as_written or is_reported, f"{cell!r} became {found!r}")
@@ -172,12 +192,13 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
 
 def _has_reported_other_style(table: GeneratedTable, reading: Reading) -> bool:
     """Return whether detection chose the wrong style, but named the option that corrects it."""
-    said, dialect = " ".join(reading.guesses), reading.layout.dialect
+    guesses, dialect = " ".join(reading.guesses), reading.layout.dialect
     encoding = reading.plan.encoding.name
     return (
-        (not encoding.startswith(table.style.encoding[:6]) and "--encoding" in said)
-        or (dialect.delimiter != table.style.delimiter and "--delimiter" in said)
-        or (dialect.quoting != table.style.quoting and "--quoting" in said)
+        # Compare only the start of the name, so that "utf-16-be" matches "utf-16".
+        (not encoding.startswith(table.style.encoding[:6]) and "--encoding" in guesses)
+        or (dialect.delimiter != table.style.delimiter and "--delimiter" in guesses)
+        or (dialect.quoting != table.style.quoting and "--quoting" in guesses)
     )
 
 

@@ -34,6 +34,7 @@ _TOKENS = (
 def seed_input(random: Random) -> bytes:
     """Return a generated table or export, with random options or with none."""
     if random.random() < 0.3:
+        # Each byte is an index into one option's values, and None leaves the option unset.
         no_options = bytes(values.index(None) for values in _OPTIONS.values())
         return no_options + exported(generate_keys(random))
     return random.randbytes(len(_OPTIONS)) + generate_table(random).data
@@ -53,6 +54,7 @@ def mutated(data: bytes, random: Random) -> bytes:
 
 def check_input(path: Path, data: bytes) -> None:
     """Check one fuzzer input. The reader is allowed to reject the file."""
+    # Each of the first bytes selects the value of one option. The remaining bytes are the file.
     chosen = {
         name: values[byte % len(values)]
         for (name, values), byte in zip(_OPTIONS.items(), data, strict=False)

@@ -127,11 +127,24 @@ def _file_of(random: Random, lines: list[list[str]], style: Style, damage: str |
 
 
 def generate_ordinary_table(random: Random) -> GeneratedTable:
-    """Return an intact table as spreadsheets and pandas write it, with misleading content."""
+    """Return an intact table as spreadsheets and pandas write it, with misleading content.
+
+    Some tables are pivot tables, whose header has an empty first cell and years as column names.
+    The reader calls the unnamed column ``column_1``.
+    """
     delimiter = random.choice(",,;\t\t|")
     encoding = random.choice(("utf-8", "cp1252"))
     has_header = delimiter != "," or random.random() < 0.5
-    style = Style(delimiter, "double", False, ".", "\n", encoding, has_header, titles=0)
+    style = Style(
+        delimiter,
+        quoting="double",
+        quotes_all=False,
+        decimal=".",
+        line_break="\n",
+        encoding=encoding,
+        has_header=has_header,
+        titles=0,
+    )
     phrases = [each.format(delimiter) for each in random.sample(_PHRASES, random.randint(1, 3))]
     is_pivot = has_header and random.random() < 0.2
     names = ["column_1", "2019", "2020"] if is_pivot else ["id", "a", "b"][: random.randint(2, 3)]
@@ -161,7 +174,16 @@ def generate_ordinary_table(random: Random) -> GeneratedTable:
         header_line=len(above) + 1 if has_header else None,
     )
     data = text.encode(encoding)
-    return GeneratedTable(data, rows, set(), None, style, needed, explicit, is_ordinary=True)
+    return GeneratedTable(
+        data,
+        rows,
+        damaged=set(),
+        damage=None,
+        style=style,
+        needed=needed,
+        explicit=explicit,
+        is_ordinary=True,
+    )
 
 
 def _lines_above_header(random: Random, columns: int) -> list[list[str]]:
@@ -173,6 +195,7 @@ def _lines_above_header(random: Random, columns: int) -> list[list[str]]:
 
 
 def _style(random: Random) -> Style:
+    """Return a random style. A value that is repeated in a list of choices is more likely."""
     delimiter = random.choice(",,;\t\t|")
     quotings: tuple[Quoting, ...] = ("double", "none", "backslash")
     has_header = random.random() < 0.8
@@ -189,6 +212,7 @@ def _style(random: Random) -> Style:
 
 
 def _cell(random: Random, kind: str, style: Style) -> Cell:
+    """Return a random cell of the kind "int", "float" or "text" that ``style`` can represent."""
     if kind == "int":
         return random.randint(-5000, 5000)
     if kind == "float":
@@ -199,12 +223,14 @@ def _cell(random: Random, kind: str, style: Style) -> Cell:
     pieces.insert(random.randint(0, len(pieces)), "w")  # The cell is never a number.
     text = "".join(pieces)
     if style.quoting == "none":
+        # Without quoting, a cell cannot contain delimiters or line breaks, so delete them.
         return text.translate(dict.fromkeys(f"{style.delimiter}\r\n".encode()))
     # If lines end with carriage returns, the reader converts them, even inside cells.
     return text.replace("\r", "") if style.line_break == "\r" else text
 
 
 def _written(cell: Cell, style: Style) -> str:
+    """Return a cell as it appears in the file, quoted or escaped according to ``style``."""
     if cell is None:
         return "\\N"
     text = cell if isinstance(cell, str) else str(cell).replace(".", style.decimal)

@@ -92,6 +92,10 @@ def main(trials: int, cluster_trials: int, first: int, directory: Path | None) -
 def _run(
     trials: SingleTrials | ClusterTrials, seeds: range, parent: str, errors: _UnexpectedErrors
 ) -> Counter[str]:
+    """Run one trial for each seed, print its findings, and return their totals by name.
+
+    An exception of a trial, or an unexpected error in a node's log, counts as the finding "bug".
+    """
     totals: Counter[str] = Counter()
     for seed in seeds:
         errors.count = 0

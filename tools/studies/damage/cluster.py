@@ -47,6 +47,11 @@ class ClusterTrials:
         _simulation(0, self._original).run(self._fill)
 
     async def _fill(self, sim: Simulation) -> None:
+        """Write the rounds of changes, and stop the cluster after each round.
+
+        All rounds but the last are moved into the tables. The tables from before the last such move
+        are kept, so that a trial can undo the write of a page.
+        """
         random = Random(0)
         await sim.store.admin.set_bucket("indexed", index="n", codec="json")
         for share in ROUNDS:
@@ -73,11 +78,17 @@ class ClusterTrials:
         return _simulation(seed, directory).run(lambda sim: self._trial(sim, directory))
 
     async def _trial(self, sim: Simulation, directory: Path) -> tuple[str, Counter[str]]:
+        """Damage one node, and count wrong reads before and after it has healed.
+
+        Returns a description of the damage, and the findings that `LIMITS` and `COUNTS` in
+        `__main__` describe.
+        """
         random = Random(sim.seed)
         values = dict(self._values)
         host = random.choice(sim.hosts)
         host.config = replace(host.config, seeds=())
-        await _write_some(sim, values, random)  # The start has emptied the commit log.
+        # Starting has emptied the commit log, so give it some batches that can be damaged.
+        await _write_some(sim, values, random)
         if sim.seed % 2:
             await _stop(host)
         what = damage(directory / host.name, self._older_tables[host.name], random)
@@ -89,7 +100,8 @@ class ClusterTrials:
             while not await _is_healed(sim):  # noqa: ASYNC110
                 await trio.sleep(PAUSE_S)
         found["unhealed"] = int(scope.cancelled_caught)
-        if not scope.cancelled_caught:  # Every quorum now includes the healed node.
+        if not scope.cancelled_caught:
+            # Stop another node, so that every read quorum includes the healed node.
             await _stop(next(each for each in sim.hosts if each is not host))
             found["misread"] += await _wrong_reads(sim, values)
         found["replaced"] = int(any((directory / host.name).glob(f"{DATABASE_FILE}.damaged-*")))
@@ -97,10 +109,14 @@ class ClusterTrials:
 
 
 def _simulation(seed: int, directory: Path) -> Simulation:
+    """Return a cluster with real files in ``directory``. Seed 0 is the run that fills it."""
+
     async def start_hosts(sim: Simulation) -> None:
         for host in sim.hosts:
             host.real_directory = directory / host.name
-            host.clock.jump(HEALED_S if seed else 0)  # A trial continues after the filling.
+            # Every simulation starts at the same time, so move a trial's clocks past the timestamps
+            # that the filling has stored.
+            host.clock.jump(HEALED_S if seed else 0)
             host.start()
 
     sim = Simulation(seed, nodes=3, partitions=PARTITIONS)
@@ -134,6 +150,7 @@ async def _wrong_reads(sim: Simulation, values: dict[tuple[str, str], object]) -
                 raise result
             if result.one() != values[name, key]:
                 wrong += 1
+    # The field "n" is 0 or 1, so the find must return exactly the keys in which it is not 0.
     matches = {each.key async for each in sim.store.bucket("indexed", codec="json").find("n", 1)}
     indexed = {key: values["indexed", key] for key in KEYS}
     expected = {key for key, value in indexed.items() if isinstance(value, dict) and value["n"]}
@@ -143,9 +160,11 @@ async def _wrong_reads(sim: Simulation, values: dict[tuple[str, str], object]) -
 async def _is_healed(sim: Simulation) -> bool:
     """Return whether a scrub finds nothing, and all nodes are in sync and have the same records."""
     for node in sim.nodes.values():
-        node.committer.start_checkpoint()  # The commit log would hide a failed repair.
+        # Move the commit log into the tables, because its rows would hide a failed repair.
+        node.committer.start_checkpoint()
     await trio.sleep(1)
     with suppress(DynamoError):
+        # The empty list selects all nodes, and `bool` serves as a callback that does nothing.
         report = await scrub(sim.store.low_level.requests, [], wait_s=PAUSE_S, on_progress=bool)
         clean = [each for each in report.nodes if not (each.damage or each.repaired)]
         if len(clean) == len(sim.hosts) and sim.is_converged():

@@ -61,6 +61,7 @@ class SingleTrials:
     """An intact store, of which each trial damages a copy."""
 
     def __init__(self, directory: Path) -> None:
+        """Fill the store, and record the correct records, reads and backup for later comparison."""
         self._original = directory / "original"
         random = Random(0)
         for share in ROUNDS:
@@ -90,6 +91,8 @@ class SingleTrials:
             return Path(shutil.copytree(damaged, directory / name))
 
         with (
+            # Disable the scrub at the start, as for a large store, and make backups give up
+            # quickly.
             patch.object(scrubber, "STARTUP_ROWS_MAX", 0),
             patch.multiple(cuts, REQUEST_S=BACKUP_TIMEOUT_S, RETRY_PAUSE_S=0),
         ):
@@ -108,6 +111,7 @@ class SingleTrials:
             "harmful": is_harmful,
             "saved": saved is ExitStatus.DONE,
             silent_finding: is_silent,
+            # Repeat the reads without the patches above, so that the scrub at the start runs.
             "silent": is_silent and self._is_silently_wrong(reads_of(copy("small"))),
             "missed": scrubbed in (ExitStatus.DONE, ExitStatus.NO_QUORUM_OR_TIMED_OUT),
             "backup": saved is ExitStatus.DONE and rows_in(backup) != self._backup,
@@ -130,7 +134,11 @@ class SingleTrials:
     def _needless_losses(
         self, salvaged: dict[bytes, bytes], damaged: Path, what: Damage
     ) -> Iterator[str]:
-        """Yield a finding for each lost record whose row, or batch in the log, is unchanged."""
+        """Yield a finding for each record that salvage has lost although its bytes are undamaged.
+
+        The finding is "unlisted" if the damage hit the list of rows in the record's SQLite page,
+        and otherwise "lost". For a record in the commit log, its whole batch must be undamaged.
+        """
         before = (self._original / what.file).read_bytes()
         after = (damaged / what.file).read_bytes()
 
@@ -159,6 +167,8 @@ def _list_of_rows(tables: bytes, page_at: int) -> slice:
 def _batches(log: bytes) -> Iterator[slice]:
     """Yield the place of each batch in a segment of the commit log."""
     at = 0
+    # Bytes 8 to 11 of a batch's header hold the size of its body. The unused rest of a segment is
+    # zeros.
     while size_bytes := int.from_bytes(log[at + 8 : at + 12], "little"):
         end = at + BATCH_HEAD_BYTES + size_bytes
         yield slice(at, end)
@@ -173,6 +183,7 @@ def _records_of(directory: Path) -> dict[bytes, bytes]:
 def reads_of(directory: Path) -> Reads:
     """Read everything in a store, which may refuse to open."""
     reads = Reads({}, set())
+    # If the store fails, the remaining reads are missing from the result.
     with suppress(DynamoError), open_node(directory) as node:
         for name in BUCKETS:
             _read_bucket(node.store, name, reads)
@@ -180,6 +191,7 @@ def reads_of(directory: Path) -> Reads:
 
 
 def _read_bucket(store: Store, name: str, reads: Reads) -> None:
+    """Add the bucket's successful gets to ``reads``, and its scan or find under the key ""."""
     bucket = store.bucket(name, codec="json")
     for key, found in bucket.get_many(KEYS, timeout=TIMEOUT_S).items():
         if isinstance(found, DynamoError):

@@ -61,10 +61,12 @@ async def _fill(store: Store, bucket: str, prefix: str, count: int) -> list[str]
 
 
 async def _has_run(load: PacedLoad, steps_min: int) -> tuple[bool, str]:
+    """An `Effect`: the load has completed at least ``steps_min`` operations."""
     return load.succeeded >= steps_min, str(load)
 
 
 async def _status_says(scene: Scene, *patterns: str) -> tuple[bool, str]:
+    """An `Effect`: each regular expression matches a warning or a wait in the cluster's status."""
     status = await scene.admin.admin.status()
     lines = [*status.warnings, *status.waiting_for]
     found = []
@@ -80,6 +82,7 @@ async def _status_says(scene: Scene, *patterns: str) -> tuple[bool, str]:
 
 
 async def _hot_key(scene: Scene) -> Effect:
+    """Make bob send 1,000 requests per second for one key, of which one in 20 is a write."""
     await _start(scene)
     carts = (await scene.connect("bob")).bucket("carts")
 
@@ -90,6 +93,7 @@ async def _hot_key(scene: Scene) -> Effect:
 
 
 async def _large_group(scene: Scene) -> Effect:
+    """Make bob fill one group of a sorted bucket with 12,000 keys, and keep adding to it."""
     await _start(scene)
     bob = await scene.connect("bob")
     events = bob.bucket("sorted/events")
@@ -104,6 +108,7 @@ async def _large_group(scene: Scene) -> Effect:
 
 
 async def _tombstone_scans(scene: Scene) -> Effect:
+    """Make bob poll a queue whose first 6,000 keys are deleted, so each scan skips tombstones."""
     for node in (1, 2, 3):  # By default, the tombstones would be purged during the incident.
         scene.options[node] += ["--forget-after", "3600"]
     await _start(scene)
@@ -126,6 +131,7 @@ async def _tombstone_scans(scene: Scene) -> Effect:
 
 
 async def _siblings(scene: Scene) -> Effect:
+    """Make bob keep writing one key without a context, so that each put adds a sibling."""
     await _start(scene)
     carts = (await scene.connect("bob")).bucket("carts")
     for _ in range(40):
@@ -140,6 +146,7 @@ async def _siblings(scene: Scene) -> Effect:
 
 
 async def _noisy_writer(scene: Scene) -> Effect:
+    """Make bob write as fast as possible, with 2,000 requests in flight."""
     await _start(scene)
     logs = (await scene.connect("bob")).bucket("logs")
     # The keys repeat, so that the bucket does not grow.
@@ -158,6 +165,7 @@ async def _noisy_scanner(scene: Scene) -> Effect:
 
 
 async def _growing_bucket(scene: Scene) -> Effect:
+    """Make bob add 1 MB of new keys per second to one bucket."""
     await _start(scene)
     events = (await scene.connect("bob")).bucket("events")
     load = scene.load(
@@ -167,6 +175,7 @@ async def _growing_bucket(scene: Scene) -> Effect:
 
 
 async def _stuck_lock(scene: Scene) -> Effect:
+    """Make bob hold and renew a lock forever, while ann keeps waiting for it."""
     await _start(scene)
     ann, bob = await scene.connect("ann"), await scene.connect("bob")
     is_held = trio.Event()
@@ -194,6 +203,7 @@ async def _stuck_lock(scene: Scene) -> Effect:
 
 
 async def _slow_disk(scene: Scene, sync_s: float) -> Effect:
+    """Delay each sync of n3 by ``sync_s``. An infinite delay is a hung disk."""
     scene.allow_faults(3)
     await _start(scene)
     scene.disturb(3, sync_s=sync_s)
@@ -203,6 +213,7 @@ async def _slow_disk(scene: Scene, sync_s: float) -> Effect:
         try:
             await scene.admin.bucket("carts").put("probe", VALUE, w="all", dw="all", timeout=3)
         except DynamoError as error:
+            # A failed put is the expected effect only of a hung disk.
             return math.isinf(sync_s), f"a put to all disks failed: {error}"
         took_s = trio.current_time() - started_s
         return took_s >= sync_s, f"a put to all disks took {took_s:.2f} s"
@@ -211,6 +222,7 @@ async def _slow_disk(scene: Scene, sync_s: float) -> Effect:
 
 
 async def _disk_filling(scene: Scene) -> Effect:
+    """Fill 90 % of the disk of n3, which must still accept writes."""
     disk = scene.use_small_disk(3)
     await _start(scene)
     disk.fill(0.9)
@@ -223,6 +235,8 @@ async def _disk_filling(scene: Scene) -> Effect:
 
 
 async def _keep_full(scene: Scene, disk: SmallDisk) -> None:
+    """Fill the disk now, and again twice per second in case the node frees some space."""
+
     async def fill(_: int) -> None:
         with suppress(OSError):  # The node may take some of the space at the same time.
             disk.fill(1)
@@ -250,6 +264,7 @@ async def _blocked_leave(scene: Scene) -> Effect:
 
 
 async def _dropped_packets(scene: Scene, match: str) -> Effect:
+    """Drop the incoming packets of n3 that satisfy the nftables expression ``match``."""
     network = scene.use_network()
     await _start(scene)
     network.drop(3, match)
@@ -262,6 +277,7 @@ async def _dropped_packets(scene: Scene, match: str) -> Effect:
 
 
 async def _region_behind(scene: Scene) -> Effect:
+    """Add the region "us" behind a link of 400 kbit/s, and write four times as much in "eu"."""
     us = range(4, 7)
     network = scene.use_network(far=us)
     for node in range(1, us.stop):
@@ -306,6 +322,7 @@ async def _node_down(scene: Scene) -> Effect:
 
 
 async def _blocked_join(scene: Scene) -> Effect:
+    """Kill n3 and then start n4, whose join cannot finish while a member is down."""
     await _start(scene)
     scene.kill(3)
     await scene.launch(4)
@@ -313,6 +330,7 @@ async def _blocked_join(scene: Scene) -> Effect:
     async def effect() -> tuple[bool, str]:
         status = await scene.admin.admin.status()
         tokens = {each.name: each.tokens for each in status.nodes}
+        # A finished join would give n4 a quarter of the tokens.
         is_held_up = "n4" in tokens and tokens["n4"] < PARTITIONS // 4
         return "n3 is down" in status.waiting_for and is_held_up, f"the tokens are {tokens}"
 
@@ -328,6 +346,7 @@ async def _expiring_certificate(scene: Scene, owner: str, days: float) -> Effect
 
 
 async def _settings_differ(scene: Scene) -> Effect:
+    """Start n3 with another durability setting than n1 and n2."""
     scene.options[3] += ["--durability", "none"]
     await _start(scene)
 

@@ -28,6 +28,7 @@ FULL_SCAN_INTERVAL_S = 20.0
 
 
 async def _step(store: Store, random: Random, _: int) -> None:
+    """Perform one random operation of the mix in `PERCENTAGES`, on a uniformly chosen key."""
     bucket = store.bucket(random.choice((PLAIN, SORTED)))
     group = f"g{random.randrange(GROUPS)}/"
     key = f"{group}{random.randrange(KEYS_PER_GROUP)}"
@@ -69,6 +70,7 @@ async def _join_and_leave(scene: Scene, seconds: float) -> None:
 
 
 async def _watch(scene: Scene, keep: Path | None, diagnoses: list[DoctorOutput]) -> None:
+    """Run `doctor` every `INTERVAL_S`, print its warnings, and add each result to ``diagnoses``."""
     started_s = trio.current_time()
     while True:
         await trio.sleep_until(started_s + len(diagnoses) * INTERVAL_S)

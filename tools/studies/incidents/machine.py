@@ -48,9 +48,12 @@ def isolate() -> bool:
     Make the first call before any thread starts, because it moves only the calling thread.
     """
     unshare = getattr(ctypes.CDLL(None), "unshare", None)
+    # The system call returns 0 on success.
     if not unshare or not shutil.which("ip") or unshare(_CLONE_NEWNS | _CLONE_NEWNET):
         return False
     _run("ip link set lo up")
+    # Keep this study's mounts, and the names of its network namespaces, from the rest of the
+    # machine.
     _run("mount --make-rprivate /")
     _run("mount -t tmpfs -o X-mount.mkdir tmpfs /run/netns")
     return True
@@ -89,6 +92,10 @@ class Bridges:
     """A namespace for each node, on one of two connected bridges. The study is on the near one."""
 
     def __init__(self, near: range, far: range, cleanup: ExitStack) -> None:
+        """Create the bridges "near" and "far", and attach the nodes with these numbers to them.
+
+        All links are veth pairs. Closing ``cleanup`` removes everything.
+        """
         _require_isolation()
         _run("ip link add name near-end type veth peer name far-end")
         cleanup.callback(_run, "ip link delete near-end")

@@ -21,6 +21,11 @@ POLL_S = 0.05
 
 
 def _install_faults(path: Path, study: int) -> None:
+    """Patch this process's syncs and wall clock to follow the `FAULTS` in the file ``path``.
+
+    The file is mapped into memory, so the study's changes apply immediately. ``study`` is the
+    study's process id.
+    """
     with path.open("rb") as file:
         faults = mmap.mmap(file.fileno(), FAULTS.size, access=mmap.ACCESS_READ)
     true_time_ns = time.time_ns
@@ -49,6 +54,7 @@ def _install_faults(path: Path, study: int) -> None:
 
 
 def _run(study: int, faults: str) -> None:
+    """Run `dyn-cli`, with the faults in the file ``faults`` if given, until the study exits."""
     if faults:
         _install_faults(Path(faults), study)
     # Imported only now, so that no module keeps a reference to an original function.

@@ -127,7 +127,9 @@ class Scene:
 
     async def start(self, nodes: int = 3) -> None:
         """Start a cluster, add the users, and wait until it has settled."""
-        await self.launch(1)  # The others must not join another program that has n1's port.
+        # Start n1 alone. If another program has its port, this fails before the other nodes can try
+        # to join that program.
+        await self.launch(1)
         await self.launch(*range(2, nodes + 1))
         self.admin = await self.connect(ADMIN)
         await self.wait_settled(nodes)
@@ -239,6 +241,7 @@ class Scene:
         """Repeat a step until the scene ends, at a rate of at most ``per_s``."""
         load = PacedLoad(step)
         for _ in range(in_flight):
+            # Each task runs one step per interval, so together they reach ``per_s``.
             self._tasks.start_soon(load.run, in_flight / per_s)
         return load
 

@@ -51,6 +51,10 @@ async def _confirm(effect: Effect) -> str:
 
 
 async def _trial(scene: Scene, name: str, patience_s: float, keep: Path | None) -> _Row:
+    """Cause an incident, and rerun `doctor` until it names the cause or ``patience_s`` has passed.
+
+    Raises `NotRun` if the incident cannot be set up, or has no effect.
+    """
     cause, truth = INCIDENTS[name]
     with trio.move_on_after(SET_UP_S) as limit:
         effect = await cause(scene)

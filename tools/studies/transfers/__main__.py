@@ -60,6 +60,10 @@ async def _fail_tellers(plan: TellerPlan, journals: Path, seed: int, counts: Cou
 
 
 async def _audit(store: Store, totals: list[int]) -> None:
+    """Keep reading all accounts in one transaction, and add each sum to ``totals``.
+
+    Audits that fail, or that find only empty accounts, prove nothing and are not recorded.
+    """
     bucket = store.bucket(ACCOUNTS, codec="json")
     while True:
         await trio.sleep(AUDIT_PAUSE_S)
@@ -72,7 +76,10 @@ async def _audit(store: Store, totals: list[int]) -> None:
 async def _load(
     cluster: DevCluster, store: Store, journals: Path, minutes: float, rate_per_s: float
 ) -> Objective:
-    plan = TellerPlan(cluster.addresses, KEYS, 2, interval_s=TELLERS / rate_per_s)
+    """Run the tellers (client processes) under failures, and check that every audit sums to 0."""
+    plan = TellerPlan(
+        cluster.addresses, KEYS, accounts_per_transfer=2, interval_s=TELLERS / rate_per_s
+    )
     totals: list[int] = []
     failures: list[NodeFailure] = []
     counts = Counter[str]()
@@ -102,6 +109,7 @@ async def _read_numbers(store: Store, name: str, keys: Iterable[str]) -> dict[st
 
 
 async def _check(store: Store, journals: Path) -> list[Objective]:
+    """Compare the transfers in the tellers' journals with the stored receipts and balances."""
     transfers: list[JournalEntry] = []
     for journal in await trio.Path(journals).iterdir():
         transfers += transfers_in(await journal.read_bytes())
@@ -119,6 +127,7 @@ def _listed(counts: Counter[str]) -> str:
 
 
 async def _study(minutes: float, rate: float, holds: int, parent: Path | None) -> list[Objective]:
+    """Run the load and the measurement of held keys, unless disabled, and check all transfers."""
     with TemporaryDirectory(prefix="journals-", dir=parent) as folder:
         journals, objectives = Path(folder), []
         async with (

@@ -7,6 +7,9 @@ anchor's coordinator are both killed or both frozen, and another client reads th
     apart    has no replica on that node, so only an intent can delay its get.
 
 The failure may come between two commits. Trials are repeated until enough have delayed ``apart``.
+
+The *anchor* is the key of a transaction on which its outcome is decided. An *intent* holds each
+other key until then, and a node's *sweeper* finishes a commit that has been abandoned.
 """
 
 from __future__ import annotations
@@ -40,7 +43,11 @@ WARM_UP_S = 0.5, 1.0
 async def measure_holds(
     cluster: DevCluster, store: Store, journals: Path, kind: str, holds: int
 ) -> list[Objective]:
-    """Repeat a kind of failure until it has left a key held ``holds`` times."""
+    """Repeat a kind of failure until it has left a key held ``holds`` times, or trials run out.
+
+    A key counts as held if the get of ``apart`` took at least `HELD_S_MIN`. Returns the longest
+    wait and the number of missing holds as objectives.
+    """
     longest_s, missing = 0.0, holds
     for trial in range(holds * TRIALS_PER_HOLD_MAX):
         shared_s, apart_s = await _trial(cluster, store, journals, kind, f"{kind}-{trial}")
@@ -68,6 +75,7 @@ async def _trial(
     await trio.sleep(STEADY_S)
     coordinator, shared, apart = await _choose_keys(store, anchor)
     (number,) = (node.number for node in cluster.nodes if node.name == coordinator)
+    # The time of each key's first successful get, which is infinite until then.
     read_s = dict.fromkeys((shared, apart), math.inf)
 
     async def read(key: str) -> None:
@@ -77,7 +85,9 @@ async def _trial(
                 read_s[key] = trio.current_time()
             await trio.sleep(POLL_S)
 
-    plan = TellerPlan(cluster.addresses, (anchor, shared, apart), 3, interval_s=0.0)
+    plan = TellerPlan(
+        cluster.addresses, (anchor, shared, apart), accounts_per_transfer=3, interval_s=0.0
+    )
     async with running_teller(plan, journals) as teller:
         await trio.sleep(random.Random(anchor).uniform(*WARM_UP_S))
         failed_s = trio.current_time()
@@ -85,7 +95,9 @@ async def _trial(
         await (cluster.kill(number) if kind == KILLED else cluster.pause(number))
         with trio.move_on_after(FINAL_S):
             await for_each((shared, apart), read, at_once=2)
-        teller.send_signal(signal.SIGCONT)  # A frozen commit continues after it has been swept.
+        # Let a frozen teller continue its commit, which the nodes may have finished or aborted
+        # meanwhile.
+        teller.send_signal(signal.SIGCONT)
         await cluster.up()
     return read_s[shared] - failed_s, read_s[apart] - failed_s
 

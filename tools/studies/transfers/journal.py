@@ -34,6 +34,7 @@ def reconcile(
     transfers: Iterable[JournalEntry], receipts: Mapping[str, int], balances: Mapping[str, int]
 ) -> list[Objective]:
     """Count the transfers and balances that contradict the receipts. A missing key counts as 0."""
+    # Subtracting every committed transfer from the stored balances must leave 0 in each account.
     unexplained = Counter(balances)
     lost = doubled = rejected = 0
     for transfer in transfers:

@@ -61,6 +61,7 @@ async def running_teller(plan: TellerPlan, journals: Path) -> AsyncIterator[trio
     finally:
         process.kill()
         with trio.CancelScope(shield=True):
+            # The kill above gives a negative status. A positive status is the teller's own error.
             if await process.wait() > 0:
                 raise Failed("a client has exited with an error")
 
