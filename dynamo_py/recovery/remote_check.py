@@ -35,7 +35,7 @@ from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.recovery import remote_rules as rules
 from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.recovery.remote_rules import Outcome, RegionAnswer, UncheckedDirectory
+from dynamo_py.recovery.remote_rules import CheckResult, RegionAnswer, UncheckedDirectory
 from dynamo_py.recovery.sponsors import Sponsors, SponsorsAnswer
 from dynamo_py.replica.commits import Commits, commit
 from dynamo_py.replica.state_rows import load_state
@@ -127,14 +127,14 @@ class RemoteCheck:
                 await self._save(self._state)
             watermark = await self._ask(view)
             outcome = rules.outcome(self._state, watermark)
-            if outcome is Outcome.TOO_OLD:
+            if outcome is CheckResult.TOO_OLD:
                 raise _too_old_error(view)
-            if outcome is Outcome.PASSED:
+            if outcome is CheckResult.PASSED:
                 assert watermark is not None
                 with suppress(DynamoError):
                     await self._pass(watermark)
                     return
-            if outcome is Outcome.UNCHECKED_PEERS and attempt % WARN_ATTEMPTS == 0:
+            if outcome is CheckResult.UNCHECKED_PEERS and attempt % WARN_ATTEMPTS == 0:
                 log.warning(
                     "nothing is sent to other regions until these nodes have ruled out a rollback",
                     nodes=sorted(map(view.name_of, self._state.unchecked_peers)),

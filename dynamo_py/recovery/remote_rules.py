@@ -40,7 +40,7 @@ class RegionAnswer(NamedTuple):
     """Whether enough of the region's nodes have answered to include a witness of each purge."""
 
 
-class Outcome(Enum):
+class CheckResult(Enum):
     """The result of one attempt. The node tries again unless it is `TOO_OLD` or `PASSED`."""
 
     NO_ANSWER = auto()
@@ -111,12 +111,12 @@ def highest_watermark(
     return None
 
 
-def outcome(directory: UncheckedDirectory, watermark: int | None) -> Outcome:
+def outcome(directory: UncheckedDirectory, watermark: int | None) -> CheckResult:
     """Judge the directory by the result of `highest_watermark`."""
     if watermark is None:
-        return Outcome.NO_ANSWER
+        return CheckResult.NO_ANSWER
     if directory.progress is not None and watermark > directory.progress:
-        return Outcome.TOO_OLD
+        return CheckResult.TOO_OLD
     if directory.unchecked_peers:
-        return Outcome.UNCHECKED_PEERS
-    return Outcome.PASSED
+        return CheckResult.UNCHECKED_PEERS
+    return CheckResult.PASSED

@@ -146,14 +146,14 @@ class RollbackDetection:
                 break
         await self._submit_result(latest).wait()
 
-    def _verdict(self) -> rules.Verdict:
+    def _verdict(self) -> rules.StartVerdict:
         return rules.verdict(
             self._answers.facts(),
             is_region_open=self._view.regions.is_open(self._view.region),
             holds_replicas=bool(self._replicas.held()),
         )
 
-    async def _reach_verdict(self) -> rules.Verdict:
+    async def _reach_verdict(self) -> rules.StartVerdict:
         """Ask the other nodes and judge the directory. After a rollback, stop being a sponsor."""
         await RollbackInquiry(self._answers, self._membership, self.remote_check).run()
         verdict = self._verdict()
@@ -167,7 +167,7 @@ class RollbackDetection:
             await self._sponsors.on_rollback(discards=verdict.is_too_old)
         return verdict
 
-    async def _recover(self, verdict: rules.Verdict) -> None:
+    async def _recover(self, verdict: rules.StartVerdict) -> None:
         """Do the work that ``verdict`` calls for. A current directory needs none."""
         if verdict.is_rolled_back:
             self._actions.restart_bootstrap()
@@ -223,7 +223,7 @@ class RollbackDetection:
             "rolled back past a tombstone collection: records and hints discarded", records=count
         )
 
-    def _submit_result(self, verdict: rules.Verdict) -> Commits:
+    def _submit_result(self, verdict: rules.StartVerdict) -> Commits:
         """Submit the last changes. Once they are on disk, the next start need not repeat any."""
         commits = Commits()
         reported = sorted(self._answers.all_watermarks)

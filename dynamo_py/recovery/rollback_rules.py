@@ -1,7 +1,8 @@
 """Makes the decisions of rollback detection. No I/O, and no state.
 
 Each function takes the `StartFacts` at one moment. `rollback_inquiry` calls the functions of the
-first three sections while it asks the other nodes, and `rollback_detection` acts on the `Verdict`:
+first three sections while it asks the other nodes, and `rollback_detection` acts on the
+`StartVerdict`:
 
     highest number that the other nodes have recorded    verdict
     not above the directory's progress                   the directory is current
@@ -56,7 +57,7 @@ class StartFacts(NamedTuple):
     """The highest watermark of this node that a member, a sponsor or a region has recorded."""
 
 
-class Verdict(NamedTuple):
+class StartVerdict(NamedTuple):
     """The result of comparing the directory with the other nodes' records."""
 
     recorded: int
@@ -261,7 +262,7 @@ def is_too_old(facts: StartFacts) -> bool:
     return facts.watermark > facts.opened
 
 
-def verdict(facts: StartFacts, *, is_region_open: bool, holds_replicas: bool) -> Verdict:
+def verdict(facts: StartFacts, *, is_region_open: bool, holds_replicas: bool) -> StartVerdict:
     """Judge the directory. ``holds_replicas`` says whether the node has any replicas by now."""
     recorded = max(facts.progress, facts.watermark)
     is_rolled_back = recorded > facts.opened
@@ -269,7 +270,7 @@ def verdict(facts: StartFacts, *, is_region_open: bool, holds_replicas: bool) ->
     # is not open yet are different: they all start empty, and are filled without a refill.
     may_be_wiped = not facts.had_replicas and is_region_open
     may_be_wiped_source = may_be_wiped and facts.has_other_regions and holds_replicas
-    return Verdict(
+    return StartVerdict(
         recorded=recorded,
         is_rolled_back=is_rolled_back,
         is_too_old=is_too_old(facts),
@@ -278,7 +279,7 @@ def verdict(facts: StartFacts, *, is_region_open: bool, holds_replicas: bool) ->
     )
 
 
-def is_same_finding(earlier: Verdict, later: Verdict) -> bool:
+def is_same_finding(earlier: StartVerdict, later: StartVerdict) -> bool:
     """Return whether two verdicts agree that the directory is current, rolled back or too old."""
     return earlier.is_rolled_back == later.is_rolled_back and earlier.is_too_old == later.is_too_old
 
@@ -295,6 +296,6 @@ def may_have_lost_majority(
     return not overlap_every_majority(in_sync_count, replica_count)
 
 
-def progress_floor(judged: Verdict, own_watermark: int) -> int:
+def progress_floor(judged: StartVerdict, own_watermark: int) -> int:
     """Return the number above which the progress must continue, so that none is used twice."""
     return max(own_watermark, judged.recorded if judged.is_rolled_back else 0)

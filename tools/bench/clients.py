@@ -42,7 +42,7 @@ from dyn_cli.framework.failures import Failed
 from dyn_cli.framework.output import print_table
 
 
-class ClientLoad(NamedTuple):
+class ClientWorkload(NamedTuple):
     """An operation of `bench.client_program`, and how many requests and clients run it."""
 
     operation: str
@@ -51,19 +51,19 @@ class ClientLoad(NamedTuple):
 
 
 LOADS = {
-    "get": ClientLoad("get"),
-    "put": ClientLoad("put"),
-    "update": ClientLoad("update"),
-    "overwrite": ClientLoad("overwrite"),
-    "add": ClientLoad("add"),
-    "get_many": ClientLoad("get_many"),
-    "get-16-in-flight": ClientLoad("get", 16),
-    "put-16-in-flight": ClientLoad("put", 16),
-    "get-64-in-flight": ClientLoad("get", 64),
-    "put-64-in-flight": ClientLoad("put", 64),
-    "get-64-connections": ClientLoad("get", 64, connections=64),
-    "put-64-connections": ClientLoad("put", 64, connections=64),
-    "scan": ClientLoad("scan"),
+    "get": ClientWorkload("get"),
+    "put": ClientWorkload("put"),
+    "update": ClientWorkload("update"),
+    "overwrite": ClientWorkload("overwrite"),
+    "add": ClientWorkload("add"),
+    "get_many": ClientWorkload("get_many"),
+    "get-16-in-flight": ClientWorkload("get", 16),
+    "put-16-in-flight": ClientWorkload("put", 16),
+    "get-64-in-flight": ClientWorkload("get", 64),
+    "put-64-in-flight": ClientWorkload("put", 64),
+    "get-64-connections": ClientWorkload("get", 64, connections=64),
+    "put-64-connections": ClientWorkload("put", 64, connections=64),
+    "scan": ClientWorkload("scan"),
 }
 THREADS_MAX = 16
 LOADS_OF_CLIENT = {
