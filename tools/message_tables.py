@@ -19,7 +19,7 @@ from types import ModuleType
 
 from msgspec import NODEFAULT, inspect
 
-from dynamo_py.wire import messages
+from dynamo_py.wire import messages, region_entries
 from dynamo_py.wire.client import changes
 from dynamo_py.wire.codec import TOPICS
 from dynamo_py.wire.messages import (
@@ -39,7 +39,10 @@ PAGES = {
         *(each for each in TOPICS if ".client." in each.__name__),
         messages,
     ],
-    "reference/node-protocol.md": [each for each in TOPICS if ".peer." in each.__name__],
+    "reference/node-protocol.md": [
+        *(each for each in TOPICS if ".peer." in each.__name__),
+        region_entries,
+    ],
 }
 NO_MESSAGES = (Message, Request, AboutKeys, FieldTest, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
@@ -153,6 +156,9 @@ def _rows(kind: type, node: ast.ClassDef, since: int) -> Iterator[str]:
         # added this field equals the number of levels that lacked it.
         level = sum(index >= count for count in FIELDS_BEFORE.get(kind, ()))
         meaning = texts.get(field.name, "")
+        is_inherited = field.name not in kind.__annotations__
+        if is_inherited:
+            meaning = f"As in `{kind.__bases__[0].__name__}`"
         if level > since:
             meaning += f" (level {level})"
         yield f"| `{field.name}` | {_type(field)} | {meaning.strip()} |".replace("|  |", "| |")

@@ -45,9 +45,10 @@ class HomeState(NamedTuple):
     opened: HomeTerm = HomeTerm()
     """The latest term whose region has finished taking over."""
     claims: tuple[HomeTerm, ...] = ()
-    """The later terms that have started to take over. No region decides while there are any."""
+    """The terms after ``opened`` whose regions have started to take over. While there are any, no
+    region decides requests for strong buckets."""
     wanted: HomeTerm = HomeTerm()
-    """The term that an operator has asked for."""
+    """The term that an operator has asked for, by moving the home."""
     ballot: Counter = 0
     """The highest Paxos ballot that a home has announced."""
     loss: HomeLoss = HomeLoss()
@@ -94,9 +95,11 @@ class RegionEntry(NamedTuple):
     target: VersionedCount
     """The N that an operator has asked for. ``current`` moves towards it in steps of one."""
     home: HomeState = HomeState()
-    """The home of strong buckets. Only the first region's entry holds it, even once removed."""
+    """The state of the home region of strong buckets. It is stored only in the entry of the
+    cluster's first region, even after that region has been removed."""
     reopened: int = 0
-    """How often a removal was cancelled. The state of the entry with the higher number wins a
-    merge, unless the other state is ``removed``."""
+    """The number of times that a removal of the region was cancelled. In a merge, the ``state`` of
+    the entry with the higher number wins, unless the other ``state`` is ``removed``."""
     is_partial: bool = False
-    """Whether its removal started before it was filled. Such a removal cannot be cancelled."""
+    """Whether the region's removal started before it had copied all data. Such a removal cannot be
+    cancelled."""
