@@ -14,6 +14,11 @@ Withdrawing (N4) takes three:
 3. Remove the partitions from the listing.
 
 One task does both, so the listing never shrinks while sponsors are being asked.
+
+A node's *listing* names the partitions of which it may have records, and the *roster* is the table
+of all listings. A node may store a partition's records only while it is *admitted* to it, and is
+then a *sponsor* for other nodes that enter it. A `Mask` is a set of partitions, with one bit for
+each. Numbers such as N3 refer to docs/design/neighbourhoods.md.
 """
 
 from __future__ import annotations
@@ -96,7 +101,10 @@ class PartitionAdmissions:
         return self._near() | self._needed
 
     async def run(self) -> None:
-        """Follow the ring until cancelled. Raises `DynamoError` if the store fails."""
+        """Enter and withdraw from partitions as the ring changes, until cancelled.
+
+        Raises `DynamoError` if the store fails.
+        """
         withdraw_at_s = math.inf
         if not self._stored.has_listing:
             await self._write_first_listing()
@@ -109,6 +117,7 @@ class PartitionAdmissions:
             if trio.current_time() >= withdraw_at_s:
                 withdraw_at_s = math.inf
                 await self._withdraw(self._stored.listed & ~self._wanted())
+            # Try to withdraw later, while a listed partition is not a neighbouring one.
             if self._stored.listed & ~self._near():
                 withdraw_at_s = min(withdraw_at_s, trio.current_time() + WITHDRAW_S)
             if not self.entering:
@@ -140,9 +149,12 @@ class PartitionAdmissions:
     # --- entering ---------------------------------------------------------------------------------
 
     async def _enter(self, partitions: Mask) -> None:
+        """Try once to enter ``partitions``. Those without enough sponsors remain for a retry."""
         stored = self._stored
         forfeits = stored.forfeits
-        # A new version also supersedes any withdrawal that this node has forgotten.
+        # Write a new listing if it lacks a partition. Also do so after a start, or after all
+        # admissions were given up (`forfeits`), because a new version supersedes any withdrawal
+        # that this node has forgotten.
         if partitions & ~stored.listed or self._relisted_after != forfeits:
             await stored.relist(added=partitions | self._data.may_hold(stored.roster.everything))
             self._relisted_after = forfeits
@@ -177,12 +189,15 @@ class PartitionAdmissions:
 
     def may_withdraw(self) -> bool:
         """Return whether this node may withdraw from its empty partitions."""
-        # After a rollback, members without the flag would let this node store any partition again.
+        # Each member from before the switch to neighbourhoods must have written a listing, which
+        # shows that it knows of the switch. If this node were rolled back, a member that does not
+        # know of it would let this node store any partition again.
         view = self._view()
         old_members = (node for node in view.members.old_members if node in view.nodes)
         return all(map(self._stored.roster.has_listed, old_members)) and self._data.may_withdraw()
 
     async def _withdraw(self, unwanted: Mask) -> None:
+        """Withdraw from the ``unwanted`` partitions that are empty, in the module's three steps."""
         if not (unwanted and self.may_withdraw()):
             return
         data = self._data
@@ -209,7 +224,7 @@ class PartitionAdmissions:
         empty = unwanted & ~to_read
         self._give_up(empty, were_read=False)
         for count, partition in enumerate(partitions_in(to_read), start=1):
-            if not count % STEP_PARTITIONS:
+            if count % STEP_PARTITIONS == 0:
                 await trio.lowlevel.checkpoint()
             if not self._data.holds(partition):
                 self._give_up(1 << partition, were_read=True)

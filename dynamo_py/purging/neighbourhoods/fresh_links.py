@@ -3,6 +3,9 @@
 No barrier waits for such records, so they may be older than a purged tombstone. A sender that still
 wants them stored echoes the challenge, and sends them again
 (N5 of docs/design/neighbourhoods.md).
+
+The *challenge* is a number that this node changes at each such event. A sender's *echo* is the
+latest challenge that it has repeated on its link.
 """
 
 from __future__ import annotations
@@ -21,9 +24,10 @@ _Handler = Callable[[Any, OnReply], None]
 
 
 def if_fresh(handler: _Handler, gate: PartitionGate, links: IncomingLinks, link: Link) -> _Handler:
-    """Return the handler for records that have just arrived on ``link``.
+    """Wrap ``handler``, so that it runs only if the echo on ``link`` is current.
 
-    They may have to wait for the disk. An echo that arrives meanwhile does not count for them.
+    Otherwise the reply is the challenge. Call this as soon as the records arrive. They may then
+    have to wait for the disk, and an echo that arrives meanwhile must not count for them.
     """
     sender = links.node_of(link)
     echo = links.echo_of(link)

@@ -1,4 +1,8 @@
-"""The facts about this node's store on which a withdrawal from a partition depends."""
+"""The facts about this node's store on which a withdrawal from a partition depends.
+
+A node *withdraws* from a partition to stop taking part in its purges. A `Mask` is a set of
+partitions, with one bit for each.
+"""
 
 from __future__ import annotations
 

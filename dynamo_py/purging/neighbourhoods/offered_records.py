@@ -63,6 +63,7 @@ class _OfferedRepair:
         self._pending = 0
 
     def start(self) -> None:
+        """Ask the other live primaries for the offered keys, unless this replica has the writes."""
         view = self._view
         gets = defaultdict(list)
         for put, _ in self._offered:
@@ -82,6 +83,10 @@ class _OfferedRepair:
     def _on_reply(
         self, node: bytes, gets: list[ReplicaGet], ticket: int, reply: Message | DynamoError
     ) -> None:
+        """Merge a primary's records, and ask it again if the reply covers only some of the keys.
+
+        ``ticket`` marks this read as work in flight, for which a purge's barrier waits.
+        """
         records = reply.records if isinstance(reply, ReplicaRecords) else []
         puts = [
             ReplicaPut(get.partition, get.key, 0, found.record)
@@ -89,7 +94,8 @@ class _OfferedRepair:
             if found is not None and found.record is not None
         ]
         try:
-            with suppress(DynamoError):  # The offered writes are then still missing.
+            # If the merge fails, the offered writes stay missing, and the reply says so.
+            with suppress(DynamoError):
                 self._replica.merge(puts, None)
         finally:
             self._peers.in_flight.end(ticket)
@@ -110,11 +116,13 @@ class _OfferedRepair:
         return own
 
     def _reply_if_settled(self) -> None:
-        if (reply := self._reply) is None:
+        """Reply once this replica has all offered writes, or all primaries have answered."""
+        if (reply := self._reply) is None:  # The reply has been sent already.
             return
         if (own := self._own_records()) is not None:
             self._reply = None
-            # This checks the placement, and waits for the commit and for any write mirror.
+            # Reply by putting this node's own records to itself. That changes nothing, but checks
+            # the placement, and waits for the commit and for any write mirror.
             self._peers.ask(
                 self._view, self._view.me, ReplicaPuts(own), wait_s=REPAIR_S, on_reply=reply
             )

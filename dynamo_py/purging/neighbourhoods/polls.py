@@ -1,6 +1,11 @@
 """Asks the sponsors of some partitions, and gathers the facts from which `tally` decides.
 
 Each question is an exchange of rosters, so a node that has answered has stored this node's listing.
+
+A *sponsor* of a partition is a node that is admitted to it, which means that it may store its
+records. A node's *listing* names the partitions of which it may have records, and the *roster* is
+the table of all listings. A node's *progress* counts its store's commits. Its *watermark* is its
+progress at the last purge in which it took part, and other nodes store it.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@
     awaited     Which dead members hold the other removals up?
 
 docs/design/neighbourhoods.md gives the reasons, under "Removed members".
+
+A node's *listing* names the partitions of which it may have records. To *settle* a removal is to
+get it confirmed by all members, and then to *clear* the removed node's listing by making it empty.
 """
 
 from __future__ import annotations
@@ -78,6 +81,8 @@ def to_clear(facts: RemovalFacts) -> list[bytes]:
     have been sponsored and have sponsored others, unless it is cleared already or at the same time.
     """
     cleared = set(facts.confirmed_by)
+    # Start with all removals, and drop each one that lacks a confirmation from a node outside the
+    # set. Repeat that, because the others may now lack the dropped node's confirmation.
     while waiting := {removed for removed in cleared if _unconfirmed(facts, removed) - cleared}:
         cleared -= waiting
     return sorted(cleared)

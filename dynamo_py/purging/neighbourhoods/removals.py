@@ -9,6 +9,9 @@ old records. So all members take part in the purges of the partitions that it li
 2. It replaces the removed node's listing with an empty one, which travels with all their listings.
 
 `removal_rules` makes the decisions. This module gathers the facts, and acts on the decisions.
+
+A node's *listing* names the partitions of which it may have records, and the *roster* is the table
+of all listings.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ class RemovalSettlement:
         while True:
             await trio.sleep(PAUSE_S)
             removed = removal_rules.to_settle(self._facts())
+            # Keep the answers of earlier attempts, but only for the removals that are still open.
             self._confirmations = {node: self._confirmations.get(node, {}) for node in removed}
             if not removed:
                 await self._work.wait()

@@ -5,6 +5,10 @@ numbers are those of docs/design/neighbourhoods.md. These checks deliberately sh
 the code that decides. They cover only facts that this node has already checked, and read the store
 in the same way as the decision did. So no message and no damage can make them fail. Damage that has
 misled the decision is left to the scrub.
+
+A node's *listing* names the partitions of which it may have records. A `Mask` is a set of
+partitions, with one bit for each. An *old* member has joined before the cluster switched to
+neighbourhoods, and the *flag* records that switch.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ def assert_has_no_data(data: LocalData, partitions: Mask, *, were_read: bool) ->
 
 
 def _has_readable_row(data: LocalData, space: Space, partition: int) -> bool:
+    """Return whether the partition has a row, looking past pages of only damaged rows."""
     start: bytes | None = b""
     while start is not None:
         page = data.store.scan(space, partition, start, SKIPPED_ROWS)
@@ -79,6 +84,8 @@ def assert_may_clear(
     for node in cleared:
         assert view.members.is_removed(node), "N7: the listing of a member would be cleared"
     for entry in view.members.entries:
+        # Every other node must have confirmed, unless it is removed and its own listing is cleared,
+        # now or earlier.
         if entry.node == view.me or entry.node in cleared:
             continue
         if view.members.is_removed(entry.node) and stored.is_cleared(entry.node):

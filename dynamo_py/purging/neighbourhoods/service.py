@@ -1,4 +1,10 @@
-"""Connects the parts of this package to a node, and switches a large cluster to neighbourhoods."""
+"""Connects the parts of this package to a node, and switches a large cluster to neighbourhoods.
+
+A partition's *neighbours* are its primaries and its first fallbacks. A node's *listing* names the
+partitions of which it may have records, and the *roster* is the table of all listings. A node is
+*admitted* to the partitions whose records it may store. A `Mask` is a set of partitions, with one
+bit for each.
+"""
 
 from __future__ import annotations
 
@@ -54,9 +60,11 @@ class _NearPartitions(NamedTuple):
 
 
 def _near_partitions(view: ClusterView, target: tuple[bytes, ...]) -> _NearPartitions:
+    """Return the partitions whose neighbour this node is now, or under the ``target`` owners."""
     near = view.placement.partitions_near(view.me)
     if target.count(view.me) > len(view.ring.tokens_of(view.me)):
-        # One listing for the whole join is cheaper than one for each token.
+        # This node is going to gain tokens. Add all their partitions now, because one listing for
+        # the whole join is cheaper than one for each token.
         near |= partitions_near(PreferenceLists(replace(view.ring, owners=target)), view.me)
     return _NearPartitions(view.placement, target, mask_of(near))
 
@@ -106,6 +114,7 @@ class NeighbourhoodService:
         self._near: _NearPartitions | None = None
         stored.on_change.subscribe(self._publish)
         if view.members.has_neighbourhoods or stored.roster.listings:
+            # A node that has lost its watermarks gives up all admissions, and enters again.
             self._activate(0 if copies.watermarks.was_damaged else stored.admitted_at_start)
             self._publish()
         self.sponsors = RosterSponsors(
@@ -155,6 +164,7 @@ class NeighbourhoodService:
                 self._nursery = None
 
     async def _stop_if_outdated(self) -> None:
+        """Stop the node if it learns only after its start that its directory is an old copy."""
         await self.stored.outdated.wait()
         raise WrongState(
             "this data directory is an old copy, and may hold values that the other nodes have"
@@ -162,6 +172,10 @@ class NeighbourhoodService:
         )
 
     async def _switch_when_due(self) -> None:
+        """Switch the cluster to neighbourhoods once it needs them. Never returns.
+
+        Only the live member with the lowest id makes the switch.
+        """
         while not (view := self._view()).members.has_neighbourhoods:
             if min(view.up, default=None) == view.me and needs_neighbourhoods(view):
                 await self._membership.state.decide(has_neighbourhoods=True)
@@ -190,6 +204,7 @@ class NeighbourhoodService:
         """Return the partitions whose neighbour this node is, or is about to become."""
         view, target = self._view(), self._target_owners()
         is_staying = view.me in view.nodes and view.nodes[view.me].membership != LEAVING
+        # In a region this small, every member is a neighbour of every partition.
         if is_staying and len(view.local_nodes) <= NEIGHBOURS_MIN:
             return self.stored.roster.everything
         near = self._near
@@ -212,7 +227,10 @@ class NeighbourhoodService:
         return not stored.has_listing or (lists_too_much and self._data.may_withdraw())
 
     def may_leave(self) -> bool:
-        """Return False while waiting would spare the other members the settling of a removal."""
+        """Return False while a leaving node should wait until another node has its empty listing.
+
+        Otherwise, the other members would have to settle its removal (`removals`).
+        """
         if not (self._gate.is_active and self._admissions.may_withdraw()):
             return True
         return not self.stored.listed and self._sharing.is_shared
@@ -222,6 +240,7 @@ class NeighbourhoodService:
         return [*self._entering_warnings(), *self._removal_warnings()]
 
     def _removal_warnings(self) -> list[Reason]:
+        """Return a warning if members that are down keep a removal from being settled."""
         view, awaited = self._view(), self._removals.awaited()
         if not (down := {view.name_of(node) for each in awaited.values() for node in each}):
             return []
@@ -229,6 +248,7 @@ class NeighbourhoodService:
         return [sentences.removal_unsettled(removed, down)]
 
     def _entering_warnings(self) -> list[Reason]:
+        """Return a warning if nodes that are down keep this node from entering partitions."""
         view, count = self._view(), self._admissions.entering.bit_count()
         down = [view.name_of(n) for n in self._admissions.awaited if not view.is_up(n)]
         if not (count and down):

@@ -2,6 +2,11 @@
 
 After a change, a node exchanges rosters with the live members that are 1, 4, 16, … places behind it
 in the order of ids. These links form a ring with shortcuts, so the change reaches all of them.
+
+A node's *listing* names the partitions of which it may have records, and the *roster* is the table
+of all listings. A roster is identified by its *digest*. A message carries only a *delta*: the
+listings that have changed since a *base*, which is an earlier roster that the receiver is thought
+to have.
 """
 
 from __future__ import annotations
@@ -82,12 +87,14 @@ class RosterSharing:
         if not all(map(self._membership.view.members.is_removed, asked.removed)):
             raise NodeUnavailable("this node does not know of the removal yet")
         if asked.removed:
+            # The reply confirms the removals, so they must be on disk first.
             await self._membership.state.save()
             # Only this node may know of an old member that has joined through a removed node.
             await self._stored.add_placeholders()
         is_stored = await self._merge(asked.roster)
         if is_stored:
             earlier = self._shared.get(asked.node, ())
+            # Remember the three latest digests as bases for later deltas.
             self._shared[asked.node] = (asked.roster.digest, *earlier[:2])
         return RosterShared(
             is_stored=is_stored,
@@ -132,6 +139,7 @@ class RosterSharing:
         for attempt in range(1, ATTEMPTS_MAX + 1):
             # Without an earlier exchange, guess that both nodes have the same roster.
             bases = shared or (roster.digest,)
+            # The last attempt has no base, and so sends the whole roster.
             delta = roster.delta(bases if attempt < ATTEMPTS_MAX else ())
             included = [*filter(roster.includes, shared), *roster.recent(BASES)]
             asked = ShareRoster(view.me, delta, included, encode_mask(partitions), list(removed))
@@ -139,6 +147,7 @@ class RosterSharing:
             if await self._merge(reply.roster) and reply.is_stored:
                 self._shared[node] = (delta.digest, reply.roster.digest)
                 return reply
+            # One side lacked the base. Try again with the digests that the reply has named.
             shared = (reply.roster.digest, reply.roster.base)
         raise NodeUnavailable("the roster keeps changing")
 
@@ -160,7 +169,7 @@ class RosterSharing:
                 await self._work.wait()
 
     def _partners_behind(self) -> list[bytes]:
-        """Return the nodes to which this node passes changes, unless they have its roster."""
+        """Return the nodes that this node passes changes to, and that may lack its roster."""
         view = self._membership.view
         live = sorted(view.up | {view.me})
         own_index = live.index(view.me)

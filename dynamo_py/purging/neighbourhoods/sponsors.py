@@ -3,6 +3,12 @@
 Only the participants of a purge store its watermarks, and they pass them on to the nodes that they
 sponsor. So a starting node polls the sponsors of its partitions. `tally` evaluates the answers, and
 rollback detection (`dynamo_py.recovery`) acts on the result.
+
+A *sponsor* of a partition is a node that is admitted to it, which means that it may store its
+records. A node's *listing* names the partitions of which it may have records. A node's *progress*
+counts its store's commits. Its *watermark* is its progress at the last purge in which it took part,
+and other nodes store it. A *forgotten withdrawal* is one that the other nodes know of and this
+directory does not, which shows that the directory is an old copy.
 """
 
 from __future__ import annotations
@@ -58,7 +64,7 @@ class RosterSponsors:
     async def ask(
         self, region: str, recorded: int = 0, partners: Collection[bytes] = ()
     ) -> SponsorsAnswer:
-        """See `Sponsors.ask`."""
+        """Ask the live sponsors in ``region`` once about this node. See `Sponsors.ask`."""
         poll = await self._poll(region, self._partitions)
         view = self._view()
         members = view.nodes_in(region)
@@ -86,10 +92,12 @@ class RosterSponsors:
             members = self._view().nodes_in(region)
             poll = SponsorPoll(partitions(), len(members))
             await self._polls.ask_listed(poll, members)
+            # The poll is complete if it has covered all current partitions.
             if not partitions() & ~poll.partitions:
                 return poll
 
     def _directory(self, recorded: int, partners: Collection[bytes]) -> tally.DirectoryFacts:
+        """Return this node's knowledge of its own directory, for `tally.for_starting`."""
         forgotten_at = self._stored.forgotten_at
         return tally.DirectoryFacts(
             opened=self._opened,

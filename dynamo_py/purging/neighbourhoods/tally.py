@@ -12,6 +12,11 @@ of one poll, and answers one question:
 A set of partitions is a bit mask, so each rule is evaluated for all partitions at once. Every
 threshold of a decision is applied by `_at_least`. docs/design/neighbourhoods.md gives the reasons
 for the thresholds, under "Lost disks" and "Old data directories".
+
+A node is *listed* for the partitions of which it may have records. A sponsor is *running* once it
+has ruled out a rollback of its own directory, and *starting* until then. A *silent* node has not
+answered. A node's *progress* counts its store's commits. Its *watermark* is its progress at the
+last purge in which it took part, and other nodes store it.
 """
 
 from __future__ import annotations
@@ -110,6 +115,7 @@ def next_to_ask(facts: SponsorFacts, candidates: Iterable[bytes]) -> list[bytes]
         if listed and node not in facts.asked:
             chosen.append(node)
             expected.add(listed)
+            # Stop looking for the partitions that would now have enough answers.
             lacking &= ~expected.reached
     return chosen
 
@@ -118,7 +124,9 @@ def for_entering(facts: SponsorFacts) -> EntryDecision:
     """Decide which partitions this node may enter (N3)."""
     has_heard_all = facts.others.keys() <= facts.answers.keys()
     sponsored = facts.partitions if has_heard_all else _vouched_for(facts)
+    # All nodes that list these partitions have answered, and none of them is a sponsor.
     without_sponsor = _with_all_listed(facts) & ~_at_least(1, _all_sponsors(facts))
+    # Such a partition can only be entered with the answers of all members.
     lacking = _ALL_PARTITIONS if without_sponsor else facts.partitions & ~sponsored
     return EntryDecision(sponsored, _silent(facts, lacking), bool(without_sponsor))
 
@@ -153,6 +161,7 @@ def for_starting(
         progress=progress,
         awaited=sorted(_silent(facts, unknown)),
         is_conclusive=may_skip_members and _with_enough_sponsors(facts) == facts.partitions,
+        # True if each unknown partition has answers from enough listed nodes.
         has_majorities=not unknown & ~with_most_listed,
         answered=tuple(facts.answers),
     )

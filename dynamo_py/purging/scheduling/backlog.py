@@ -2,6 +2,10 @@
 
 The due index keeps a summary of each partition's entries in memory. The loop in this module brings
 those summaries up to date as keys expire, and as other collectors remove keys.
+
+The *due index* lists each partition's deleted, expiring and trimmable keys on disk. A *queue* is a
+partition's entries of one kind, in time order. ``after_ms`` is the age at which a key may be
+purged.
 """
 
 from __future__ import annotations
@@ -55,17 +59,19 @@ class PurgeBacklog:
         if now_ms < self._counted_at_ms:  # The clock was set back, so any count may be too high.
             partitions = sorted(due.queues)
         else:
+            # Count the partitions with deleted or expired keys, and those that had some.
             gone = [KeyRange(DELETED, end_of(DELETED)), until(EXPIRING, now_ms)]
             partitions = sorted(due.partitions_in(gone) | self._with_backlog)
         self._counted_at_ms = now_ms
         for number, partition in enumerate(partitions):
-            if not number % STEP_PARTITIONS:
+            if number % STEP_PARTITIONS == 0:
                 await trio.lowlevel.checkpoint()
             for kind in PURGED_KINDS:
                 await self._count_queue(partition, kind)
         self._with_backlog = set(filter(due.pending, partitions))
 
     async def _count_queue(self, partition: int, kind: bytes) -> None:
+        """Find the first entry of one queue if necessary, and update its count of waiting keys."""
         due = self._due
         # Without a backlog, an exact first entry saves all reads until that entry is due.
         since_ms = self._wall_ms() - (due.after_ms if due.pending(partition) else 0)
@@ -80,7 +86,7 @@ class PurgeBacklog:
         queues = sorted(each for each in due.maybe_empty if each[1] in (TRIMMABLE, OVERGROWN))
         due.maybe_empty.clear()
         for number, (partition, kind) in enumerate(queues):
-            if not number % STEP_PARTITIONS:
+            if number % STEP_PARTITIONS == 0:
                 await trio.lowlevel.checkpoint()
             await self._in_steps(partial(due.find_first, partition, kind, COUNTED_ROWS))
 
@@ -96,6 +102,7 @@ class PurgeBacklog:
         return [until(kind, self._overdue_until_ms()) for kind in PURGED_KINDS]
 
     def _overdue_until_ms(self) -> int:
+        """Return the time before which a deleted or expired key should have been purged by now."""
         after_ms = self._due.after_ms
         # The oldest entry is looked up only at each count, and a visit starts only at a poll.
         polls_s = (COUNT_POLLS + 1) * intervals.poll_s(after_ms)

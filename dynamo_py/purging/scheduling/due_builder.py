@@ -6,6 +6,10 @@ batch, so even short-lived processes finish the build together.
 
 On a nearly full disk, the whole index may not fit, and only purging can free space. The builder
 then adds just the entries of keys that are already gone, no faster than they are purged.
+
+The *due index* lists each partition's deleted, expiring and trimmable keys on disk. The entries of
+partition ``p`` are stored in the partition ``FIRST_PARTITION - p`` of `Space.META`. A key is *gone*
+if it is deleted or has expired.
 """
 
 from __future__ import annotations
@@ -87,7 +91,8 @@ class DueIndexBuilder:
             if not self._due.is_disk_full:
                 await self._step()
                 continue
-            with suppress(StorageError):  # Not even deletes fit.
+            # If the disk is too full even for these entries, the next pass tries again.
+            with suppress(StorageError):
                 await self._add_gone_keys()
             await self._pause_while(partial(_is_before, trio.current_time() + FULL_DISK_PASS_S))
 
@@ -142,6 +147,7 @@ class DueIndexBuilder:
         stored_in = FIRST_PARTITION - partition
         if partition >= min(unbuilt.end, self._view().ring.partitions):
             return None, 0
+        # A partition takes two passes: first delete its old entries, then add the new ones.
         if unbuilt.is_cleared:
             page = self._store.scan(Space.RECORDS, partition, unbuilt.start, STEP_ROWS)
             for key, record in page.rows:

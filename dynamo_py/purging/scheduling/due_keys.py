@@ -1,4 +1,9 @@
-"""Reads the due keys of a partition, and decides which of their records are old enough (P1)."""
+"""Reads the due keys of a partition, and decides which of their records are old enough (P1).
+
+The *due index* lists each partition's deleted, expiring and trimmable keys on disk. A *visit* reads
+the due keys of one partition. P1 is the rule that a record must be ``after_ms`` old before it is
+purged. A record is *overgrown* if it has so much obsolete metadata that it is trimmed at any age.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +56,8 @@ def due_ranges(kind: bytes, wall_ms: Callable[[], int], after_ms: int) -> list[K
     if kind != DELETED:
         return [KeyRange(kind, end_of(kind))]
     now_ms = wall_ms()
+    # A clock that was ahead can have dated a deletion in the future. Its age is then measured by
+    # how long it stays unchanged, so every visit has to read it.
     in_the_future = KeyRange(position(DELETED, now_ms + TOLERATED_MS), end_of(DELETED))
     return [until(DELETED, now_ms - after_ms), until(EXPIRING, now_ms), in_the_future]
 
@@ -101,10 +108,17 @@ class DueKeys:
             del self._ranges[0]
         self._start = next_start or b""
         size_bytes = sum(len(each.encoded) for each in records)
+        # The cost has a small fixed part. A page with the maximum number of keys adds one permit,
+        # and a page of the maximum size adds four.
         permits = 0.02 + len(records) / keys_max + 4 * size_bytes / bytes_max
         return DuePage(self._candidates(records), size_bytes, permits)
 
     def _candidates(self, records: list[DueRecord]) -> dict[bytes, int]:
+        """Return the keys for the collector, and count the keys that are too young.
+
+        Each key maps to the digest of its record if that is old enough to be purged, and otherwise
+        to 0.
+        """
         found: dict[bytes, int] = {}
         now_ms = self._wall_ms()
         for entry, key, encoded, record in records:
@@ -123,7 +137,7 @@ class DueKeys:
 
     def _is_old_enough(self, key: bytes, record: Record, digest: int, now_ms: int) -> bool:
         age_ms = now_ms - changed_ms(record, now_ms)
-        if age_ms < 0:
+        if age_ms < 0:  # The record is dated in the future.
             age_ms = self._unchanged_ms(key, digest)
         return age_ms >= self._due.after_ms and not self._has_just_expired(key, record, now_ms)
 

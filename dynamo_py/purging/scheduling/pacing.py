@@ -55,7 +55,7 @@ class PurgePacing:
             await self.pay(read_permits + 2 * batch.keys / batches.KEYS_MAX)
 
     def _spend_credit(self, keys: int) -> bool:
-        """Pay for one full batch, and return True, if there is enough credit."""
+        """Spend credit for a batch of ``keys`` keys. Return False if there is not enough."""
         if self._credit < keys:
             self._earn_credit()
         if self._credit < keys:

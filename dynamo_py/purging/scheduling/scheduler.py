@@ -4,6 +4,11 @@ A partition without due entries is not visited at all. The others are visited on
 (`intervals`). Partitions with few keys are visited at the same time, so that they share a batch.
 A single node also purges the first pages of each partition as soon as it starts, because its
 process may end before the first visit.
+
+The *due index* lists each partition's deleted, expiring and trimmable keys on disk. A *visit*
+passes the due keys of one partition to the collector. Its ``kind`` is `DELETED` if it purges, and
+one of two other kinds if it trims obsolete metadata. A partition's *collector* is the node that
+leads its purges.
 """
 
 from __future__ import annotations
@@ -93,10 +98,11 @@ class PurgeScheduler:
         """Find the partitions that have entries in the due index."""
         count = self._view().ring.partitions
         # Start at a random partition, so that short-lived processes eventually visit all of them.
+        # The sort moves the partitions before it to the end.
         first = self._random.randrange(count)
         occupied = sorted(self._due.occupied(count), key=lambda partition: partition < first)
         for number, partition in enumerate(occupied):
-            if not number % STEP_PARTITIONS:
+            if number % STEP_PARTITIONS == 0:
                 await trio.lowlevel.checkpoint()
             await self._due.prefetch.run(partial(self._due.discover, partition))
             view = self._view()
@@ -158,11 +164,13 @@ class PurgeScheduler:
         self._recent_keys[kind] = sum(visit.keys for visit in latest.values())
         with_keys = self._partitions_with_keys(kind)
         waiting = self._waiting(kind)
+        # Forget the visits of partitions that have nothing left to do.
         for partition in latest.keys() - waiting - with_keys:
             del latest[partition]
         ready = []
         for partition in sorted(with_keys - waiting):
             is_overdue = kind == DELETED and self.backlog.overdue_s_in(partition)
+            # Other nodes than the collector visit only overdue keys, which it may have missed.
             if not (is_overdue or is_collector(view, partition)):
                 continue
             if participants_down(view, partition):
@@ -190,6 +198,7 @@ class PurgeScheduler:
     def _schedule_next(self, kind: bytes, partition: int, visit: Visit) -> None:
         """Keep the results of ``visit``, with the time of the partition's next visit."""
         pause_s = self._regular_pause_s(kind, partition)
+        # Retry blocked keys early. The more keys a retry must read again, the longer the pause.
         if visit.uncollected:
             batches_left = math.ceil((visit.uncollected + visit.too_young) / batches.KEYS_MAX)
             pause_s = min(pause_s, batches_left * intervals.retry_s(self._due.after_ms))
@@ -203,6 +212,8 @@ class PurgeScheduler:
         the more coarsely the offsets are rounded, so that partitions still fill batches together.
         """
         interval_s = intervals.visit_s(kind, self._due.after_ms)
+        # The offset is a fraction of the interval, and only its fractional part matters. The
+        # multiples of the golden ratio spread evenly.
         offset = partition * _GOLDEN_RATIO
         if can_share_rounds(self._view(), partition):
             full_bursts = self._recent_keys[kind] // (BURST_BATCHES * batches.KEYS_MAX)

@@ -7,6 +7,9 @@ A visit repeats these steps until the partition has no more due keys, or a round
 3. Collect a full batch immediately. Add fewer keys to the batch that the group shares, which the
    group's last reader collects.
 4. Wait for the result.
+
+A partition's *collector* is the node that leads its purges. Another primary *stands in* for it if
+overdue keys remain. Reads and batches are *paid* for by waiting for throttle permits.
 """
 
 from __future__ import annotations
@@ -125,7 +128,8 @@ class PartitionVisits:
         def find_ranges() -> list[KeyRange]:
             ranges = due_ranges(kind, self._wall_ms, self._due.after_ms)
             if kind == DELETED and not is_collector(self._view(), partition):
-                # Keys that the collector is about to purge would hide the keys that it has missed.
+                # Read only the overdue keys. Those that the collector is about to purge would hide
+                # the keys that it has missed.
                 ranges = self._backlog.overdue_ranges()
             return ranges
 
@@ -147,6 +151,7 @@ class PartitionVisits:
             else:
                 await self._pacing.pay(page.permits)
         group.readers -= 1
+        # The last reader collects the shared batch, because no more keys can join it.
         if not group.readers and group.filling.keys:
             await self.collect_batch(group.kind, group.take())
         if batch is None:
@@ -170,9 +175,10 @@ class PartitionVisits:
             candidates |= page.candidates
             size_bytes += page.size_bytes if page.candidates else 0
             if is_full(len(candidates), size_bytes):
-                return DuePage(candidates, size_bytes, page.permits)  # Credit may pay for it.
+                # Leave the last page unpaid, because a full batch may skip the throttle.
+                return DuePage(candidates, size_bytes, page.permits)
             await self._pacing.pay(page.permits)
-        return DuePage(candidates, size_bytes, 0)
+        return DuePage(candidates, size_bytes, permits=0)
 
     async def _submit(self, partition: int, page: DuePage, group: VisitGroup) -> SharedBatch:
         """Put keys into a batch and return it. Collect it first if it takes no further keys."""
@@ -190,6 +196,7 @@ class PartitionVisits:
         """Wait until the batch may be collected, and collect it. Reading it cost ``permits``."""
         await self._pacing.pay_for_batch(kind, batch, permits)
         view = self._view()
+        # A partition that is skipped below counts as failed.
         batch.results = dict.fromkeys(batch.candidates, BatchResult(0, {}, has_failed=True))
         unblocked = {
             partition: candidates

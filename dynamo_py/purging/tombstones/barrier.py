@@ -66,6 +66,7 @@ class Barriers:
             needed = {partition: participants(view, partition) for partition in asked.partitions}
 
             def on_flushed(silent: set[bytes]) -> None:
+                # Report each blocked partition with one of its participants that did not answer.
                 failed = [
                     (partition, min(its_nodes & silent))
                     for partition, its_nodes in needed.items()
@@ -74,6 +75,8 @@ class Barriers:
                 reply(BarrierPassed(failed))
 
             nodes: list[bytes] = sorted(set().union(*needed.values()))
+            # The collector will have the links of earlier processes closed, so only the records of
+            # this process need a flush.
             if asked.names_processes:
                 nodes = list(filter(self._in_flight.has_left_unanswered, nodes))
             self._flush(nodes, on_flushed)

@@ -10,6 +10,11 @@ from `dynamo_py.purging.scheduling` in these steps:
 
 docs/design/tombstones.md shows why a deleted value cannot come back afterwards. That argument holds
 for any number of concurrent collectors, so any primary may collect the keys that are overdue.
+
+A *watch* is a numbered slot in which a participant notes whether it stores the batch's keys again.
+A *part* is the keys of one partition in a batch. Its *rows* are the records that are still
+eligible. The *retry floor* makes a strong bucket reject retries whose receipts have been removed
+(`dynamo_py.strong.floor`).
 """
 
 from __future__ import annotations
@@ -114,7 +119,7 @@ class TombstoneCollector:
 
     @asynccontextmanager
     async def _watch_for(self, partition: int) -> AsyncIterator[int]:
-        """Reserve a watch on all nodes, and yield its number."""
+        """Wait until one of this collector's watches is free, and yield its number."""
         # Releases before 0.5 derive the watch from the partition.
         is_free_choice = can_share_rounds(self._view(), partition)
         usable = set(range(WATCHES_MAX)) if is_free_choice else {partition % WATCHES_MAX}
@@ -140,11 +145,13 @@ class TombstoneCollector:
         for key, states in part.states.items():
             if obstacle := eligibility.obstacle(states, primaries, view.name_of):
                 part.blocked_by[key] = obstacle
+            # The digest is 0 if no node has a record, so that there is nothing to collect.
             elif (state := eligibility.common_state(states)).digest:
                 self._choose_row(part, key, state)
 
     def _choose_row(self, part: BatchPart, key: bytes, state: KeyState) -> None:
         """Add a row for a key whose replicas all have ``state``, unless the key has to wait."""
+        # This is the digest of the record that was found old enough, or 0.
         old_digest = part.candidates[key]
         row = CollectRow(key, state.digest, is_dropped=eligibility.may_purge(state, old_digest))
         if row.is_dropped and not is_strong(key):
@@ -180,6 +187,7 @@ class TombstoneCollector:
     def _finish(self, part: BatchPart) -> BatchResult:
         """Count the keys that were collected, and return the partition's result."""
         reason = "; ".join(part.failures)
+        # A failure after the confirmation concerns only the last round, which deletes.
         if reason and part.is_confirmed:
             # Either anti-entropy restores the records on the nodes that purged them, or the
             # remaining nodes purge them later.

@@ -2,6 +2,9 @@
 
 ``states`` has each participant's report about one key. ``old_digest`` is the digest of the record
 that the collector has found old enough, or 0 (P1).
+
+A report's ``digest`` identifies the node's record, and is 0 if it has none. A key is *gone* if all
+its values are deleted or expired. P1 to P7 are the conditions of docs/design/tombstones.md.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ def obstacle(
     for node, state in states.items():
         if state.obstacle:
             return f"{name_of(node)}, which {state.obstacle}"
+    # One node for each distinct record.
     first_holders: dict[int, bytes] = {}
     for node, state in states.items():
         if state.digest:
@@ -31,6 +35,7 @@ def obstacle(
         return f"{' and '.join(names)}, whose copies differ"
     if all(state.is_gone for state in states.values()):
         return ""  # A member that has no record of the key has no older version either.
+    # A value remains, so the record can only be trimmed. That needs it on every primary.
     for node in primaries:
         # A member that was just removed remains a primary until other nodes take over its tokens.
         if node not in states or not states[node].digest:

@@ -4,6 +4,10 @@ A purge cannot proceed if this node and the collector disagree about the partiti
 the membership, because one of them then does not know all the nodes that must be asked (P2).
 
 Collectors before release 0.5 name one partition per request, which is handled as a batch of one.
+
+The inspection starts a *watch*, which notes whether this node stores the keys again. A node's
+*progress* counts its store's commits. Its *watermark* is its progress at the last purge in which it
+took part, and other nodes store it. ``boot`` changes at each restart and failed commit.
 """
 
 from __future__ import annotations
@@ -107,6 +111,7 @@ class TombstoneRequests:
     # --- 1. the inspection ------------------------------------------------------------------------
 
     def _inspect(self, asked: InspectBatch, reply: OnReply) -> None:
+        """Report this node's state of each key, and start to watch the keys."""
         partitions = [each.partition for each in asked.partitions]
         keys = asked.addresses()
         self._validate(partitions, len(keys))
@@ -158,6 +163,8 @@ class TombstoneRequests:
         self._barriers.when_finished(partitions, partial(self._raise_floor, asked, reply))
 
     def _raise_floor(self, asked: ConfirmBatch, reply: OnReply) -> None:
+        """Store the retry floor of strong buckets, and continue with `_store_watermarks`."""
+
         def on_commit(error: StorageError | None) -> None:
             if error is None:
                 self._store_watermarks(asked, reply)
@@ -170,6 +177,8 @@ class TombstoneRequests:
             reply(error)
 
     def _store_watermarks(self, asked: ConfirmBatch, reply: OnReply) -> None:
+        """Store the participants' watermarks, and then reply with the confirmation."""
+
         def on_commit(error: StorageError | None) -> None:
             reply(error or self._confirmed(asked))
 
@@ -184,6 +193,7 @@ class TombstoneRequests:
         """Return the keys that were stored since the inspection, if that is still valid (P5)."""
         for partition, digest in asked.partitions:
             if not self._agrees(partition, digest):
+                # Its primaries have changed, so report all its keys as changed.
                 self._inspections.note_partition(partition)
         view = self._view()
         changed = self._inspections.changed_since(asked.collector, asked.number)
@@ -196,6 +206,7 @@ class TombstoneRequests:
     # --- 4. the collection ------------------------------------------------------------------------
 
     def _collect(self, asked: CollectBatch, reply: OnReply) -> None:
+        """Purge or trim the records that are unchanged, and reply with their indices."""
         keys = sum(len(each.rows) for each in asked.partitions)
         self._validate([each.partition for each in asked.partitions], keys)
         if asked.boot != self._replica.boot:
@@ -219,6 +230,7 @@ class TombstoneRequests:
         self._barriers.when_passed(asked.partition, reply)
 
     def _confirm_one(self, asked: Confirm, reply: OnReply) -> None:
+        """Handle the request of a collector before release 0.5 as a batch of one partition."""
         batch = ConfirmBatch(
             partitions=[(asked.partition, asked.placement_digest)],
             collector=asked.collector,

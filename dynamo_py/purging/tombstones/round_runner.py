@@ -6,6 +6,9 @@ stops only its own partitions. If a node is slow, the batch splits: the other pa
 and the slow node's partitions follow when it has answered.
 
 `dynamo_py.purging.tombstones.rounds` defines the requests, and evaluates the answers.
+
+A *part* is the keys of one partition in a batch. Its *rows* are the records that are still
+eligible.
 """
 
 from __future__ import annotations
@@ -88,12 +91,13 @@ class _RoundReplies:
         self._missing -= 1
         if not self._missing:
             self._waiting.cancel()
+        # Once half of the nodes have answered, the others get only `PATIENCE_S` more.
         elif 2 * self._missing <= self._count and self._waiting.deadline == math.inf:
             self._waiting.deadline = trio.current_time() + PATIENCE_S
 
     async def take(self) -> dict[bytes, Message | DynamoError]:
         """Return the new replies, once all have arrived or the remaining nodes count as slow."""
-        with self._waiting:
+        with self._waiting:  # `add` cancels this scope, or gives it a deadline.
             await trio.sleep_forever()
         new = self._new
         self._new = {}
@@ -147,6 +151,7 @@ class RoundRunner:
                 if not (later and going_on):
                     continue
                 if awaited:
+                    # These parts go ahead, while this task waits for the slow nodes.
                     nursery.start_soon(self.run, view, going_on, later, transcript)
                 else:
                     await self.run(view, going_on, later, transcript)
@@ -154,7 +159,10 @@ class RoundRunner:
     def _send(
         self, view: ClusterView, node: bytes, request: BatchRequest, wait_s: float, reply: OnReply
     ) -> None:
+        """Send a request. An older release gets it in the form for a single partition."""
+
         def on_older_reply(answer: Message | DynamoError) -> None:
+            # An older release answers a passed barrier with `Done`.
             reply(BarrierPassed([]) if isinstance(answer, Done) else answer)
 
         # Neighbourhoods lock older releases out, and need `ConfirmBatch.processes` to arrive.
@@ -203,6 +211,7 @@ def _evaluate(
     parts: list[BatchPart],
     reply: Message | DynamoError,
 ) -> None:
+    """Note a node's reply in its ``parts``. An error fails all of them."""
     answer = checked_reply(reply, current.answer)
     if isinstance(answer, DynamoError):
         for part in parts:

@@ -8,6 +8,9 @@
 
 Each round has one method that builds the request to a node, and one that notes the node's answer in
 the parts of the batch. `round_runner` sends the requests, and `requests` is the other side.
+
+A *part* is the keys of one partition in a batch. Its *rows* are the records that are still
+eligible. The *holders* are the participants that have the records.
 """
 
 from __future__ import annotations
@@ -85,6 +88,7 @@ class BatchRounds:
         return InspectBatch(keys, self._view.me, self._watch, self._number)
 
     def _on_inspected(self, node: bytes, parts: list[BatchPart], answer: Inspection) -> None:
+        """Note the node's state of each key, or fail its parts if its answer is unusable."""
         keys = [(part, key) for part in parts for key in part.candidates]
         if answer.members != members_digest(self._view):
             self._fail(parts, node, "knows other members")

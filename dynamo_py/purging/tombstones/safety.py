@@ -4,6 +4,10 @@ The numbers are those of docs/design/tombstones.md. P8 is asserted by each repli
 (`dynamo_py.replica.tombstones.safety`). These checks deliberately share no logic with the code that
 decides. They cover only facts that this node has already checked: a wrong answer from another node
 blocks the key or fails the round, and so never gets here.
+
+A *row* is a record that the last round purges (``is_dropped``) or trims. A *holder* is a
+participant that has it. A node's *progress* counts its store's commits. Its *watermark* is its
+progress at the last purge in which it took part, and other nodes store it.
 """
 
 from __future__ import annotations
@@ -102,6 +106,7 @@ def assert_others_have_no_records(view: ClusterView, partition: int, *, asked: S
 
 
 def _assert_rounds_in_order(answers: Collection[NodeAnswers]) -> None:
+    """Check that each round has started only after all nodes had answered the previous one."""
     inspected_at = max(each.inspection.answered_at for each in answers)
     barrier_from = min(each.barrier.sent_at for each in answers)
     assert inspected_at < barrier_from, "P2: the barrier has started before all inspections ended"

@@ -2,6 +2,9 @@
 
 There are no other nodes to ask or to wait for, so even a short-lived process collects its
 tombstones. Such a node also trims records and folds CRDTs during writes (`RecordMaker.is_alone`).
+
+A candidate's ``old_digest`` is the digest of its record if that was found old enough, and otherwise
+0.
 """
 
 from __future__ import annotations
@@ -88,6 +91,7 @@ class SingleNodeCollector:
         if held is None:
             return None
         has_hint = self._replica.hints.get_or_nothing(partition, key) is not None
+        # Only a strong record is decoded in full, because the retry floor depends on its receipts.
         record = decode_record(held) if is_strong(key) else decode_outline(held)
         return _LocalKey(record, digest_of(key, held), has_hint)
 
