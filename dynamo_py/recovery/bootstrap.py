@@ -115,7 +115,10 @@ class Bootstrap:
     def _follow_step(
         self, holders_before: Placement, after: Placement, *, is_skipped: bool
     ) -> None:
-        """Add sources after a missed step of N, or after a change during a handover."""
+        """Add sources after a missed step of N, or after a change during a handover.
+
+        ``holders_before`` is the placement whose primaries had the writes until now.
+        """
         for partition in sorted(after.partitions_of(self._view().me)):
             was = holders_before.preference_list(partition).primaries
             if plan := rules.after_step(self._facts(partition, was), was, is_skipped=is_skipped):
@@ -149,7 +152,8 @@ class Bootstrap:
                 is_step_down=is_step_down,
             ):
                 self._follow(partition, plan)
-                # A leftover copy may have unknown damage. A transfer's copy is not read again.
+                # Rebuild the Merkle tree of a copy that is left from an earlier time as a primary,
+                # because reading it reveals any damage. A transfer's copy is not read again.
                 if view.me not in old.primaries and not self._receiver.is_receiving(partition):
                     self._trees.mark_dirty(partition)
 
@@ -262,6 +266,10 @@ class Bootstrap:
             await self._work.wait()
 
     async def _pause_before_retry(self) -> None:
+        """Pause briefly, or for longer if all incomplete replicas are in quarantine.
+
+        Such replicas cannot finish their bootstrap anyway.
+        """
         await trio.sleep(RETRY_S)
         replicas = self._in_sync_replicas
         if replicas.quarantined and replicas.quarantined.issuperset(replicas.incomplete()):
@@ -277,7 +285,8 @@ class Bootstrap:
         """Finish a step up without the sources that are down, if the other ones are in sync."""
         view = self._view()
         stand_ins = self._stand_ins(partition)
-        # No key starts with this byte. Only the reply's `complete` flag is needed.
+        # This request is only a probe for the reply's `complete` flag, which says whether the node
+        # is in sync. Ballot 0 promises nothing, and no key starts with this byte.
         probe = AskPromise(partition, view.placement.digest(partition), 0, view.me, b"\xff")
         fetched: list[int] = []
 
@@ -315,6 +324,7 @@ class Bootstrap:
                     )
 
     def _reachable_sources(self) -> list[bytes]:
+        """Return the live nodes that any of this node's replicas still has to copy."""
         view = self._view()
         sources = {
             source
@@ -381,6 +391,7 @@ class Bootstrap:
             on_commit(error)
 
         for partition, sources in exchanged.items():
+            # Any new plan replaces the tuple, even if it has the same nodes.
             if self._in_sync_replicas.sources(partition) is sources:
                 on_commit = partial(on_stored, partition, commits.add())
                 self._in_sync_replicas.done(partition, source, on_commit)

@@ -6,6 +6,10 @@ could distinguish those values from new writes (docs/design/tombstones.md).
 `rollback_rules` decides when to discard, and `last_replica_rules` decides which records to keep.
 The assertions here check their result against the raw `Evidence`, and deliberately share no code
 with them. Their names, D1 to D4, are those of the safety conditions in docs/design/recovery.md.
+
+A node's *progress* counts its store's commits. Its *watermark* is its progress at the last purge in
+which it took part, and other nodes store it. A partition's *holders* are the other nodes that may
+have its replicas.
 """
 
 from __future__ import annotations
@@ -138,6 +142,7 @@ def _missing_elsewhere(facts: HolderFacts, partition: int) -> frozenset[bytes] |
         damaged = facts.unreadable.get((node, partition))
         if damaged is not None and partition in facts.answers[node].established:
             damaged_sets.append(frozenset(damaged))
+    # So many replicas in sync are assumed to have every record between them.
     if in_sync_count >= UNREAD_MIN:
         return frozenset()
     return frozenset.intersection(*damaged_sets) if damaged_sets else None

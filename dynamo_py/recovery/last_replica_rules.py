@@ -86,6 +86,7 @@ def needed_keys(facts: HolderFacts, partition: int) -> Set[bytes] | None:
     for node in established:
         damaged = facts.unreadable.get((node, partition))
         if damaged is not None:
+            # A key is needed only if it is damaged in every replica that has been read.
             needed = damaged if needed is None else needed & damaged
     return needed
 

@@ -52,15 +52,16 @@ async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> Held
     filling = frozenset(progress.filling)
     if progress.is_starting:
         if progress.was_too_old:
-            return HeldReplicas(filling)
+            return HeldReplicas(bootstrapping=filling)
         raise NodeUnavailable(f"{view.name_of(node)} is still starting")
     in_sync = frozenset(progress.in_sync)
     seen = view.nodes.get(node)
     if seen is not None and seen.is_known_to_lack(LEVEL_WITH_REGIONS):  # It sends only `filling`.
         in_sync = view.placement.partitions_of(node) - filling
     if seen is not None and is_remote(view, node):
-        # It rejects this request until it knows that its whole region was not rolled back.
-        await ask(peers, view, node, GetDelivered(seen.region, 0), wait_s=ASK_S)
+        # This request is only a probe. The node rejects it until it knows that its whole region was
+        # not rolled back.
+        await ask(peers, view, node, GetDelivered(seen.region, age_ms=0), wait_s=ASK_S)
     damaged = frozenset(partition for partition, _ in progress.damaged)
     return HeldReplicas(filling, in_sync, in_sync.union(progress.established), damaged)
 
@@ -77,7 +78,7 @@ async def unreadable_keys(
     start: bytes | None = b""
     try:
         while start is not None:
-            asked = GetPage(partition, digest, b"", start, ROWS_MAX, bare=True)
+            asked = GetPage(partition, digest, prefix=b"", start=start, limit=ROWS_MAX, bare=True)
             page = await ask(peers, view, node, asked)
             if page.has_loss:
                 return None

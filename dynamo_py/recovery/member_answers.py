@@ -2,6 +2,11 @@
 
 Replies arrive at any time, even after the node has stopped waiting for them. So call
 `MemberAnswers.facts` again after each await.
+
+The requests find out whether this node's directory was rolled back. A node's *progress* counts its
+store's commits. Its *watermark* is its progress at the last purge in which it took part, and other
+nodes store it. In a large cluster, the *sponsors* are the nodes that know of the purges in this
+node's partitions.
 """
 
 from __future__ import annotations
@@ -131,18 +136,21 @@ class MemberAnswers:
                 self._peers.ask(view, node, request, wait_s=ASK_S, on_reply=on_reply)
 
     def _on_reply(self, node: bytes, kind: type[Message], reply: Message | DynamoError) -> None:
+        """Record a member's reply to a request of type ``kind``, and wake `ask` if it is time."""
         self._in_flight.discard((node, kind))
         if isinstance(reply, Progress | Watermark | Table):
             self._learn_from(node, reply)
             self._answered.add((node, kind))
             self.nodes.add(node)
         elif isinstance(reply, NodeUnavailable) and reply.outcome == "not_applied":
+            # The request was never sent, because there is no connection to the node.
             self._unconnected.add(node)
         # Each wake-up visits all members, so let the replies of a large cluster accumulate.
         if len(self._in_flight) <= IN_FLIGHT_MAX // 4 and rules.has_answered(self.facts(), node):
             self._has_news.set()
 
     def _learn_from(self, node: bytes, reply: Progress | Watermark | Table) -> None:
+        """Add a member's reply to the facts."""
         if isinstance(reply, Progress):
             self._reports[node] = reply
             self._highest_progress = max(self._highest_progress, reply.sequence)

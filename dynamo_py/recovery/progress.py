@@ -95,6 +95,7 @@ class OwnProgress:
         takes effect, and ``on_commit`` is called, when it is on disk together with everything that
         was submitted before it. Errors from the store are propagated.
         """
+        # The progress is the base plus the store's count, so this puts it above `recorded`.
         base = max(self._row.base, recorded + 1 - self.store.sequence)
         confirmed = _Row(base)
 

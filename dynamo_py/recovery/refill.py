@@ -11,6 +11,9 @@ The node that discovers a loss starts a refill if a majority of the replicas *ma
 happens when it starts with an empty or old directory, finds a damaged record, or learns of a
 removal. Every replica that bootstraps from a refilling replica refills too. If enough replicas turn
 out to be in sync, they replace the remote sources, so that an isolated region recovers on its own.
+
+A *source* is a node that a replica must copy before it is in sync. To *refill* is to use sources in
+other regions. A region is *open* once it has been filled and serves clients.
 """
 
 from __future__ import annotations
@@ -152,6 +155,7 @@ class Refill:
         # A former primary does not refill, so its successors have to do that in its place.
         former = set(progress.lost) - self._view().placement.partitions_of(source)
         incomplete_on_source = former.union(progress.refilling)
+        # Add remote sources to each replica that needs this source, and is not refilling yet.
         for partition in sorted(incomplete_on_source - self._chosen.keys()):
             sources = self._replicas.sources(partition)
             if source in sources and (remote := remote_sources(self._view(), partition)):

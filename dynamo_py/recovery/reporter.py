@@ -2,6 +2,10 @@
 
 Progress is reported at most once a second, so a rollback of only the last few seconds before the
 process ended may go undetected.
+
+The *progress* counts the store's commits. In a cluster with neighbourhoods
+(``sponsors.are_needed``), only this node's gossip *partners* receive its reports, or *substitutes*
+if the partners are silent.
 """
 
 from __future__ import annotations
@@ -57,12 +61,16 @@ class ProgressReporter:
             self._membership.publish_progress(self.reported)
 
     async def _protect_reports(self) -> None:
-        """Keep a split from losing this node's report, and a crash from losing its partners'."""
+        """Send this node's report to substitutes if it is cut off, and store the partners' reports.
+
+        Otherwise, a network split could lose the first, and a crash the second.
+        """
         if not self._has_reached_substitutes:
             self._has_reached_substitutes = self._membership.send_progress_if_cut_off()
         has_used_own_batch = await self._save_reports()
         if has_used_own_batch and self.reported is not None:
-            # A report of that batch would make the partners write too, and so on forever.
+            # Storing the reports has raised the progress by one. Treat that as reported, because a
+            # report of it would make the partners write too, and so on forever.
             self.reported = min(self.reported + 1, self._progress.now)
 
     def _pause_s(self) -> float:

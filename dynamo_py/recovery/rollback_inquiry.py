@@ -11,6 +11,10 @@ Any answer may reveal a rollback, after which a majority may have to send its ow
 So the node waits for a majority again after steps 4 and 5.
 
 This module only waits. `rollback_rules` makes each decision, from the facts of that moment.
+
+The *sponsors* are the nodes that know of the purges in this node's partitions. The *receivers* are
+the nodes to which this node sends its progress reports, which normally are its *regular* gossip
+partners.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ Each function takes the `ReplicaFacts` at one moment, and handles one event:
 
 A change of the primaries also adds the other regions, if this region may have lost a write
 (`_remote_after_change`). `_wait_for` has the rules that all events share.
+
+In the *handover* after a step down of N, the remaining primaries fetch missing writes from the
+former primaries. To *refill* is to copy from another region.
 """
 
 from __future__ import annotations
@@ -109,6 +112,7 @@ def after_reset(facts: ReplicaFacts) -> SourcePlan:
 
 def for_refill(facts: ReplicaFacts) -> SourcePlan | None:
     """Plan with the current remote sources, or return None if the replica needs no refill."""
+    # A refill is needed if it has begun already, or if a local source was lost.
     if facts.foreign.isdisjoint(facts.sources) and not _has_lost_source(facts, facts.primaries):
         return None
     return SourcePlan(frozenset(facts.sources).difference(facts.foreign).union(facts.remote))
@@ -136,7 +140,11 @@ def overlap_every_majority(in_sync_count: int, replica_count: int) -> bool:
 def _wait_for(
     facts: ReplicaFacts, holders: Iterable[bytes], *, is_intact: bool = False
 ) -> SourcePlan:
-    """Wait for ``holders``. If none is left, wait for the other regions, unless ``is_intact``."""
+    """Plan to wait for ``holders``, except for this node and removed nodes.
+
+    If none is left, wait for the other regions instead, unless this replica ``is_intact``, which
+    means that it has lost nothing.
+    """
     nodes = frozenset((*holders, *facts.handover))
     others = nodes.difference(gone(facts), [facts.me])
     if not (others or is_intact) and facts.is_region_open:

@@ -2,6 +2,9 @@
 
 In a cluster with neighbourhoods, only a few members receive each report, and all of them may crash
 together with its sender.
+
+A report is a node's *progress*, the count of its store's commits. It reveals a later rollback of
+that node's directory.
 """
 
 from __future__ import annotations
@@ -40,9 +43,11 @@ class StoredReports:
     async def save(self) -> bool:
         """Store the reports that had arrived by the previous call. The next call retries a failure.
 
-        Return whether this took a batch that had no other rows. The delay lets the senders sync
-        their logs. Otherwise, a power failure under ``durability=interval`` would count as a
-        rollback of every node, and leave no sponsors.
+        Return whether the write needed a commit of its own, which raises this node's progress.
+
+        The delay of one call lets the senders sync their logs. Otherwise, a power failure under
+        ``durability=interval`` would count as a rollback of every node, and leave no node that can
+        vouch for the others.
         """
         self._take_due_reports()
         if self._skips_left > 0:
