@@ -16,6 +16,11 @@ replica has copied one of its sources, because all sources may be removed before
 
 A remedy adds and replaces rows, so it cannot repair a malformed page or a damaged key. Damage that
 stays leads to a `replacement` of the whole store.
+
+A *part* is one partition of one space of the store, and `WHOLE` stands for an unknown part. A
+part's *verdict* is an `Integrity`: `INTACT`, which is false, `BAD_ROWS` if rows fail their
+checksums, `DIFFERS` if rows are missing or outdated, or `MALFORMED` if a page or a key is
+unreadable.
 """
 
 from __future__ import annotations
@@ -175,6 +180,7 @@ class KnownDamage:
         belongs_to_replica = part.space == Space.RECORDS or is_replica_state(part)
         # A read notices a bad row itself, but not a row that is missing or unreachable.
         if belongs_to_replica and verdict is not Integrity.BAD_ROWS:
+            # This is the part's own partition, or nothing if its number is negative.
             return range(max(0, part.partition), part.partition + 1)
         return range(0)
 

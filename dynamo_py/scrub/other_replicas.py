@@ -28,12 +28,16 @@ from dynamo_py.wire.peer.membership import AskProgress, AskReplicaStates, Replic
 def own_states(
     replicas: InSyncReplicas, damage: KnownDamage, asked: AskReplicaStates
 ) -> ReplicaStates:
-    """Describe this node's replicas to a node with a damaged store."""
+    """Describe this node's replicas to a node with a damaged store.
+
+    The reply lists the replicas that count, those that wait only for the sender, and those that are
+    damaged. While this node is starting or replacing its own store, no replica counts.
+    """
     if damage.is_all_distrusted:
-        return ReplicaStates([], [], [])
+        return ReplicaStates(complete=[], waiting=[], damaged=[])
     damaged = {*damage.out_of_sync(), *replicas.quarantined}
     if replicas.is_suspended:
-        return ReplicaStates([], [], sorted(damage.out_of_sync()))
+        return ReplicaStates(complete=[], waiting=[], damaged=sorted(damage.out_of_sync()))
     waiting = {p for p in replicas.incomplete() if replicas.sources(p) == (asked.node,)}
     complete = {*replicas.voting(), *filter(replicas.is_intact, waiting - damaged)}
     return ReplicaStates(sorted(complete), sorted(waiting), sorted(damaged - complete))
@@ -104,6 +108,7 @@ async def ask_others(context: BackgroundContext, partitions: Iterable[int]) -> O
     for node in filter(view.is_up, sorted(nodes)):
         with suppress(DynamoError):
             states[node] = await _states_of(context, view, node)
+    # A replica that counts although it still waits for this node is a new one.
     with_new_replica: set[int] = set()
     for each in states.values():
         with_new_replica |= set(each.waiting) & set(each.complete)
@@ -116,7 +121,10 @@ async def ask_others(context: BackgroundContext, partitions: Iterable[int]) -> O
 async def _doubts_about(
     context: BackgroundContext, view: ClusterView, partitions: set[int]
 ) -> dict[int, str]:
-    """Ask each node that may be a former primary of ``partitions`` whether it has lost records."""
+    """Ask each node that may be a former primary of ``partitions`` whether it has lost records.
+
+    Return the reason for each partition of which such a node may have lost records.
+    """
     doubts = {}
     for node in sorted(view.local_nodes.keys() - {view.me}):
         # Assume the worst unless the node answers, and has checked its own directory.
@@ -141,5 +149,7 @@ async def _states_of(context: BackgroundContext, view: ClusterView, node: bytes)
         return await ask(context.peers, view, node, AskReplicaStates(view.me))
     progress = await ask(context.peers, view, node, AskProgress(view.me))
     if seen.is_known_to_support(LEVEL_WITH_REGIONS):
-        return ReplicaStates(progress.in_sync, [], [])
-    return ReplicaStates(sorted(view.placement.partitions_of(node) - {*progress.filling}), [], [])
+        return ReplicaStates(complete=progress.in_sync, waiting=[], damaged=[])
+    # An even older release reports only the replicas that are bootstrapping.
+    in_sync = sorted(view.placement.partitions_of(node) - {*progress.filling})
+    return ReplicaStates(complete=in_sync, waiting=[], damaged=[])

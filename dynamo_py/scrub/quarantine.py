@@ -73,6 +73,7 @@ class Quarantine:
             await self._offload(self._storage.mark_checked)
 
     async def _release(self) -> None:
+        """Release the partitions whose writes the other replicas have, and update the advice."""
         quarantined = self._replicas.quarantined
         kept = await self._offload(self._storage.unchecked_store)
         if not kept:  # An operator has accepted the loss by removing the damaged files.
@@ -85,7 +86,10 @@ class Quarantine:
         self._damage.quarantine_advice = advice
 
     def _advice(self, others: OtherReplicas, kept: str) -> str:
-        """Return the reason for the quarantine, preferring one that needs an operator."""
+        """Return the reason for the quarantine, preferring one that needs an operator.
+
+        ``kept`` is the name of the damaged store that was set aside.
+        """
         replicas = self._replicas
         pending = ""
         for partition in sorted(replicas.quarantined):

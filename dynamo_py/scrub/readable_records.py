@@ -26,7 +26,8 @@ def readable_rows(store: RowStore, partition: int, low: bytes, high: bytes) -> I
         start: bytes | None = b""
         try:
             while start is not None:
-                # A longer page would fail as a whole, and hide the rows before the damage.
+                # Read one row at a time. A longer scan would fail as a whole, and hide the rows
+                # before the damage.
                 page = store.scan(Space.RECORDS, partition, start, 1, within)
                 yield from page.rows
                 start = page.next_start
@@ -38,7 +39,10 @@ def readable_rows(store: RowStore, partition: int, low: bytes, high: bytes) -> I
 async def push_readable(
     context: BackgroundContext, store: RowStore, partition: int, peer: bytes
 ) -> None:
-    """Return when ``peer`` has committed the records that differ. Raises `DynamoError`."""
+    """Send ``peer`` each readable record of the partition that differs from its own.
+
+    Return when it has committed them. Raises `DynamoError`.
+    """
     peers = context.peers
     view = context.view()
     digest = view.placement.digest(partition)

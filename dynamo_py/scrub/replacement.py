@@ -85,6 +85,7 @@ class StoreReplacement:
         """Return when the node must stop, so that its store can be set aside."""
         while True:
             view = self._view()
+            # Partition 0 stands for all partitions here.
             has_others = len(view.route(0).primaries) > OTHERS_MIN
             self._damage.is_replaceable = has_others
             if not has_others:
@@ -134,6 +135,7 @@ class StoreReplacement:
             )
 
     async def _is_lasting(self) -> bool:
+        """Return whether the damage cannot be repaired, or is still there after its remedy."""
         if self._damage.is_malformed:
             return True
         before = set(self._damage.parts)
@@ -142,6 +144,7 @@ class StoreReplacement:
         return not before.isdisjoint(self._damage.parts)
 
     def _check_disk(self) -> None:
+        """Raise `WrongState` if this node's disk does not allow it to set its store aside."""
         if kept := self._storage.kept_store():
             raise WrongState(f"it has done so before; to allow it again, delete {kept}*")
         if self._store.engine.disk_space(self._store.stats().bytes) is not DiskSpace.ALL:
@@ -154,6 +157,7 @@ class StoreReplacement:
         return list(filter(self._may_hold, range(self._view().ring.partitions)))
 
     def _may_hold(self, partition: int) -> bool:
+        """Return whether this node may have data of the partition. Damage counts as data."""
         if self._replicas.is_held(partition) or self._has_proposals(partition):
             return True
         try:
@@ -190,8 +194,9 @@ class StoreReplacement:
     async def _hand_over(self) -> None:
         """Save the writes that only this node has, such as those with W = 1."""
         view = self._view()
+        # This node has not been able to rule out a rollback, so its records must not spread.
         if self._replicas.is_suspended:
-            return  # The start cannot finish, and records that may be rolled back must not spread.
+            return
         # A store that takes no writes cannot remove the hints that it has delivered.
         can_remove_hints = self._is_writable() and not self._has_damaged_hints()
         for target in self._context.replica.hints.targets():

@@ -9,6 +9,11 @@ A part is scrubbed in these cases:
 - A client has requested a scrub of all parts, which is called a *run*.
 - The node is starting, and its store is so small that this takes only a moment. The
   metadata of the partitions, with the Paxos promises, is scrubbed at every start.
+
+A *part* is one partition of one space of the store. A part's *verdict* is an `Integrity`: `INTACT`,
+which is false, `BAD_ROWS` if rows fail their checksums, `DIFFERS` if rows are missing or outdated,
+or `MALFORMED` if a page or a key is unreadable. The store keeps *sums* over each part's rows, which
+reveal that it differs. A *remedy* writes a damaged part's rows again.
 """
 
 from __future__ import annotations
@@ -216,6 +221,7 @@ class Scrubber:
             raise
 
     async def _run(self, tables: PartScrub) -> None:
+        """Scrub whatever is requested, suspect or due, and start the remedies, until cancelled."""
         await self._apply_remedies(tables)
         while True:
             await self._load(tables)
@@ -244,6 +250,7 @@ class Scrubber:
         return bool(self._suspects or self._unremedied) or self._requested > self._finished
 
     async def _load(self, tables: PartScrub) -> None:
+        """Add the store's new parts to `_states`, and update each part's number of rows."""
         stored = await self._offload(tables.states)
         for part, state in stored.items():
             # The times in memory are newer if the disk has not accepted them.
@@ -266,6 +273,7 @@ class Scrubber:
         return list(dict.fromkeys([*sorted(self._suspects), *due, WHOLE]))
 
     async def _scrub_all(self, tables: PartScrub) -> None:
+        """Carry out a run that a client has requested: scrub all parts from their start."""
         self._started = self._requested
         await self._load(tables)  # A checkpoint may have added parts before the latest request.
         self._rows_before = tables.rows_read
@@ -307,7 +315,8 @@ class Scrubber:
                 self._run_rows = tables.rows_read - self._rows_before
             finished = [(queue.popleft(), verdict) for verdict in verdicts]
             await self._record_verdicts(tables, finished)
-            # Only between parts, because a stream of requests could otherwise starve a large part.
+            # Yield only after a part has finished, because a stream of requests could otherwise
+            # starve a large part.
             if may_yield and verdicts and self._has_urgent_work():
                 self._suspects |= suspects.intersection(queue)
                 break
@@ -326,7 +335,8 @@ class Scrubber:
                 self._states[part] = PartState(state.rows, now_ms, verdict)
                 changed.append((part, verdict))
             is_new_damage = bool(verdict) and verdict is not self.damage.parts.get(part)
-            # Such a part differs until a remedy has adjusted its sums, so it gets another remedy.
+            # A part with missing rows keeps that verdict until a remedy has adjusted its sums. So
+            # it gets another remedy even if its damage is not new.
             can_adjust_sums = verdict is Integrity.DIFFERS and not self.damage.is_malformed
             # `WHOLE` is checked at every pass, which must not keep restarting all bootstraps.
             is_being_remedied = part == WHOLE and part in self.damage.awaiting_copy
@@ -338,6 +348,7 @@ class Scrubber:
             await self._offload(partial(tables.record, changed, now_ms))
 
     def _back_off(self, part: StorePart, verdict: Integrity) -> None:
+        """Schedule the next scrub of a part with bad rows, or end the backoff if it has none."""
         now_s = trio.current_time()
         retry = self._retries.get(part)
         if verdict is not Integrity.BAD_ROWS:
@@ -385,7 +396,8 @@ class Scrubber:
 
     async def _adjust_sums(self, tables: PartScrub, parts: list[StorePart]) -> None:
         """Make the stored sums match ``parts``, whose remedies have started, and scrub again."""
-        # The sums are the only evidence until a restart would resume the remedies.
+        # Until the start of the remedies is on disk, the old sums are the only evidence of the
+        # damage after a restart. So sync the store before changing them.
         await self._store.drain(durable=True)
         adjusted = []
         for part in parts:
