@@ -16,6 +16,10 @@ In a large region, the sponsors of the node's partitions normally answer for all
 for the watermarks of another region, and for the checks of an empty node's peers.
 
 `remote_rules` makes each decision.
+
+A node's *progress* counts its store's commits. Its *watermark* is its progress at the last purge in
+which it took part, and other nodes store it. A directory with less progress than its watermark is
+too old.
 """
 
 from __future__ import annotations
@@ -118,10 +122,13 @@ class RemoteCheck:
             await self._save(self._state)
 
     async def run(self) -> None:
-        """Set `passed` once another region has answered. Raises `WrongState` if it is too old."""
+        """Set `passed` once another region has answered.
+
+        Raises `WrongState` if this node's directory is too old.
+        """
         for attempt in count(1):
             view = self._view()
-            if self._state.progress is None:
+            if self._state.progress is None:  # The store was empty, and copies its peers.
                 await self._ask_local_peers(view)
             with suppress(DynamoError):  # The next attempt stores it again.
                 await self._save(self._state)
@@ -148,7 +155,10 @@ class RemoteCheck:
         return watermark
 
     async def _pass(self, watermark: int) -> None:
-        if watermark >= self._progress.now:  # A new directory has to count on from it.
+        """Store that the check has passed, and set `passed`."""
+        # A new directory has to continue its progress above the watermark of the directory that it
+        # replaces. Otherwise it would look too old at its next start.
+        if watermark >= self._progress.now:
             commits = Commits()
             self._progress.confirm(watermark, commits.add())
             await commits.wait()
@@ -156,18 +166,26 @@ class RemoteCheck:
         self.passed.event.set()
 
     async def _ask_local_peers(self, view: ClusterView) -> None:
-        """Find out which nodes of this region have yet to pass their own check."""
+        """Update the list of this region's nodes that have yet to pass their own check.
+
+        In a large region, the list is empty if each of this node's partitions has a *sponsor*, a
+        node that may store it, which has passed. Otherwise all live nodes are asked, and a silent
+        node keeps its earlier state.
+        """
         if await self._sponsors.have_passed_remote_check():
             self._state = replace(self._state, unchecked_peers=frozenset())
             return
         before = self._state.unchecked_peers
         passed: set[bytes] = set()
         pending: set[bytes] = set()
+        # There is no request for the state of the check, so this one serves as a probe. Its reply
+        # is ignored: it only matters whether the node rejects it.
+        probe = GetDelivered(view.region, age_ms=0)
 
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
                 try:
-                    await ask(self._peers, view, node, GetDelivered(view.region, 0), wait_s=ASK_S)
+                    await ask(self._peers, view, node, probe, wait_s=ASK_S)
                 except WrongState:  # A node rejects this request for as long as it `may_be_old`.
                     pending.add(node)
                 else:

@@ -5,6 +5,10 @@ too few have answered        any                                   NO_ANSWER
 have a higher watermark      had records at the start              TOO_OLD
 have answered                may have copied an unchecked node     UNCHECKED_PEERS
 have answered                any other                             PASSED
+
+A node's *progress* counts its store's commits. Its *watermark* is its progress at the last purge in
+which it took part, and other nodes store it. In a large region, the *sponsors* are the nodes that
+know of the purges in this node's partitions.
 """
 
 from __future__ import annotations
@@ -72,6 +76,8 @@ def answer_of_sponsors(
     sponsors: SponsorsAnswer, *, members: Collection[bytes], up: Collection[bytes]
 ) -> RegionAnswer | None:
     """Return a region's answer, or None if its sponsors leave it to all of its ``members``."""
+    # Asking all members helps only if the sponsors have not settled the question, and none that is
+    # needed is silent.
     if not (sponsors.is_conclusive or sponsors.awaited):
         return None
     is_majority_up = len(up) >= majority(len(members))

@@ -21,6 +21,9 @@ submitted, the node starts again at step 1.
 Only after step 4 does the node report its own progress (`reporter`). Otherwise, its low number
 would replace the numbers that the other members have recorded. `remote_check` asks the other
 regions later. `rollback_rules` makes the decisions of steps 1 and 2.
+
+A node's *progress* counts its store's commits. Its *watermark* is its progress at the last purge in
+which it took part, and other nodes store it.
 """
 
 from __future__ import annotations
@@ -227,6 +230,7 @@ class RollbackDetection:
         """Submit the last changes. Once they are on disk, the next start need not repeat any."""
         commits = Commits()
         reported = sorted(self._answers.all_watermarks)
+        # Store the other nodes' watermarks that are higher than those that this node has.
         if missed := [(node, at) for node, at in reported if at > self._watermarks.of(node)]:
             is_removed = self._view.members.is_removed
             self._watermarks.advance(missed, commits.add(), is_removed=is_removed)

@@ -10,6 +10,10 @@ first three sections while it asks the other nodes, and `rollback_detection` act
     a watermark above it                                 too old: the node discards its data too
 
 docs/design/recovery.md explains why these answers are enough.
+
+A node's *progress* counts its store's commits. Its *watermark* is its progress at the last purge in
+which it took part, and other nodes store it. The *sponsors* are the nodes that know of the purges
+in this node's partitions. In a reply, ``filling`` lists the replicas that are bootstrapping.
 """
 
 from __future__ import annotations
@@ -126,7 +130,8 @@ def should_ask_regions(facts: StartFacts) -> bool:
     """Return whether only another region may know that this directory is too old."""
     if not facts.had_replicas:
         return False
-    # Such members may have lost their watermarks with their disks, and are about to copy this node.
+    # If all members that have answered are bootstrapping, they may have lost their watermarks with
+    # their disks, and are about to copy this node.
     if facts.reports and all(report.filling for report in facts.reports.values()):
         return True
     # A purge that failed midway may have stored its watermarks only in another region.
