@@ -11,9 +11,6 @@
     hints               unaffected                             none
     an unknown part     no replica is in sync                  all of the above
 
-The stored sums are the only evidence that records are missing. They are adjusted only after the
-replica has copied one of its sources, because all sources may be removed before that.
-
 A remedy adds and replaces rows, so it cannot repair a malformed page or a damaged key. Damage that
 stays leads to a `replacement` of the whole store.
 
@@ -26,7 +23,7 @@ unreadable.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import Damaged
@@ -78,10 +75,6 @@ def is_replica_state(part: StorePart) -> bool:
     return part.space == Space.META and part.partition >= 0
 
 
-def _may_include_records(part: StorePart) -> bool:
-    return part == WHOLE or part.space == Space.RECORDS
-
-
 class KnownDamage:
     """The damage that scrubs have found on this node."""
 
@@ -114,9 +107,6 @@ class KnownDamage:
         """Whether even the intact replicas do not count, because the store is being replaced."""
         self._unrepaired = frozenset[StorePart]()
         """The parts that are still damaged after their remedy, on the only replica."""
-        self.awaiting_copy: dict[StorePart, dict[int, frozenset[bytes]]] = {}
-        """The parts that lack records and whose remedy is running. Each has the partitions that
-        bootstrap, with their sources in this region when the remedy started."""
 
     @property
     def exists(self) -> bool:
@@ -141,7 +131,6 @@ class KnownDamage:
         if verdict is before:
             return
         self._unrepaired -= {part}
-        self.awaiting_copy.pop(part, None)
         if verdict:
             self.found_count += 1
             log.error("the store is damaged", reason=description_of(part, verdict))
@@ -239,65 +228,18 @@ class KnownDamage:
             return False
         return True
 
-    def expect_copy(self, part: StorePart) -> None:
-        """Note the sources that can replace the records of a differing part, if it has records."""
-        if not _may_include_records(part):
-            return
-        partitions = self._replicas.held() if part == WHOLE else [part.partition]
-        local_nodes = self._view().local_nodes
-        sources = {}
-        for partition in filter(self._replicas.is_held, partitions):
-            self.on_replacing(partition)  # A running exchange may not have noticed the loss.
-            sources[partition] = frozenset(local_nodes.keys() & self._replicas.sources(partition))
-        self.awaiting_copy[part] = sources
-
-    def _uncopied(self, part: StorePart) -> Iterator[int]:
-        """Yield the partitions of ``part`` whose replicas have not copied any of their sources."""
-        members = self._view().nodes
-        for partition, sources in self.awaiting_copy[part].items():
-            # A removed source leaves the list too, but without an exchange.
-            finished = sources.difference(self._replicas.sources(partition))
-            if self._replicas.is_held(partition) and not any(node in members for node in finished):
-                yield partition
-
-    def may_forget(self, part: StorePart) -> bool:
-        """Return whether the remedy of a differing part has got far enough to adjust its sums."""
-        if self.is_malformed:  # New rows might stay unreachable in such a file.
-            return False
-        if not _may_include_records(part):
-            return True
-        is_copied = part in self.awaiting_copy and next(self._uncopied(part), None) is None
-        return is_copied and self._has_other_replicas()
-
-    def is_copying(self) -> bool:
-        """Return whether some lost records still have to be copied from a source that is up."""
-        view = self._view()
-        partitions = (each for part in self.awaiting_copy for each in self._uncopied(part))
-        sources = (node for each in partitions for node in self._replicas.sources(each))
-        return not self.is_malformed and any(map(view.is_up, sources))
-
-    def take_failed_remedies(self) -> list[StorePart]:
-        """Return the parts whose bootstrap has ended without a copy, and stop waiting for them."""
-        failed = [
-            part
-            for part in self.awaiting_copy
-            if not all(map(self._replicas.sources, self._uncopied(part)))
-        ]
-        for part in failed:
-            del self.awaiting_copy[part]
-        return failed
+    def can_be_refilled(self, part: StorePart) -> bool:
+        """Return whether this node can rebuild the rows of ``part``, or copy them from another."""
+        is_derived = part != WHOLE and part.space != Space.RECORDS
+        return is_derived or self._has_other_replicas()
 
     def assert_may_forget(self, part: StorePart) -> None:
         """Check that a scrub may erase the evidence that rows of ``part`` are missing."""
-        if not _may_include_records(part):
-            return
-        view = self._view()
-        has_others = len(view.route(0).primaries) > 1
-        assert has_others, "S4: the only replica never forgets that it has lost records"
-        for partition, sources in self.awaiting_copy[part].items():
-            if self._replicas.is_held(partition):
-                copied = (view.nodes.keys() & sources) - set(self._replicas.sources(partition))
-                assert copied, f"S4: partition {partition} has not copied any source since its loss"
+        may_include_records = part == WHOLE or part.space == Space.RECORDS
+        is_only_replica = len(self._view().route(0).primaries) <= 1
+        assert not (may_include_records and is_only_replica), (
+            "S4: the only replica never forgets that it has lost records"
+        )
 
     def descriptions(self) -> list[str]:
         """Describe the damaged parts, starting with the worst."""

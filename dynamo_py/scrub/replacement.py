@@ -125,7 +125,7 @@ class StoreReplacement:
     def _assert_may_set_aside(self, others: OtherReplicas) -> None:
         """Check the last replies themselves, without the code that has evaluated them."""
         assert not self._replicas.voting(), "S1: a store that is set aside counts in no quorum"
-        assert self._store.refusal is not None, "S1: a store that is set aside accepts no writes"
+        assert self._store.disk.is_frozen, "S1: a store that is set aside accepts no writes"
         complete = {node: set(states.complete) for node, states in others.states.items()}
         for partition in others.partitions:
             primaries = set(others.view.route(partition).primaries) - {others.view.me}

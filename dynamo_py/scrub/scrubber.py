@@ -50,10 +50,6 @@ INTERVAL_MS = 24 * 3600 * 1000
 """Time between two scrubs of an intact part."""
 CHECK_S = 60.0
 """Interval at which the node looks for parts that are due."""
-COPY_CHECK_S = 0.2
-"""Interval at which the node checks whether its lost records have been copied from a source."""
-COPY_WAIT_S = 10.0
-"""Maximum time that a run waits for that copy, before it reports the damage as not repaired."""
 RETRY_S_MAX = 3600.0
 """Maximum time between two scrubs of a part with bad rows."""
 RECORDED_AGE_MS = 3600 * 1000
@@ -234,17 +230,7 @@ class Scrubber:
             if not self._has_urgent_work():
                 self._caught_up.set()
                 with trio.move_on_after(CHECK_S):
-                    await self._wait_for_work()
-
-    async def _wait_for_work(self) -> None:
-        """Return when there is a request, or when lost records have been copied."""
-        while self.damage.awaiting_copy:
-            with trio.move_on_after(COPY_CHECK_S):
-                await self._work.wait()
-                return
-            if any(map(self.damage.may_forget, self.damage.awaiting_copy)):
-                return
-        await self._work.wait()
+                    await self._work.wait()
 
     def _has_urgent_work(self) -> bool:
         return bool(self._suspects or self._unremedied) or self._requested > self._finished
@@ -282,11 +268,6 @@ class Scrubber:
         await self._offload(tables.abandon)
         await self._scrub(tables, _whole_last(self._states))
         await self._apply_remedies(tables)
-        if self.damage.awaiting_copy:
-            with trio.move_on_after(COPY_WAIT_S):
-                while self.damage.is_copying():  # noqa: ASYNC110 - no event
-                    await trio.sleep(COPY_CHECK_S)
-            await self._apply_remedies(tables)
         self._finished = self._started
 
     async def _scrub(
@@ -338,9 +319,7 @@ class Scrubber:
             # A part with missing rows keeps that verdict until a remedy has adjusted its sums. So
             # it gets another remedy even if its damage is not new.
             can_adjust_sums = verdict is Integrity.DIFFERS and not self.damage.is_malformed
-            # `WHOLE` is checked at every pass, which must not keep restarting all bootstraps.
-            is_being_remedied = part == WHOLE and part in self.damage.awaiting_copy
-            if is_new_damage or (can_adjust_sums and not is_being_remedied):
+            if is_new_damage or can_adjust_sums:
                 self._unremedied.add(part)
             self._set_verdict(tables, part, verdict)
             self._back_off(part, verdict)
@@ -369,42 +348,29 @@ class Scrubber:
 
     async def _apply_remedies(self, tables: PartScrub) -> None:
         """Start the pending remedies, and accept the new contents of the parts that differ."""
-        started = await self._start_remedies(tables)
-        differing = sorted({*started, *self.damage.awaiting_copy})
-        if ready := list(filter(self.damage.may_forget, differing)):
-            await self._adjust_sums(tables, ready)
-        for part in started:
-            self.damage.end_remedy(part)
-
-    async def _start_remedies(self, tables: PartScrub) -> list[StorePart]:
-        """Start the pending remedies, and return those of their parts that differ."""
-        self._unremedied.update(self.damage.take_failed_remedies())
         parts = sorted(self._unremedied & self.damage.parts.keys())
         self._unremedied = set()
-        remedied = []
-        for part in parts:
-            self.damage.awaiting_copy.pop(part, None)  # An earlier copy may predate this loss.
-            if self.damage.start_remedy(part):
-                remedied.append(part)
+        remedied = [part for part in parts if self.damage.start_remedy(part)]
         differing = [part for part in remedied if self.damage.parts[part] is Integrity.DIFFERS]
-        for part in differing:
-            self.damage.expect_copy(part)
-        needs_check = bool(differing) and not self.damage.is_malformed
-        if needs_check and not await self._offload(tables.is_well_formed):
+        if not differing:
+            return
+        if not self.damage.is_malformed and not await self._offload(tables.is_well_formed):
             self._set_verdict(tables, WHOLE, Integrity.MALFORMED)
-        return differing
+        # New rows might stay unreachable in a malformed file, so its sums are never adjusted.
+        if not self.damage.is_malformed:
+            await self._adjust_sums(tables, differing)
+        for part in differing:
+            self.damage.end_remedy(part)
 
     async def _adjust_sums(self, tables: PartScrub, parts: list[StorePart]) -> None:
         """Make the stored sums match ``parts``, whose remedies have started, and scrub again."""
         # Until the start of the remedies is on disk, the old sums are the only evidence of the
         # damage after a restart. So sync the store before changing them.
         await self._store.drain(durable=True)
-        adjusted = []
         for part in parts:
-            if self.damage.may_forget(part):  # The cluster may have changed during an await.
+            # The other replicas may have been removed since the remedy started.
+            if self.damage.can_be_refilled(part):
                 self.damage.assert_may_forget(part)
                 await self._offload(partial(tables.accept, part))
-                self.damage.awaiting_copy.pop(part, None)
-                adjusted.append(part)
-        await self._scrub(tables, adjusted)
-        self._unremedied.difference_update(adjusted)  # Repeating a remedy at once cannot help.
+        await self._scrub(tables, parts)
+        self._unremedied.difference_update(parts)  # Repeating a remedy at once cannot help.

@@ -90,6 +90,11 @@ class DiskHealth:
         return isinstance(self.refusal, DiskFull)
 
     @property
+    def is_frozen(self) -> bool:
+        """Whether all writes are rejected until `unfreeze`."""
+        return self._frozen is not None
+
+    @property
     def why_broken(self) -> str:
         """The error message if all writes are rejected for a reason other than a full disk.
 

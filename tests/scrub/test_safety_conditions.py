@@ -67,37 +67,32 @@ def test_lost_records_of_the_only_replica_stay_reported_and_affect_no_other_part
     simulate(test, nodes=1)
 
 
-def lose_the_record(host):
-    address = the_record(host)
-    host.node.committer.save_memory(is_short=True)  # This empties the cache.
-    host.node.committer.engine.apply([RowChange(*address, None)])
-    host.rows.outdated |= {address[:2]}
-    host.node.background.scrubber.report(host.name, 0)
-
-
 @with_planted_bugs
-def test_lost_records_stay_reported_if_their_only_source_is_removed():
+def test_lost_records_stay_reported_if_the_other_replica_is_removed_during_the_scrub():
     async def test(sim):
+        host = sim.host(1)
+        scrubber = host.node.background.scrubber
+        offload = scrubber._offload
+        removed = trio.Event()
+
+        async def offload_with_a_slow_file_check(work):
+            if getattr(work, "__name__", "") == "is_well_formed":
+                await removed.wait()
+            return await offload(work)
+
+        scrubber._offload = offload_with_a_slow_file_check
         sim.crash(2)
-        lose_the_record(host := sim.host(1))
+        address = the_record(host)
+        host.node.committer.save_memory(is_short=True)  # This empties the cache.
+        host.node.committer.engine.apply([RowChange(*address, None)])
+        host.rows.outdated |= {address[:2]}
+        scrubber.report(host.name, 0)
         await trio.sleep(20)
         await sim.store.admin.remove(sim.host(2).name, force=True)
-        await trio.sleep(70)
-        assert host.node.background.scrubber.damage.parts
-        assert (await sim.store.bucket("b").get("k")).degraded
-
-    simulate(test, nodes=2)
-
-
-def test_lost_records_stay_reported_until_their_source_returns():
-    async def test(sim):
-        sim.crash(2)
-        lose_the_record(host := sim.host(1))
-        await trio.sleep(20)
-        assert host.node.background.scrubber.damage.parts
-        sim.restart(2)
         await trio.sleep(10)
-        assert not host.node.background.scrubber.damage.parts
-        assert the_record(host)
+        removed.set()
+        await trio.sleep(10)
+        assert scrubber.damage.parts
+        assert (await sim.store.bucket("b").get("k")).degraded
 
     simulate(test, nodes=2)
