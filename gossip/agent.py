@@ -279,6 +279,7 @@ class Agent:
     def _step(self, event: Event) -> None:
         """Pass ``event`` to the protocol, and perform the resulting actions in order."""
         self._actions.extend(self._swim.step(self._clock(), event))
+        # Wake up the tasks that wait for a step. A trio event cannot be reset, so replace it.
         self._stepped.set()
         self._stepped = trio.Event()
         if self._is_performing:

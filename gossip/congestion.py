@@ -9,6 +9,8 @@ member sends no acks, so it does not count as congestion. Acks that a short outa
 
 Distance is not congestion either. It adds the same time to every round trip, whereas the time in
 queues varies widely. Only the excess over a member's lowest round trip thus needs a large margin.
+
+*Partners* are the members that this node probes (see `gossip.partners`).
 """
 
 from __future__ import annotations
@@ -77,6 +79,7 @@ class Congestion:
         measured, partners = self._measured, self._config.partners
         # Reinserting the entry keeps the dictionary in the order of the latest acks.
         measured[node] = _measure(now - sent_at, measured.pop(node, None))
+        # Keep a bounded number of members, and drop the member whose latest ack is the oldest.
         if len(measured) > 2 * partners:
             del measured[next(iter(measured))]
         self._senders.append(node)

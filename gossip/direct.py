@@ -44,7 +44,10 @@ class DirectPayloads:
             self.announce_at = min(self.announce_at, now + self._config.gossip_interval_s)
 
     def sender(self, body: Body) -> Member:
-        """Return this node's record for a message with this body."""
+        """Return this node's record for a message with this body.
+
+        The record includes the direct payloads in pings, acks and `Gossip` messages.
+        """
         if self._own and isinstance(body, Ping | Ack | Gossip):
             return msgspec.structs.replace(self._membership.me, payloads=self._own)
         return self._membership.me

@@ -18,6 +18,9 @@ because all nodes gossip it and the member has to refute it.
 Members are probed round robin, in a new random order for each round (SWIM, 4.3), so a dead member
 is probed within two rounds. Suspect members are probed first.
 
+In a large cluster (`Membership.is_sparse`), a node probes only a few members, its *partners* (see
+`gossip.partners`). A member is *near* if it is at this node's site, and otherwise *far*.
+
 Sources: Das et al. 2002 (SWIM), sections 3.1 (indirect probes by k members) and 4.3; Dadgar et al.
 2018 (Lifeguard), section IV.A (`Nack`s and local health).
 """
@@ -112,6 +115,7 @@ class ProbeOrder:
             member = table.get(node)
             if member is not None and member.is_live and self._covers(member.node):
                 return member
+        # Without a partner to probe, the loop below would never end.
         if not any(self._covers(peer.node) for peer in partners):
             return None
         while True:
@@ -223,6 +227,7 @@ class FailureDetector:
         if member is None:
             return
         self._membership.suspect(now, member.node)
+        # In a large cluster, this gives the next probe the extra time to open a new connection.
         self._membership.congestion.forget(member.node)
         if not self._membership.is_partner(member.node):
             return  # A probe would need another connection, whose failure would cause a probe.
@@ -349,6 +354,7 @@ class FailureDetector:
             self._counters.relays_refused += 1
             return
         own_sequence = self._next_sequence()
+        # After `nack_at`, a late ack from the target is still forwarded until `ends_at`.
         self._relays[own_sequence] = Relay(
             origin=origin.node,
             origin_address=origin.address,

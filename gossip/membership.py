@@ -4,7 +4,9 @@
     an unanswered probe -----------+--> merge, refute ---+--> the queue of updates to gossip
     an expired suspicion ----------+                     +--> the changes to report
 
-`gossip.swim` decides which nodes to contact, and when.
+`gossip.swim` decides which nodes to contact, and when. A member is *near* if it is at this node's
+site, and otherwise *far* (see `gossip.sites`). A cluster is *sparse* if it is so large that each
+node contacts only some members, its *partners* (see `gossip.partners`).
 
 Invariants:
 
@@ -118,6 +120,7 @@ class Membership:
     def is_partner(self, node: bytes) -> bool:
         """Return whether a live member is among the `partners`."""
         partners = self.partners()
+        # If all live members are partners, both are the same list, and no search is needed.
         return partners is self.table.peers() or any(each.node == node for each in partners)
 
     def near_partners(self) -> list[Member]:
@@ -131,7 +134,11 @@ class Membership:
     # --- updates about other members ----------------------------------------------------
 
     def apply(self, now: float, update: Update, *, from_push_pull: bool = False) -> None:
-        """Merge a received update into the member table. O(1)."""
+        """Merge a received update into the member table. O(1).
+
+        ``from_push_pull`` says that the update comes from a comparison of member tables, so it may
+        be much older than gossip.
+        """
         member = update.member
         if member.node == self.me.node:
             # Being suspected is a sign that this node itself is slow or cut off.
@@ -161,6 +168,8 @@ class Membership:
         if not self.is_sparse:
             return False
         known, suspicion = self.table.get(member.node), self._suspicions.get(member.node)
+        # Believe the report only once this node has itself suspected this incarnation for the base
+        # time of a suspicion.
         if known is None or suspicion is None or known.incarnation != member.incarnation:
             return True
         return now < suspicion.started_at + self._config.suspicion_periods * self._config.period_s
@@ -287,6 +296,7 @@ class Membership:
             updates[key] = self._update_on(node, (topic,))
             return updates[key].bytes_max()
 
+        # An update is repeated several times within this site, but rarely to another site.
         near_sends = retransmissions(self.table.live_count, self._config.retransmit_factor)
         keys = queue.take(
             bytes_max=self._config.piggyback_bytes_max,
@@ -329,6 +339,7 @@ class Membership:
     def _update(self, member: Member, payloads: Mapping[int, Payload]) -> Update:
         suspicion = self._suspicions.get(member.node)
         accusers = () if suspicion is None else tuple(suspicion.accusers)
+        # Send only the selected payloads instead of all the member's payloads.
         if member.payloads and payloads is not member.payloads:
             member = msgspec.structs.replace(member, payloads=payloads)
         return Update(member, accusers)
@@ -361,7 +372,8 @@ class Membership:
     def _relay(self, key: Key, *, is_old: bool) -> None:
         """Queue a change for gossip. ``is_old`` means that most members probably know it.
 
-        A node that starts among 1,000 members would otherwise repeat their records for minutes.
+        With more than `EAGER_MEMBERS_MAX` live members, an old change is not queued. A node that
+        starts among 1,000 members would otherwise repeat their records for minutes.
         """
         count = self.table.live_count
         if count <= EAGER_MEMBERS_MAX:
@@ -378,6 +390,7 @@ class Membership:
 
     def _enqueue(self, key: Key, sent: int = 0) -> None:
         self.queue.put(key, sent)
+        # Other sites are told only about the members at this site.
         if not self.sites.is_far(key[0]):
             for queue in self._far_queues.values():
                 queue.put(key)
@@ -394,6 +407,7 @@ class Membership:
     def _confirm(self, node: bytes, accusers: Iterable[bytes]) -> None:
         """Add ``accusers`` to the suspicion of ``node``, and gossip it again if any is new."""
         suspicion = self._suspicions[node]
+        # The first accuser starts the suspicion, and only the others are confirmations.
         accusers_max = self._config.confirmations + 1
         new = [accuser for accuser in accusers if suspicion.confirm(accuser, accusers_max)]
         if new:
@@ -449,6 +463,7 @@ def _must_be_refuted(me: Member, other: Member) -> bool:
     """Return whether other nodes might prefer ``other`` to this node's own record, ``me``."""
     if other.incarnation != me.incarnation:
         return other.incarnation > me.incarnation
+    # With equal incarnations, a wrong address or name can win a merge (see `gossip.members`).
     if (other.address, other.name) != (me.address, me.name):
         return True
     return other.state > me.state

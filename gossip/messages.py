@@ -47,6 +47,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def bytes_max(self) -> int:
         """Return an upper bound on the encoded size of this update."""
         member = self.member
+        # The constants are upper bounds on the integer fields and the MessagePack headers.
         size = 48 + len(member.node) + len(member.name.encode()) + len(member.address.encode())
         for payload in member.payloads.values():
             size += 24 + len(payload.data)
@@ -179,6 +180,7 @@ def decode(payload: bytes) -> Message:
         message = _MESSAGE_DECODER.decode(outer.content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise GossipError(f"malformed message: {error}") from error
+    # A node never describes itself as suspect or down.
     if message.sender.state not in (State.ALIVE, State.LEFT):
         raise GossipError("malformed message: a sender is alive or has left")
     if isinstance(message.body, RangeDigests) and not _are_complete(message.body):

@@ -45,6 +45,7 @@ def first_answer(table: MemberTable) -> RangeDigests | Digests:
     number of ranges is about equal to the number of members per range, so that both steps of the
     comparison cost the same. O(n).
     """
+    # `width` is the number of members per range. Two ranges are not worth the extra round trip.
     width = max(RANGE_MEMBERS_MIN, math.isqrt(len(table)))
     if len(table) <= 2 * width:
         (page,) = digest_pages(table)

@@ -69,6 +69,7 @@ class Suspicion:
         return self.started_at + self.factor * suspicion_timeout(
             config,
             members=members,
+            # The first accuser starts the suspicion, and does not count as a confirmation.
             confirmations=max(0, len(self.accusers) - 1),
             confirmers=confirmers,
         )

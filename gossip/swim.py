@@ -26,6 +26,8 @@ An update can skip a state. Members that are down or have left are removed from 
 long time.
 
 If members are grouped into sites (`gossip.sites`), each part treats the other sites separately.
+Members at this node's site are *near*, and the others are *far*. In a large cluster, a node
+regularly contacts only a few members, its *partners* (see `gossip.partners`).
 
 Sources: Das et al. 2002 (SWIM), sections 3 and 4; Dadgar et al. 2018 (Lifeguard), section IV.
 """
@@ -209,6 +211,7 @@ class Swim:
                 self._direct.publish(now, topic, Payload(version, data), is_urgent=event.is_urgent)
             case SetPayload(topic, version, data):
                 self._membership.set_payload(now, topic, version, data)
+                # With sites, also schedule a message that takes the payload to the others.
                 if self._membership.sites:
                     due = now + self._config.gossip_interval_s
                     self._far_gossip_at = min(self._far_gossip_at, due)
@@ -318,6 +321,7 @@ class Swim:
         if membership.me.state is State.LEFT:
             return earliest
         if has_peers:
+            # The last detector probes the other sites. Without sites, it is the same detector.
             probe_at = min(self._detector.next_probe_at, self._detectors[-1].next_probe_at)
             earliest = min(earliest, probe_at, self._sync_at, self._payload_sync_at)
         if self._unreached_addresses():
@@ -325,6 +329,7 @@ class Swim:
         return earliest
 
     def _tick(self, now: float) -> None:
+        """Do the work of all timers that are due."""
         for detector in self._detectors:
             detector.expire(now)
         self._membership.expire_suspicions(now)
@@ -342,6 +347,7 @@ class Swim:
         # Gossip last, so that updates from the steps above are sent immediately.
         self._gossip_if_due(now)
         self._gossip_far_if_due(now)
+        # Announce urgent direct payloads, which the outbox attaches to each of these messages.
         for contact in self._direct.take_audience(now):
             self._outbox.send_with(contact.address, Gossip())
 
@@ -423,6 +429,7 @@ class Swim:
             self._reconnect_turn += 1
             if self._takes_turn(len(unreached)):
                 self._start_push_pull(unreached[self._reconnect_turn % len(unreached)])
+        # Not all addresses had their turn, so give this site's members an extra attempt.
         if self._membership.sites and len(unreached) > attempts:
             self._reconnect_near()
 
@@ -487,6 +494,7 @@ class Swim:
             self._start_push_pull(sender.address)
 
     def _handle_body(self, now: float, message: Message) -> None:
+        """Handle a step of a probe, or of a push-pull (see `gossip.push_pull` for their order)."""
         sender, table = message.sender, self._membership.table
         match message.body:
             case Ping(sequence, target):
@@ -531,6 +539,7 @@ class Swim:
     # --- sent messages ------------------------------------------------------------------
 
     def _leave(self, now: float) -> None:
+        """Stop probing, and tell a few partners that this node has left."""
         self._membership.leave(now)
         for detector in self._detectors:
             detector.stop()

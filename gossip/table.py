@@ -100,6 +100,7 @@ class MemberTable:
             self._nodes = None
         else:
             self._counts[before.state] -= 1
+            # XOR is its own inverse, so this removes the old fingerprint from the summary.
             self.summary ^= self._fingerprints[member.node]
         if before is None or before.state is not member.state:
             self._changed_at[member.node] = now
@@ -118,6 +119,7 @@ class MemberTable:
         self._counts[member.state] -= 1
         self.summary ^= self._fingerprints.pop(node)
         del self._changed_at[node]
+        # Keep the incarnation for `is_forgotten`. If too many are kept, drop the oldest.
         self._forgotten[node] = member.incarnation
         if len(self._forgotten) > self._members_max:
             del self._forgotten[next(iter(self._forgotten))]

@@ -123,6 +123,7 @@ class Assignment:
             self.owned[giver] ^= bit
             self.counts[giver] -= 1
             self._update_surplus(giver)
+            # The giver no longer owns the token, so `_update_surplus` has not cleared its bit.
             self.surplus &= ~bit
         self.owners[token] = receiver
         if receiver is None:
@@ -190,6 +191,7 @@ class Assignment:
                 options = 0 if giver in done else self.owned[giver] & takeable
                 if not options:
                     continue
+                # Taking a token that has already moved adds no move, so visit its giver next.
                 at_no_cost = options & self.moved
                 if at_no_cost:
                     taken_from[giver] = (node, next_token(at_no_cost, cursor))

@@ -168,6 +168,7 @@ def tokens_min(partitions: int, weight: int, total_weight: int, nodes: int) -> i
     >>> tokens_min(256, 1, 4, nodes=4), tokens_min(16384, 1, 256, nodes=256)
     (64, 60)
     """
+    # In a large ring, `ring.zone_quotas` may lower a share by `SLACK_PERCENT` (its *slack*).
     share = partitions * weight // total_weight
     if nodes < OWN_ZONE_NODES_MIN or share <= 1:
         return share
@@ -298,6 +299,7 @@ def _claim_once(
     """Run one pass of the strategies in the module docstring, and return the new owners."""
     weights = {node: claimant.weight for node, claimant in claimants.items()}
     weighted_count = sum(weight > 0 for weight in weights.values())
+    # In a large ring, adjust the quotas so that moved tokens tend to stay in their zones.
     is_by_zone = prefers_own_zone and weighted_count >= OWN_ZONE_NODES_MIN
     quotas = quotas_of(present, weights)
     if is_by_zone:
@@ -305,6 +307,7 @@ def _claim_once(
         quotas = kept_within_zones(quotas, present, weights, labels)
     # The number of tokens that their owners hold beyond their quotas.
     forced_moves = (Counter(present) - Counter(quotas)).total()
+    # With at most N nodes, clashes do not matter, so try round robin first.
     if len(quotas) <= replicas:
         if not forced_moves:
             return present
@@ -325,6 +328,7 @@ def _claim_once(
     # The first rule separates zones if there are at least N zones, and otherwise nodes.
     zones = task.separations[0].domains
     has_one_zone_per_replica = len(set(zones)) == replicas
+    # With one replica, or with only N nodes, equal numbers of tokens already give equal loads.
     if has_one_zone_per_replica and 1 < replicas < len(nodes):
         balance_replicas(best, zones)
     if is_by_zone and forced_moves:
@@ -352,6 +356,7 @@ def _limit_copies(task: _Task, assignment: Assignment, zones: list[str]) -> None
     """
     numbers = {zone: number for number, zone in enumerate(dict.fromkeys(zones))}
     if 1 < len(numbers) < len(zones):
+        # The failure domains of the enforced rules, in which `limit_copies` must add no clash.
         apart = [each.domains for each in task.separations if any(each.enforced)]
         limit_copies(assignment, [numbers[zone] for zone in zones], apart, task.forced_moves)
 
@@ -371,6 +376,7 @@ def _separations(
     numbers: dict[str, int] = {}
     zones = [numbers.setdefault(claimants[node].zone, len(numbers)) for node in nodes]
     separations = []
+    # If each node has a zone to itself, the rule for nodes already keeps the zones apart.
     if replicas <= len(numbers) < len(nodes):
         zone_quotas = [0] * len(numbers)
         for node, zone in zip(nodes, zones, strict=True):
@@ -451,6 +457,7 @@ def _cover_deficits(
         receiver = max(range(len(nodes)), key=deficits.__getitem__)
         token = _take_token(assignment, separations, receiver, cursors[receiver])
         deficits[receiver] -= 1
+        # The next search starts at least `spacing` further on, because a nearer token would clash.
         slack = max(0, strides[receiver] - assignment.spacing)
         stride = assignment.spacing + slack
         if uneven:
@@ -471,13 +478,18 @@ def _take_token(
         if chain is not None:
             assignment.apply(chain)
             return chain[0].token
+    # No chain avoids a clash, so accept one. `_repair` may remove it later.
     token = assignment.next_spare(cursor)
     assignment.assign(token, receiver)
     return token
 
 
 def _repair(assignment: Assignment, separation: _Separation) -> None:
-    """Remove clashes until no clash can be removed without causing another."""
+    """Remove clashes until no clash can be removed without causing another.
+
+    Each clash is first tried with an exchange of its token. Reordering is the last resort, and a
+    pass stops trying it after `FAILURES_MAX` failures.
+    """
     progress = True
     while progress:
         progress = False
@@ -499,6 +511,8 @@ def _exchange(assignment: Assignment, domains: Domains, token: int) -> bool:
     """Try to give the owner of ``token`` a different token instead. Return True on success."""
     owner = assignment.owners[token]
     assert owner is not None
+    # Free the token, so that its owner is one below its quota and a chain has a spare token to end
+    # with.
     assignment.assign(token, None)
     chain = assignment.find_chain(owner, domains, token)
     if chain is None:
@@ -514,6 +528,7 @@ def _reorder_around(assignment: Assignment, domains: Domains, token: int) -> boo
     size, reach = assignment.size, assignment.spacing - 1
     owners = assignment.complete_owners()
     for length in SEGMENT_LENGTHS:
+        # The segment and the tokens on both sides must fit into the ring without overlapping.
         if length + 2 * reach > size:
             return False
         start = token - length // 2

@@ -9,6 +9,9 @@ primaries too:
 
 `limit_copies` lets givers keep their most expensive tokens, and give cheaper ones instead. Nodes
 and zones are identified by number, as in `ring.assignment`.
+
+A *walk* is the clockwise search from a partition's token for its primaries. A *third node* is
+neither the giver nor the receiver of a token.
 """
 
 from __future__ import annotations
@@ -99,6 +102,7 @@ def limit_copies(
     # The number of copies above the budget. The most expensive moves are replaced first.
     excess = sum(cost for cost, _ in moves) - forced_moves * replicas * COPIES_PERCENT_MAX // 100
     for cost, token in sorted(moves, reverse=True):
+        # Stop within the budget, or at a move that copies no more than the usual N replicas.
         if excess <= 0 or cost <= replicas:
             return
         excess -= _give_cheaper(assignment, counter, apart, token, max(replicas, cost - excess))
@@ -110,6 +114,7 @@ def _has_rare_zone(assignment: Assignment, zones: Domains) -> bool:
     for zone, quota in zip(zones, assignment.quotas, strict=True):
         quotas[zone] += quota
     _, rarest_tokens = quotas.most_common(assignment.spacing)[-1]  # Among the N largest zones.
+    # With many zones, each of them is rare, but a preference list can use any others.
     has_few_zones = len(quotas) <= WALK_PER_REPLICA_MAX
     walk_max = WALK_PER_REPLICA_MAX * assignment.spacing
     # On average, that zone's tokens are more than half of the longest walk apart.

@@ -31,4 +31,6 @@ def partitions_near(lists: PreferenceLists, node: Node) -> set[int]:
         while partition not in found and node in neighbourhood(lists, partition):
             found.add(partition)
             partition = (partition - 1) % ring.partitions
+    # Each walk back ends at the first partition without the node, so add any partitions beyond that
+    # point of which the node is a primary.
     return found.union(lists.partitions_of(node))

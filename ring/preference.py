@@ -139,10 +139,13 @@ class PreferenceLists:
         for token in tokens:
             domains_by_zone: dict[Zone, set[Zone | Machine]] = {zone: set() for zone in zones}
             at = (token - 1) % size
+            # A partition that was already found ends the search, because the search from another
+            # token continues from there.
             while at not in partitions:
                 owner = ring.owners[at]
                 zone = ring.zone_of(owner) if self._zones else ""
                 domains_by_zone[zone].add(self._domain_of(owner))
+                # With N failure domains in each zone, a walk from here ends before the token.
                 if min(map(len, domains_by_zone.values())) >= needed:
                     break
                 partitions.add(at)
@@ -247,7 +250,11 @@ class PreferenceLists:
         return found
 
     def _in_rounds(self, partition: int) -> PreferenceList:
-        """Walk clockwise once per round, and take at most one node per failure domain each time."""
+        """Walk clockwise once per round, and take at most one node per failure domain each time.
+
+        `_rounds` holds the number of primaries for each round. There is only one round, unless
+        there are fewer failure domains than primaries.
+        """
         owners, domain_of = self.ring.owners, self._domain_of
         primaries: tuple[Node, ...] = ()
         walked: list[int] = []
@@ -273,6 +280,7 @@ class PreferenceLists:
         """Maps each primary chosen so far to the distance from the partition to its first token."""
         by_zone: Counter[Zone] = Counter()
         by_machine: Counter[Machine] = Counter()
+        # The rounds add up to the number of primaries.
         for _ in range(sum(self._rounds)):
             lowest = self._lowest_counts(distances, by_zone, by_machine)
             for distance, token in enumerate(self._clockwise_from(partition)):

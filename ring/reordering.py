@@ -64,7 +64,10 @@ class _Search:
         self._steps_left = STEPS_MAX
 
     def extend(self, at: int, changes_left: int) -> bool:
-        """Try to choose owners from index ``at`` to the end. Return True on success."""
+        """Try to choose owners from index ``at`` to the end. Return True on success.
+
+        At most ``changes_left`` of those tokens may get a different owner.
+        """
         if at == len(self._segment):
             return self._fits_following_tokens()
         old = self._segment[at]
@@ -89,6 +92,8 @@ class _Search:
 
     def _fits_following_tokens(self) -> bool:
         """Return whether the end of the chosen order clashes with no token after the segment."""
+        # `last` has the domains of the final tokens of the order. Each further token after the
+        # segment is close to one fewer of them.
         last = self._domains_before[len(self._segment) :]
         return not any(
             domain in last[distance:] for distance, domain in enumerate(self._domains_after)

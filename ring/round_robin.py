@@ -39,6 +39,7 @@ def round_robin(
     O(slots * (Q + ways * nodes * slots)), where ways is the number of permutations tried.
     """
     nodes = sorted(quotas)
+    # The value of `first`, and the slot of each node, with which the most tokens keep their owners.
     best: tuple[int, tuple[int, ...]] | None = None
     kept_max = -1
     # `first` determines where the pattern wraps around. A node's tokens may be too close there.
@@ -81,7 +82,8 @@ def _slot_permutations(
     if slots <= PERMUTED_SLOTS_MAX:
         yield from permutations(range(slots), len(nodes))
         return
-    # If N does not divide Q, the first slots have one extra token.
+    # There are too many ways to try, so yield only one. The nodes with the largest quotas get the
+    # first slots, which have one extra token if N does not divide the number of tokens.
     by_quota = sorted(nodes, key=lambda node: (-quotas[node], node))
     yield tuple(by_quota.index(node) for node in nodes)
 

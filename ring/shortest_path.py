@@ -76,6 +76,7 @@ def cheapest_owners(
     transitions = len(distinct)
     for fewer in range(1, spacing):
         transitions *= max(0, len(distinct) - fewer)
+    # There is no transition if there are fewer than `spacing` domains.
     if not transitions or len(present) * (transitions + len(quotas)) > WORK_MAX:
         return None
     search = _Search.from_anchor(present, [distinct.index(domain) for domain in domains], spacing)
@@ -91,6 +92,7 @@ def cheapest_owners(
         excess_by_node = [owners.count(node) - quota for node, quota in enumerate(quotas)]
         misses = sum(map(abs, excess_by_node))
         moves = sum(map(ne, present, owners))
+        # Count a miss like a move, because `ring.claim` needs further moves to correct the misses.
         if best is None or moves + misses < best_cost:
             best = owners
             best_cost = moves + misses
@@ -98,6 +100,7 @@ def cheapest_owners(
             break
         # Adjust each price in proportion to the node's excess, by less in each later round.
         for node, excess in enumerate(excess_by_node):
+            # In the first round, an excess of half the average quota adds one `MOVE_COST`.
             step = 2 * MOVE_COST * len(quotas) * excess * SLOWDOWN
             prices[node] += step // (len(present) * (SLOWDOWN + number))
     return best
@@ -166,6 +169,8 @@ class _Search:
         # For each token: the best previous state for each state, and each domain's cheapest node.
         taken: list[tuple[list[int], list[int]]] = []
         for token in self._order:
+            # `offers` is the cost of this token for each node, and `steps` is the cheapest previous
+            # state for each state.
             offers = [cost + price for cost, price in zip(self._costs[token], prices, strict=True)]
             cheapest = [min(nodes, key=offers.__getitem__) for nodes in self._members]
             steps = [min(sources, key=costs.__getitem__) for sources in self._sources]

@@ -38,7 +38,10 @@ def kept_within_zones(
     weights: Mapping[Node, int],
     zones: Mapping[Node, str],
 ) -> dict[Node, int]:
-    """Return the quotas closest to ``quotas`` with which the fewest tokens change their zone."""
+    """Return the quotas closest to ``quotas`` with which the fewest tokens change their zone.
+
+    ``present`` lists the current owner of each token. Each quota stays within `allowed_tokens`.
+    """
     zone_count = len({zone for node, zone in zones.items() if weights[node]})
     if not 1 < zone_count <= ZONES_MAX:
         return dict(quotas)

@@ -79,6 +79,7 @@ class _ClockRange(NamedTuple):
         until_s = self.ambiguous_until_s
         if now_s >= until_s:
             expected = self.earliest_ms, self.latest_ms
+            # A reading near either end of the range confirms that end, and replaces the range.
             if min(abs(reading_ms - each) for each in expected) <= TOLERATED_MS:
                 return _ClockRange(reading_ms, reading_ms, now_s)
             until_s = now_s + CONFIRMED_S

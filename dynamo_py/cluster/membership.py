@@ -4,7 +4,9 @@ A change of the cluster state reaches all nodes as follows:
 
 1. The node that makes the change sends the new entries to every member that is up. In a large
    cluster, it sends them only to its gossip partners, and each node relays them to its own.
-2. Gossip carries a digest of each node's state. With neighbourhoods, only partners receive it.
+2. Gossip carries a digest of each node's state. Once the cluster uses neighbourhoods, gossip is
+   *direct*: a node's digest reaches only the members that exchange probes with it, its *contacts*.
+   These are mainly its partners (see `gossip.direct`).
 3. If a partner's digest shows that a node has missed something (`FetchPolicy`), the node fetches
    that partner's state and merges it.
 
@@ -264,7 +266,7 @@ class Membership:
         return all(self._digest_of(n.node) == mine for n in others if self._is_heard(n.node))
 
     async def agreement(self, wait_s: float = POLL_S) -> StateAgreement:
-        """Compare states with all members that are up, and ask them if gossip does not tell.
+        """Compare states with all members that are up. With direct gossip, ask each for its digest.
 
         A member that does not answer within ``wait_s`` counts as having a different state.
         """
@@ -364,6 +366,7 @@ class Membership:
         self._agent.link_lost(address)
         if has_moved_there:
             return
+        # Discard the addresses that were learned in a handshake and lead to this link.
         lost = [node for node, (at, _) in self._handshake_addresses.items() if at == address]
         for node in lost:
             # The address may have belonged to a process on a duplicate of the member's data
@@ -497,6 +500,7 @@ class Membership:
         """Keep fetching the state of partners whose digest differs, until cancelled."""
         while True:
             await trio.sleep(SETTLE_S)
+            # Partners in other regions are handled by a separate task.
             remote = self._nodes_with_other_state(is_remote=True, includes_older=True)
             if remote and not self._is_fetching_remote:
                 self._is_fetching_remote = True
@@ -516,6 +520,7 @@ class Membership:
             return RETRY_S
         if not self.is_gossip_direct:
             return math.inf
+        # Until the first digest of a partner has arrived, check again soon.
         has_compared = any(self._is_heard(each.node) for each in self._agent.partners())
         return RECHECK_S if has_compared else SETTLE_S
 
@@ -533,6 +538,7 @@ class Membership:
                 if turn < OLDER_AFTER_TURNS:
                     differing = self._nodes_with_other_state(is_remote=True)
                 if due := list(filter(self._is_due, differing)):
+                    # Fetch from only one partner per attempt, and from a different one each time.
                     await self._synchronise_if_due(due[turn % len(due)])
         finally:
             self._is_fetching_remote = False
@@ -709,6 +715,7 @@ class Membership:
 
     def _is_relayed(self, news: Table) -> bool:
         """Return whether ``news`` travels from partner to partner. A whole state never does."""
+        # News with regions, or with every token, is taken to be a whole state.
         is_whole = bool(news.regions) or len(news.entries) == news.partitions
         if is_whole or not self.is_large:
             return False
@@ -809,12 +816,14 @@ class Membership:
                 liveness = DOWN if member is None else _STATES[member.state]
                 if addresses.level != UNKNOWN_LEVEL:
                     self._last_levels[entry.node] = addresses.level
+            # Prefer the published address, then the gossip record's, then the remembered one.
             peer = addresses.peer or (remembered if member is None else member.address)
             if handshake_addresses and entry.node != self._me:
                 if entry.node in handshake_addresses:
                     peer = handshake_addresses[entry.node]
                 elif peer in handshake_addresses.values():
                     peer = ""  # Another member has moved to this address.
+                # A member without an address cannot be reached, whatever gossip says.
                 if not peer:
                     liveness = DOWN
             if addresses.drained and liveness == UP:

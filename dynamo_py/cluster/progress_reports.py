@@ -49,6 +49,7 @@ class ProgressReports:
             case gossip.MemberChanged(before=gossip.Member(node=node)):
                 # Without an `after` record, gossip has forgotten the member.
                 self._changed_at.pop(node, None)
+            # The time is minus infinity if the member has never sent a report directly.
             case gossip.PayloadChanged(node, self._topic) if self._heard_at(node) > -math.inf:
                 self._senders.add(node)
 
@@ -61,7 +62,7 @@ class ProgressReports:
         return sorted(senders)
 
     def absentees(self, sender: bytes, view: ClusterView) -> list[bytes] | None:
-        """Return the local members that have not been alive ever since the sender's last report.
+        """Return the local members that were unreachable at any time since the sender's report.
 
         Return None if this process has received no report from the sender itself.
         """
@@ -87,6 +88,7 @@ class ProgressReports:
         partners = [each.node for each in self._agent.partners() if each.node in view.local_nodes]
         # The topic None stands for any message.
         partners_heard = sum(self._agent.received_at(node, None) >= since for node in partners)
+        # A node that has only just started has not had time to hear from its partners.
         has_just_started = since < self._reporting_since
         if partners_heard >= min(HEARD_MIN, len(partners)) or has_just_started:
             return ()

@@ -318,6 +318,7 @@ class ClusterView:
         digest = self.placement.table.digest ^ self.buckets.digest
         if self.ring.spreads_over_zones:
             digest ^= digest_of((), b"spreads over zones")
+        # N can have changed only if the cluster has region entries.
         if self.regions.entries:
             digest ^= digest_of((), b"%d replicas" % self.ring.replicas)
         # A client then learns of a drained node from its next request to any node.
@@ -453,6 +454,7 @@ class ClusterView:
         if not self.members_that_may_lack(level):
             return
         older = self.members_known_to_lack(level)
+        # Sort out the members that have not reported a level, by their last known level if any.
         unknown = []
         for seen in self.nodes.values():
             is_excused = if_unknown == "allow_if_down" and seen.node not in self.up
@@ -501,6 +503,7 @@ class ClusterView:
         listed until it writes a listing. If a removed node still lists the partition, it may have
         admitted any member to it, so all members count.
         """
+        # Without a roster, any member may have records of any partition.
         if not self.roster.listings:
             return frozenset(self.nodes)
         cache = self._holders
@@ -509,7 +512,7 @@ class ClusterView:
         if partition not in cache:
             near = (at.neighbourhood(partition) for at in (self.placement, *self.remote.values()))
             listed = self.roster.nodes_listing(partition) | cache[None]
-            are_all_members = listed <= self.nodes.keys()
+            are_all_members = listed <= self.nodes.keys()  # False if a removed node is listed.
             candidates = listed.union(*near) if are_all_members else self.nodes
             cache[partition] = frozenset(node for node in candidates if node in self.nodes)
         return cache[partition]
@@ -575,6 +578,7 @@ class ClusterView:
         found = self._by_address
         if not found:
             for node, seen in self.nodes.items():
+                # An address that several members share maps to None.
                 found[seen.peer_address] = None if seen.peer_address in found else node
         return found.get(peer_address)
 

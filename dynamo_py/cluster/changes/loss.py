@@ -50,6 +50,7 @@ def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
     placements = [view.placement_in(region) for region in regions]
     lost.update(e.node for e in members.present if e.region in regions and not view.is_up(e.node))
     for placement in placements:
+        # A removed member stays an owner until another node has taken over its tokens.
         lost.update(owner for owner in placement.ring.owners if members.is_removed(owner))
     # The numbers of partitions that lose all of their replicas, a majority, or fewer.
     losing_all = losing_majority = losing_fewer = 0

@@ -56,6 +56,7 @@ def plan_of(
     nodes = [
         _plan_node(entry, after.members.get(entry.node), ring_before, ring_after, held, will_hold)
         for entry in sorted(before.members.entries, key=lambda entry: entry.name)
+        # A removed member is listed only while it still owns tokens.
         if entry.state != REMOVED or ring_before.tokens_of(entry.node)
     ]
     return Plan(

@@ -79,6 +79,7 @@ def check_target(view: ClusterView, region: RegionEntry, replicas: int, *, is_fo
         raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {replicas}")
     if replicas == region.target.replicas:
         return
+    # A node holds data only if it owns a token, so no more nodes count than there are partitions.
     nodes = min(len(holders(view.members.in_region(region.id))), view.ring.partitions)
     # Returning to the current N cancels a change, which also works with too few nodes.
     if replicas > nodes and replicas != region.current.replicas:
@@ -86,16 +87,22 @@ def check_target(view: ClusterView, region: RegionEntry, replicas: int, *, is_fo
             f"{replicas} replicas need {replicas} nodes that hold data, but region {region.name}"
             f" has {nodes}: add nodes first"
         )
+    # No bucket's quorum may exceed the new N, even if the change is forced.
     view.buckets.check_replicas(replicas)
     if replicas == 1 and not is_forced:
         raise WrongState("with 1 replica, losing any disk loses data: use --force to accept that")
     if not is_forced:
+        # Buckets whose read and write quorums overlap (R + W > N) must keep that property.
         view.buckets.check_overlap(region.current.replicas, replicas)
     check_releases(view, "changes of the number of replicas")
 
 
 def check_releases(view: ClusterView, feature: str) -> None:
-    """Raise an error that names the members whose release is too old for region entries."""
+    """Raise an error that names the members whose release is too old for region entries.
+
+    The first change of N adds a `RegionEntry` to the cluster state, which every member must
+    support. ``feature`` names the change in the error message.
+    """
     # A cluster with region entries admits no older release, so unreachable members do not matter.
     if not view.regions.entries:
         view.require_support(LEVEL_WITH_REGIONS, feature, if_unknown="reject")
@@ -111,6 +118,7 @@ def obstacles(
     placement = view.placement_in(region.id)
     nodes = view.nodes_in(region.id)
     after = next_count(region.current, region.target.replicas)
+    # The next transition lowers N exactly if it starts a handover.
     is_step_down = is_handing_over(after)
     for member in sorted(nodes.values(), key=lambda member: member.name):
         facts = stats.get(member.node)
@@ -124,6 +132,7 @@ def obstacles(
             yield f"{member.name} has another ownership table"
         elif is_changing(region) and facts.members_digest != f"{view.members.digest:016x}":
             yield f"{member.name} has a different list of members or zone rule"
+        # `replica_work` describes the member's unfinished work for a change of N.
         elif facts.replica_work:
             yield f"{member.name} {facts.replica_work}"
         elif facts.hints and is_step_down:

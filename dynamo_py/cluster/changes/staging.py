@@ -331,12 +331,14 @@ def refuse_unsafe(
                 f"{entry.name} is up: let it leave, which saves what it holds; --force removes it"
                 " without that"
             )
+    # A bootstrap may end before a staged change is committed, so only a commit checks for one.
     if removed and is_commit:
         _refuse_while_incomplete(before, after, status, removed)
 
 
 def _refuse_too_few(before: MemberMap, after: MemberMap, replicas: int) -> None:
     left = len(holders(after))
+    # A cluster that already has too few members may still make changes that do not shrink it.
     if left < replicas and left < len(holders(before)):
         raise WrongState(
             f"{left} {'member' if left == 1 else 'members'} would be left, and {replicas} replicas"

@@ -80,10 +80,12 @@ class Discovery:
             if not self._removal.is_removed(node)
         ]
         kept = self._others([*view.peer_addresses.values(), *self._seeds.addresses, *stored])
+        # In a large cluster, the limits make the links open only on demand.
         self._links.keep(kept, limits_of_node(len(view.nodes)))
         # These two keep results by address, and can now discard those of the other addresses.
         self._handshakes.keep(kept)
         self._removal.keep(kept)
+        # Links to other regions get more time before they count as overdue or idle.
         self._links.set_far(
             {n.peer_address for n in view.nodes.values() if n.region != view.region}
         )

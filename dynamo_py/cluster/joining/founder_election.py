@@ -190,6 +190,7 @@ class FounderElection:
         self._round += 1
         ballot = (self._round, me)
         votes = await self._ask(addresses, ElectFounder(*ballot))
+        # Make the next ballot higher than any that a voter has promised.
         self._round = max(self._round, *(vote.promised_round for vote in votes))
         self._check_no_cluster()
         voters = {vote.voter for vote in votes}
@@ -240,6 +241,7 @@ class FounderElection:
         """
         if not self._seeds.are_shared:
             return True
+        # A shared name may have more nodes. Assume otherwise only to replace a missing founder.
         if not elected or elected in voters:
             return False
         now_s = trio.current_time()

@@ -203,10 +203,13 @@ class Handshakes:
         if not self._is_member:
             return
         self._second_cluster.on_hello(hello)
+        # The remaining steps concern only nodes of this node's cluster.
         if hello.cluster_id != self._storage.cluster_id:
             return
         node = hello.node or b""
         self._second_cluster.on_member_hello(hello.name, terms)
+        # If both nodes have removed each other, their ranks (`standing`) decide which of them
+        # exits.
         self._removal.on_hello(node, terms.standing)
         if node in self._membership.view.nodes:
             self._check_address(node, hello.name, terms.process, terms.peer_address)
@@ -231,6 +234,8 @@ class Handshakes:
         self._processes[address] = (welcome.node, terms.process)
         self._learn_own_address(terms)
         if self._is_member and welcome.cluster_id == self._storage.cluster_id:
+            # This rejects the link while this node may be a founder whose directory was rolled
+            # back.
             self._second_cluster.on_member_welcome()
             view = self._membership.view
             expected = view.node_at(address)

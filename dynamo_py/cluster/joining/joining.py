@@ -99,6 +99,7 @@ class Admissions:
                 # spread the address.
                 self._membership.remember(join.node, join.peer_address)
             self._refusals.pop(join.node, None)
+            # A new region's first nodes are already members, but this is their first admission.
             if self._is_founder_of_region(join) or is_new:
                 self._on_admitted(link, join)
             log.info(
@@ -117,7 +118,11 @@ class Admissions:
         link.reply(frame, reply)
 
     def _is_founder_of_region(self, join: Join) -> bool:
-        """Return whether `region add` has made this node a member before it could join."""
+        """Return whether `region add` has made the sender a member before it could join.
+
+        This also removes the sender from the waiting nodes. A region is `FILLING` while it is new
+        and still copies the data.
+        """
         entry = self._membership.state.members.regions.named(join.region)
         was_waiting = self._waiting_nodes.discard(join.node)
         return was_waiting or (entry is not None and entry.state == FILLING)
@@ -126,6 +131,7 @@ class Admissions:
         """Log why a node was rejected, unless its previous attempt failed for the same reason."""
         if self._refusals.pop(join.node, None) != error.message:
             log.warning("node refused", node=join.name, reason=error.message)
+        # Only a node that will ask again is remembered. If there are too many, drop the oldest.
         if error.retryable:
             self._refusals[join.node] = error.message
         if len(self._refusals) > WAITING_MAX:

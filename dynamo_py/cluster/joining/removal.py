@@ -135,6 +135,7 @@ class Removal:
 
         If the two nodes have removed each other and ``node`` ranks higher, this node exits.
         """
+        # A node that has not removed this node sends an empty standing, which ranks lowest.
         if self.is_removed(node) and standing > self.standing:
             self._stop_as_removed(removed_error(self._cluster, self._name, standing))
 
@@ -173,6 +174,7 @@ class Removal:
         if self._error is not None:
             log.error("removed from the cluster", node=self._name, reason=self._error.message)
             raise self._error
+        # This node has left. `on_left` sets the event once another member knows that.
         with trio.move_on_after(ANNOUNCE_S):
             await self.left.wait()
         self.on_left()
@@ -189,6 +191,7 @@ def standing_of(members: MemberMap, me: bytes) -> str:
     present = [entry.node for entry in members.present]
     mine = members.get(me)
     region = _region_tag(mine.region) if mine and members.regions.entries else ""
+    # The count has a fixed width, so that comparing the strings compares the counts first.
     return f"{len(present):08x}-{min(present, default=me).hex()}-{region}{me.hex()}"
 
 

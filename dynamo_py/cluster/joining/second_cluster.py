@@ -87,6 +87,7 @@ class SecondCluster:
         is_expected = terms.member == self._config.name
         if hello.cluster_id == view.cluster_id or not is_expected or self._detected.is_set():
             return
+        # Other nodes have joined this node's cluster, so only log the conflict.
         if len(view.members.entries) > 1:
             if hello.name not in self._reported and len(self._reported) < REPORTED_MAX:
                 self._reported.add(hello.name)
@@ -112,11 +113,13 @@ class SecondCluster:
         if self._predates_members() and is_meant_for_me:
             has_purged = self.watermark_of(view.me) != self._watermark_at_start
             is_watermark_different = terms.watermark not in (0, self._watermark_at_start)
+            # `_evidence` is set if an earlier handshake has already failed a check.
             if self._evidence or has_purged or is_watermark_different:
                 self._stop(_ROLLED_BACK, name, terms.peer_address)
                 raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
             self._may_rejoin = True
             self._on_rejoin()
+        # As for a `Welcome`, reject the link if this node is alone and has not passed the check.
         self.on_member_welcome()
 
     def on_member_welcome(self) -> None:

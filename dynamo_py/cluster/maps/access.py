@@ -95,6 +95,7 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         return entry.kind != USER and user is not None and entry.user_version < user.version
 
     def _key(self, entry: AccessEntry) -> _Key:
+        # The user, the user's version, the kind and the scope.
         return entry[:4]
 
     def _precedence(self, entry: AccessEntry) -> tuple[int, str]:
@@ -127,6 +128,7 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
 
     def holds(self, entry: AccessEntry) -> bool:
         """Return whether ``entry`` still applies, that is, it was neither revoked nor replaced."""
+        # An even version means revoked.
         if not entry.version % 2 or self._by_key.get(self._key(entry)) != entry:
             return False
         user = self.user(entry.user)

@@ -217,8 +217,9 @@ class BucketMap(VersionedMap[str, BucketEntry]):
 
         ``replicas`` is the lowest number of replicas of any region. ``within`` holds the key
         prefixes that the requesting user administers. ``is_settled`` says that all members have
-        exactly this map. Raises `InvalidRequest` for an invalid name or value, and `WrongState` if
-        too many buckets have properties.
+        exactly this map. ``now_ms`` dates the changes of indexes, and ``version_min`` is the lowest
+        version for the new entry. Raises `InvalidRequest` for an invalid name or value, and
+        `WrongState` if too many buckets have properties.
         """
         bucket_prefix(change.bucket)  # Raises if the bucket name is invalid.
         initial = INITIAL_PROPERTIES.get(change.bucket, NO_PROPERTIES)
@@ -246,9 +247,11 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             history.check_size()
         version = max(self._next_version(), version_min)
         is_only_index_change = change == SetBucket(change.bucket, index_change=change.index_change)
+        # Ensuring or dropping an index must not make the other properties win a merge.
         if not is_only_index_change:
             history = msgspec.structs.replace(history, properties_version=version)
         entry = entry_with(change.bucket, version, properties, history)
+        # The bucket had no properties, so it now starts to count towards the limits.
         if self._is_deleted(current) and not self._is_deleted(entry):
             self._check_limits(entry, within, _LIVE_LIMIT, _TOTAL_LIMIT)
         return entry
@@ -290,6 +293,7 @@ def _with_given(before: BucketProperties, change: SetBucket, replicas: int) -> B
     try:
         properties = without_history(before._replace(**given))
     except msgspec.MsgspecError:
+        # `http` is not a JSON object. If it is also too long, report that instead.
         _check_property("http", change.http or "", replicas)
         raise InvalidRequest("the properties for HTTP clients must be a JSON object") from None
     if change.indexed is not None:
@@ -392,6 +396,7 @@ def check_index(bucket: str, index: str) -> None:
     if names and bucket.endswith(TYPE_END):
         raise InvalidRequest(f"index: {bucket} is a bucket type: name each of its buckets")
     for name in names:
+        # Names that start with `HEADER_INDEX` are reserved for the index values of HTTP clients.
         if not name or name != name.strip() or "\0" in name or name.startswith(HEADER_INDEX):
             raise InvalidRequest(f"index: names of fields with commas between them, not {index!r}")
     if len(set(names)) < len(names):
@@ -415,9 +420,11 @@ def _quorums_overlap(properties: BucketProperties, read_replicas: int, write_rep
 
     def size(quorums: tuple[int, ...], replicas: int) -> int:
         """Return the number of replicas that the strictest of ``quorums`` requires."""
+        # The symbolic quorums. Within one region, `EVERYWHERE` counts as a majority.
         counts = {ALL: replicas, **dict.fromkeys((MAJORITY, EVERYWHERE), replicas // 2 + 1)}
         return max(counts.get(each, each) for each in quorums)
 
+    # 0 means unset. R and W then default to a majority.
     reads = (properties.r or MAJORITY, properties.pr)
     writes = (properties.w or MAJORITY, properties.dw, properties.pw)
     total = size(reads, read_replicas) + size(writes, write_replicas)

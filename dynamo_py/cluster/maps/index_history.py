@@ -10,8 +10,9 @@ steps:
 2. The histories are merged by taking the later time of each event, and then correct the list.
 3. If the result differs from the entry with the higher version, it gets an even higher version.
 
-The history is a member of the ``http`` property, next to the resulting list. Releases before 0.5
-therefore preserve it and build all indexes, and step 3 makes them accept the merged entry.
+The ``http`` property is a JSON object. The history is one of its members, next to the resulting
+list. Releases before 0.5 therefore preserve it and build all indexes, and step 3 makes them accept
+the merged entry.
 """
 
 from __future__ import annotations
@@ -106,6 +107,7 @@ class IndexHistory(msgspec.Struct, frozen=True, array_like=True):
         return self._with(times, max(self.settled_ms, other.settled_ms))
 
     def _with(self, times: dict[str, IndexTimes], settled_ms: int) -> IndexHistory:
+        """Return a history with ``times``, except for settled indexes that are not ensured."""
         kept = {name: t for name, t in times.items() if t.is_ensured or max(t) > settled_ms}
         return replace(self, settled_ms=settled_ms, times=kept)
 

@@ -5,6 +5,9 @@ their maps member by member. The map does not record whether a member is up. It 
 rule the cluster uses to place replicas in zones (see
 `dynamo_py.ownership_transfer.zone_switch`), and whether the cluster has used
 transactions (see `dynamo_py.strong.transactions.switch`) or neighbourhoods.
+
+With neighbourhoods, the *roster* lists the partitions of which each member may have records (see
+`dynamo_py.replica.roster`).
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ class OwnershipTable:
     @classmethod
     def unowned(cls, partitions: int) -> OwnershipTable:
         """Return a table in which no token has an owner. Any other table wins a merge with it."""
+        # Term 0 and version 0 are lower than those of any real entry.
         return cls([TableEntry(token, 0, 0, _NO_OWNER) for token in range(partitions)])
 
     @classmethod
@@ -53,6 +54,7 @@ class OwnershipTable:
     @classmethod
     def founded(cls, partitions: int, founder: bytes) -> OwnershipTable:
         """Return the first table of a cluster, in which the founder owns every token."""
+        # Term 0 and version 1.
         return cls([TableEntry(token, 0, 1, founder) for token in range(partitions)])
 
     def merged(self, entries: Iterable[TableEntry]) -> OwnershipTable:

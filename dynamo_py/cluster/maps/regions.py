@@ -84,6 +84,7 @@ class RegionMap:
 
         If that region was removed, it is the region that is taking over, or else the oldest region.
         """
+        # `opened` is the latest term whose takeover has finished, and `term` the latest to start.
         terms = (self.home_state.opened, self.home_state.term)
         return next((each.region for each in terms if self.is_present(each.region)), self.oldest)
 
@@ -151,6 +152,7 @@ def _merged(one: RegionEntry, other: RegionEntry) -> RegionEntry:
     # A removal always wins. Next comes the number of cancelled removals, then the later state.
     later = max(one, other, key=lambda e: (e.state == REMOVED, e.reopened, _STATES.index(e.state)))
     return one._replace(
+        # The other fields only ever increase, so the higher value is the newer one.
         rank=max(one.rank, other.rank),
         state=later.state,
         is_partial=one.is_partial or other.is_partial,

@@ -54,6 +54,7 @@ class Limit(NamedTuple):
         if len(used) >= self.entries:
             raise WrongState(self.full)
         own = sum(scope.startswith(within) for scope in used)
+        # An admin of only some buckets may use half of the limit, but not its last fifth.
         is_own_share_used = own >= self.entries // 2
         is_only_reserve_left = len(used) >= self.entries - self.entries // 5
         if EVERYTHING not in within and (is_own_share_used or is_only_reserve_left):
@@ -186,6 +187,8 @@ class VersionedMap(Generic[Key, E]):
                 return self
             kept = self.entries
             floor = 0
+        # The floor's entry has its own version, which decides in a merge which floor is more
+        # recent.
         version = self._by_key[self.FLOOR].version + 1 if self.FLOOR in self._by_key else 1
         return type(self)([*kept, self._floor_entry(version, floor)])
 
@@ -203,5 +206,6 @@ class VersionedMap(Generic[Key, E]):
         """
         found = [self._scope(each) for each in self.entries if not self._is_deleted(each)]
         live_limit.refuse_one_more(found, within)
+        # Reviving a deleted entry does not increase the total.
         if self._key(entry) not in self._by_key:
             total_limit.refuse_one_more([self._scope(each) for each in self.whole], within)
