@@ -49,6 +49,7 @@ class RunClaim:
             with suppress(OSError):
                 place.remove(self.name)
             raise
+        # Only a run that finds the folder empty, apart from temporary files, uses plain names.
         is_first = all(name == self.name or name.startswith(TEMP_PREFIX) for name in self.names)
         self.suffix = "" if is_first else f"-{self.run}"
         """The suffix that makes this run's file names unique among all runs."""

@@ -54,7 +54,8 @@ async def held_cut(
     Temporary failures are retried for ``wait_s`` seconds. If no cut can be taken, the block runs
     anyway, because a backup that is not a cut is better than no backup.
     """
-    # Even a state that may split a transaction keeps the ordinary buckets consistent.
+    # Accept a cut that may have half of a transaction, because it is still consistent for the
+    # buckets that are not strong.
     cut = await _take(requests, TakeCut(tuple(prefixes), may_split_transactions=True), wait_s)
     if not cut.id:
         yield cut

@@ -13,7 +13,7 @@ from dynamo_py.wire.client.cluster import GetRing, GetStatus
 async def _sole_owners(requests: Requests, wait_s: float) -> list[str]:
     """Return the nodes with data in the client's region, if it keeps only one replica."""
     ring = await ask_for(requests, GetRing(), timeout_s=wait_s)
-    # `ring.owners` has indexes into `ring.nodes`.
+    # `ring.owners` has indexes into `ring.nodes`, or -1 for an owner that is not listed.
     owners = sorted({ring.nodes[at].name for at in ring.owners if at >= 0})
     return owners if min(ring.replicas, len(owners)) == 1 else []
 
@@ -24,7 +24,8 @@ async def has_known_damage(requests: Requests, prefix: bytes, *, wait_s: float) 
         if owners := await _sole_owners(requests, wait_s):
             status = await ask_for(requests, GetStatus(), timeout_s=wait_s)
             if any(node.is_damaged for node in status.nodes if node.name in owners):
-                # A put may have replaced the damaged row since the last scrub.
+                # The status is from the last scrub, and a put may have replaced the damaged row
+                # since then. So scrub again.
                 return bool(await find_damage(requests, prefix, wait_s=wait_s))
     return False
 

@@ -50,6 +50,7 @@ async def raise_tokens_after(
     # A fencing token has its Paxos ballot in the bits above `COUNT_BITS`.
     above = (manifest.token_bound or 0) + (MARGIN_BALLOTS << COUNT_BITS)
     above = min(max(0, above), 2**63 - 1)  # Another program may have written the manifest.
+    # The warning gives this reason if the request succeeds, but the backup has no bound.
     reason = "this backup does not record them"
     try:
         # Force the increase, because the old cluster's tokens were already this high.

@@ -93,7 +93,8 @@ async def take_increment(
             files = await trio.to_thread.run_sync(
                 UnfinishedBackup, folder, description, requests.write_id()
             )
-            # Created first, so that an unsuccessful wait for a cut counts towards its timeout.
+            # `probes` is used only without a cut. It is created first, so that an unsuccessful wait
+            # for a cut counts towards its timeout.
             probes = RecordPages(requests, wait_s=run.wait_s, is_background=False)
             async with (
                 nullcontext(DAMAGED)
@@ -111,9 +112,11 @@ async def take_increment(
                     reason = DAMAGED.problem
                 elif not cut.id:
                     copier.is_degraded = await _wait_for_replicas(run, probes)
+                # Without earlier positions, the reader copies every partition.
                 previous = {} if reason else chain.last.manifest.positions
                 changes = _ChangeReader(run, copier, settings, previous, saved)
                 await copier.write(changes.read)
+            # The next increment has to read the logs that this one could not read.
             for bucket in positions.keys() & changes.backlogs.keys():
                 positions[bucket] = with_backlog(positions[bucket], changes.backlogs[bucket])
             manifest = await copier.manifest(CHAIN_FORMAT, description.began, positions)
@@ -195,6 +198,7 @@ def _finish(run: BackupRun, chain: Chain, files: UnfinishedBackup, manifest: Man
         # Release 0.3 would otherwise restore the full backup and ignore the increments.
         place.overwrite(MANIFEST, document(replace(base, format=CHAIN_FORMAT, release=run.release)))
     files.finish(manifest)
+    # This marker lies outside the increment's folder, so it reveals the loss of that folder.
     with suppress(FileExistsError):
         write(place, marker_of(len(chain.links)), MARK)
 
@@ -253,8 +257,9 @@ class _ChangeReader:
     async def _sweep(self, bucket: str, prefix: bytes, save: SavePage) -> set[int]:
         """Save the keys in the logs, and return the partitions whose logs are not sufficient.
 
-        A sweep defers the partitions that have no majority. Further sweeps try them again for up to
-        `DEFERRED_S_MAX`, and then they are returned too.
+        A *sweep* is one pass over the logs of all partitions. It defers the partitions that have no
+        majority. Further sweeps try them again for up to `DEFERRED_S_MAX`, and then they are
+        returned too.
         """
         requests, wait_s = self._run.requests, self._run.wait_s
         position = feed_position(self._previous[bucket])
@@ -276,6 +281,7 @@ class _ChangeReader:
             # The sweep has ended. Only the deferred partitions need another sweep, except the
             # expired ones, which are copied anyway.
             pending &= deferred_partitions(position) - expired
+            # Collect the nodes whose logs could not be read, for the position in the manifest.
             earlier = self.backlogs.get(bucket, Backlog())
             self.backlogs[bucket] = Backlog((*earlier.nodes, *position.backlog.nodes))
             if deadline_s is None:  # The wait starts at the end of the first sweep.
@@ -287,6 +293,7 @@ class _ChangeReader:
     def _new_rows(self, page: ChangePage, partitions: set[int]) -> Iterable[tuple[bytes, bytes]]:
         """Yield the unsaved keys of ``partitions`` with their records, empty if deleted."""
         for (partition, _, _, key), encoded in zip(page.offsets, page.records, strict=True):
+            # `add` records the key, and returns False if it has been saved before.
             if partition in partitions and self._run.scope.has(key) and self._saved.add(key):
                 record = EMPTY if encoded is None else decode_record(encoded)
                 has_one_winner = self._is_last_write_wins(split_routing_key(key)[0])

@@ -47,6 +47,8 @@ class ObjectStore(BackupPlace):
         self._shown = shown
         schemes = _schemes_in(url)
         self._scheme = schemes[-1] if schemes else ""
+        # A driver can write conditionally if its upload takes a `mode`. An asynchronous driver has
+        # the real signature on `_put_file`.
         put_file = getattr(files, "_put_file", files.put_file)
         self._is_conditional = "mode" in inspect.signature(put_file).parameters
         self._can_rename = True
@@ -190,8 +192,10 @@ class ObjectStore(BackupPlace):
                 code = _s3_code(error)
                 if code in ("PreconditionFailed", "412"):
                     raise FileExistsError from None
+                # The store rejects the header, or an old botocore rejects its parameter.
                 if code in ("NotImplemented", "501") or '"IfNoneMatch"' in str(error):
                     self._is_conditional = False
+                # A conflict is a race with another request, and is the only error to retry.
                 elif code != "ConditionalRequestConflict" or attempts == CONFLICT_ATTEMPTS_MAX:
                     raise
             else:

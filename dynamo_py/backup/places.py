@@ -130,6 +130,7 @@ def place_of(where: str) -> BackupPlace:
     # A file:// or local:// URL names a local folder, even behind fsspec's "name::" prefixes.
     if local := re.fullmatch(r"(?:\w+::)*(?:file|local)://(?:localhost(?=/))?(.+)", where, re.I):
         path = Path(os.path.expanduser(local[1]))
+        # In file://NAME/PATH, a NAME that is not a local folder must be meant as a host.
         if len(path.parts) > 1 and not os.path.isdir(path.parts[0]):
             raise BackupError("a file:// URL cannot name a host or a user: write file:///PATH")
     elif "://" in where:

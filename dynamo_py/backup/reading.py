@@ -62,6 +62,7 @@ def read_manifest(place: BackupPlace) -> Manifest:
     Raises `BackupError` if the manifest is missing or damaged, or if its format is too new.
     """
     try:
+        # Read the format number first, because a newer manifest may not decode as `Manifest`.
         written = read_document(place, MANIFEST, _Format)
         if written.format > CHAIN_FORMAT:
             raise BackupError(
@@ -113,6 +114,7 @@ def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | No
 def _checked(place: BackupPlace, file: BackupFile) -> Iterator[IO[bytes]]:
     """Open a file after verifying its checksum. Raises `DamagedBackupFile` if the file is missing
     or damaged."""
+    # The name comes from the manifest, and must not lead out of the backup's folder.
     if "/" in file.name or "\0" in file.name or file.name in ("", ".", ".."):
         raise DamagedBackupFile(file, "not a name of a file in the backup")
     try:
@@ -156,6 +158,7 @@ def rows_of(
                     counts[row.bucket] += 1
                 else:
                     deleted += 1
+                    # A row without values is a delete, and the manifest says how many there are.
                     if deleted > file.deleted:
                         raise BackupError("the key has no values")
                 yield row

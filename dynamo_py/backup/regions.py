@@ -36,6 +36,7 @@ def _from_list(regions: list[Region]) -> list[OtherRegion]:
     own = next(each for each in regions if each.is_local)
     others = []
     for region in regions:
+        # A "waiting" region has nodes, but has not been added to the cluster yet.
         if region.is_local or region.state == "waiting":
             continue
         # A region that is still being filled serves no clients, so no write of it can be missing.
@@ -61,7 +62,9 @@ async def wait_for_regions(requests: Requests, *, wait_s: float) -> RegionLag | 
     if not ring.has_other_regions:
         return None
     deadline_s = requests.monotonic() + min(wait_s, WAIT_S_MAX)
+    # For each region, the time since which its nodes have reported their lag without a gap.
     reporting_since_s: dict[str, float] = {}
+    # The regions whose writes from before the wait have all arrived.
     delivered: set[str] = set()
     while True:
         asked_s = requests.monotonic()

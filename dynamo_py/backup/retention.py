@@ -64,7 +64,8 @@ class _Finished:
     def lacks(self, old: _Finished) -> set[str]:
         """Return the kinds of content, such as "users", that this backup needs to replace ``old``.
 
-        Each state of ``old`` needs a state in this backup that is at least as good.
+        Each state of ``old`` (its full backup or an increment) needs a state in this backup that is
+        at least as good. A *gap* is a kind of content that a state lacks.
         """
         lacking: set[str] = set()
         for old_gaps in old.gaps:
@@ -77,6 +78,7 @@ class _Finished:
 
         ``latest`` has just been taken, so any time after it comes from a wrong clock.
         """
+        # Compare the first links of the two chains, and their last links.
         pairs = [(self.chain.links[at], old.chain.links[at]) for at in (0, -1)]
         try:
             return any(
@@ -164,6 +166,7 @@ class Series:
             except OSError as error:
                 warn(f"{parent.child(name)} is left alone: {_reason(error)}")
         self._recent = list(self._found)[:RECENT_UNFINISHED]
+        # `search` also finds renamed backups, so that their serial numbers are not used again.
         used = [int(each[1]) for each in map(NAME.search, parent.names()) if each]
         serial = 1 + max(used, default=0)
         time = now.astimezone(UTC).strftime(NAME_TIME)
@@ -221,12 +224,14 @@ class Series:
         ``checked`` is the new backup, whose last link the caller has already verified.
         """
         newest = _Finished(self.new, checked, self._warn)
+        # The caller has verified the only link, so preset the property instead of reading it again.
         if len(checked.links) == 1:
             newest.is_undamaged = True
         kept = [newest]
         for name in [name for name, files in self._found.items() if MANIFEST in files]:
             if (old := self._finished(name)) is None:
                 continue
+            # The backups come newest first. `newer` has the kept ones that can replace `old`.
             newer = [
                 each for each in kept if not (each.lacks(old) or each.precedes(old, checked.last))
             ]
@@ -235,6 +240,7 @@ class Series:
                 if self._delete(name):
                     self.deleted.append(name)
                 continue
+            # Tell the user why more than ``keep`` backups remain.
             if len(kept) >= keep and (lacking := newest.lacks(old)):
                 self._warn(
                     f"{old.place} is kept: the new backup lacks {', '.join(sorted(lacking))}"
@@ -267,6 +273,7 @@ class Series:
         """Delete a backup unless another run is using it, and return whether it was deleted."""
         place = self._parent.child(name)
         try:
+            # If its files have changed since this run started, another run is using it.
             if place.sizes() != self._found[name]:
                 return False
             with place.writing():

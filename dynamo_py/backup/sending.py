@@ -44,6 +44,7 @@ async def until_done(
         outcomes |= latest
         errors = {key: each for key, each in latest.items() if isinstance(each, DynamoError)}
         to_retry = {key: pending[key] for key, error in errors.items() if error.retryable}
+        # A key with a final outcome is progress, which restarts the timeout.
         if len(to_retry) < len(pending):
             deadline_s = requests.monotonic() + wait_s
         has_timed_out = requests.monotonic() >= deadline_s

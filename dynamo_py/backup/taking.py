@@ -121,6 +121,7 @@ class BackupRun(NamedTuple):
     async def check_rights(self) -> None:
         """Raise `PermissionDenied` unless the user may read the keys in the scope."""
         for prefix in self.scope.prefixes:
+            # Ask one replica of partition 0 for one key. Only the permission check matters.
             scan = Scan(0, prefix, b"", 1, Quorum(1), self.requests.ring_digest)
             await ask_for(self.requests, scan, timeout_s=self.wait_s)
 
@@ -162,6 +163,8 @@ async def take_full(
         if finished := await trio.to_thread.run_sync(recover_finished, place, wanted):
             return finished
         files = await trio.to_thread.run_sync(UnfinishedBackup, place, wanted, requests.write_id())
+        # Positions name their region, so `UnfinishedBackup` has rejected a backup from another
+        # region. If this run has no positions to compare, ask the nodes instead.
         if not wanted.positions:
             await check_resumable(requests, run.scope, files.description.positions)
         # The receipts of the intact files that an interrupted run has left.
@@ -185,6 +188,7 @@ async def take_full(
                 copier.count(receipt)
             pages = copier.new_pages() if cut.id else current
             await copier.write(partial(copier.scan, pages, {}))
+        # The log positions and the lag must precede all files, so use those of the first run.
         first = files.description if adopted else wanted
         version = CHAIN_FORMAT if starts_chain else FORMAT
         manifest = await copier.manifest(version, files.description.began, first.positions)
@@ -250,6 +254,7 @@ class RecordCopier:
         )
 
     async def _has_transactions(self) -> bool:
+        """Return whether the cluster has run a transaction. Without an intact cut, ask a node."""
         if not self.is_cut and not self.cut.has_transactions:
             with suppress(DynamoError):  # The answer only enables a warning of the restore.
                 return await has_transactions(self._requests)
@@ -273,7 +278,11 @@ class RecordCopier:
         return RecordPages(self._requests, wait_s=self._run.wait_s, cut=self.cut.id)
 
     async def scan(self, pages: RecordPages, done: Positions, save: SavePage) -> None:
-        """Pass all pages to ``save`` that neither a completed file nor ``done`` covers."""
+        """Pass all pages to ``save`` that neither a completed file nor ``done`` covers.
+
+        Both ``done`` and `_read` map a range to its last key that has been read, or to None if the
+        range is complete.
+        """
         pages.is_degraded = self.is_degraded
 
         async def read(part: WalkedRange, start: bytes) -> Advance | None:

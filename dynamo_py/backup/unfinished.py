@@ -70,8 +70,10 @@ def recover_finished(place: BackupPlace, wanted: Unfinished) -> Manifest | None:
     names = place.names()
     if MANIFEST not in names:
         return None
+    # `unfinished.json` beside a manifest means an interrupted cleanup, unless the `FINISHED` marker
+    # shows that the run completed, but could not remove the file.
     if UNFINISHED in names and FINISHED not in names:
-        _read_description(place, wanted)
+        _read_description(place, wanted)  # Raises if it is of another cluster or scope.
         manifest = read_manifest(place)
         is_undamaged = all(
             is_intact(place, file) for file in (manifest.settings, *manifest.records)
@@ -111,6 +113,7 @@ class UnfinishedBackup:
             self.description = _read_description(place, wanted)
         self.files: list[BackupFile] = []
         """The records files that have been stored or adopted so far."""
+        # Each receipt names the checksum of its predecessor. The first names the description.
         self._previous = _checksum(self.description)
         self._successors = _read_receipts(place, self._claim.names, self._previous)
 
@@ -147,6 +150,7 @@ class UnfinishedBackup:
 
     def add(self, temp_file: IO[bytes], receipt: Receipt) -> None:
         """Store a records file under `next_name`, and then store its receipt."""
+        # Checking the claim lists the folder, so do it less often as the folder grows.
         files_per_check = 1 + len(self.files) // FILES_PER_LISTING
         if len(self.files) % files_per_check == 0:
             self._claim.check()
@@ -166,6 +170,8 @@ class UnfinishedBackup:
         marker = f"run-{self._claim.run}.commit"
         listed = {file.name: file.bytes for file in (manifest.settings, *manifest.records)}
         with self._writing():
+            # Store the marker before the last check of the claim, so that a run that takes over
+            # after that check sees that this run may still store its manifest.
             write(self._place, marker, MARK)
             sizes = self._claim.check()
             if changed := [name for name, size in listed.items() if sizes.get(name) != size]:
@@ -174,6 +180,7 @@ class UnfinishedBackup:
                 )
             write(self._place, MANIFEST, document(manifest))
         names = self._place.names()
+        # Clean up only if no later run has taken over, because that run may need the files.
         if self._claim.is_highest(names):
             unused = list(filter(STATE.fullmatch, names))
             # Another run's marker means that its manifest may still replace this one. The data
@@ -227,6 +234,8 @@ def _read_receipts(
     """Return the readable receipts, grouped by the checksum of the preceding receipt.
 
     Within each group, the receipt of the most recent run comes first.
+
+    ``root`` is the checksum of `unfinished.json`, which precedes the first receipt.
     """
     successors = defaultdict(list)
     unlinked = {0: root}  # The receipts of release 0.3 are linked only by their numbers.

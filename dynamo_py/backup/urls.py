@@ -27,9 +27,11 @@ def without_secrets(text: str, url: str) -> str:
     secrets: set[str] = set()
     for link in (url, *re.split(r"::(?=\w+://)", url)):  # fsspec chains URLs with "::".
         if password := _PASSWORD.search(link):
+            # A library may split a password at these characters, and quote only a piece.
             secrets |= {password[1], *re.split(r"[/?#@:\[\]]", password[1])}
         if query := _QUERY.search(link):
             values = [pair.split("=", 1)[-1] for pair in query[1].split("&")]
+            # Add each run of letters and digits in the values.
             values += re.findall(r"[^\W_]+", unquote(" ".join(values)))
             secrets |= {query[1], *(each for each in values if len(each) >= DISTINCT_CHARS_MIN)}
     # A message may show a secret as it is, decoded, percent-encoded, or escaped by `repr`.
@@ -38,6 +40,7 @@ def without_secrets(text: str, url: str) -> str:
         escaped = quote(secret, "", errors="replace")
         forms |= {secret, unquote(secret), escaped, repr(secret)[1:-1]}
     forms.discard("")
+    # Replace the longest first, because hiding a fragment would break the match of the whole.
     for form in sorted(forms, key=len, reverse=True):
         if len(form) >= DISTINCT_CHARS_MIN:
             text = text.replace(form, HIDDEN)

@@ -114,6 +114,7 @@ def read_chain(place: BackupPlace, *, tolerates_denial: bool = False) -> Chain:
         if links[0].manifest.is_chained:
             raise
         names = []  # A plain backup can be read without the permission to list its folder.
+    # An increment is started once its folder exists, and finished once its `.done` marker does.
     started = _highest_number(INCREMENT, names)
     finished = _highest_number(DONE, names)
     for number in range(1, max(started, finished) + 1):
@@ -142,9 +143,10 @@ def _highest_number(pattern: re.Pattern[str], names: Collection[str]) -> int:
 
 def is_unfinished(names: Collection[str]) -> bool:
     """Given a folder's entries, return whether its manifest has yet to be written."""
-    # A store that forbids deleting keeps `unfinished.json` forever.
+    # Signs of completion come first, because a store that forbids deleting keeps `unfinished.json`.
     if MANIFEST in names or FINISHED in names or any(map(INCREMENT.match, names)):
         return False
+    # Data files without `unfinished.json` mean a finished backup that has lost its manifest.
     has_data = any(name.startswith(("records", "settings")) for name in names)
     return UNFINISHED in names or not has_data
 

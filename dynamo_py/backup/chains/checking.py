@@ -61,9 +61,10 @@ def first_fault(chain: Chain) -> FileFault | None:
         for file in link.files:
             if file.name not in sizes:
                 return FileFault(link.path_of(file.name), "missing", file.keys)
-            # The size of a symbolic link is not the size of its file.
+            # A symbolic link is listed with its own size, so a wrong size alone proves no damage.
             if sizes[file.name] != file.bytes and not is_intact(link.place, file):
                 return FileFault(link.path_of(file.name), "damaged", file.keys)
+    # A remote store allows only one thread at a time.
     is_local = isinstance(chain.last.place, Folder)
     with ThreadPoolExecutor(HASHING_THREADS if is_local else 1) as threads:
         faults = threads.map(_checksum_fault, chain.files() if is_local else _sample(chain))
@@ -78,6 +79,8 @@ def _checksum_fault(found: tuple[ChainLink, BackupFile]) -> FileFault | None:
 
 
 def _sample(chain: Chain) -> list[tuple[ChainLink, BackupFile]]:
+    """Choose files at random, up to the limits. The last link is the seed, so each increment checks
+    other files."""
     files = list(chain.files())
     sample = Random(chain.last.digest).sample(files, min(len(files), SAMPLE_FILES_MAX))
     while sum(file.bytes for _, file in sample[:-1]) >= SAMPLE_BYTES:

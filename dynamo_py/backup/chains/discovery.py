@@ -71,7 +71,9 @@ def backups_in(place: BackupPlace, warn: Callable[[str], object]) -> list[FoundB
     `BackupError` if there is no readable backup.
     """
     names = place.names()
+    # `found` has the backups in the subfolders, each with its depth.
     found = [] if MANIFEST in names else list(_search(place, 1, warn))
+    # If no subfolder has a usable state, ``place`` itself has to be the backup.
     if not any(backup.chain.links for _, backup in found):
         return [read_backup(place)]
     if evidence := _evidence(names):
@@ -105,7 +107,11 @@ def _is_partial_copy(backup: FoundBackup, copies: Counter[str]) -> bool:
 def _search(
     parent: BackupPlace, depth: int, warn: Callable[[str], object]
 ) -> Iterator[tuple[int, FoundBackup]]:
-    """Yield each backup below ``parent`` with its depth."""
+    """Yield each backup below ``parent`` with its depth.
+
+    A damaged backup or an unreadable folder is yielded too, without usable states, because it may
+    hold a newer state than the one that the user is about to restore.
+    """
     links = parent.linked_folders()
     for name in sorted({*parent.folders(), *links}):
         if name == "lost+found" or INCREMENT.fullmatch(name):

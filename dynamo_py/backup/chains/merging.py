@@ -58,6 +58,7 @@ class MergedChain:
 
     def __init__(self, chain: Chain) -> None:
         self.chain = chain
+        # The links before the last one that has every key contribute nothing to the state.
         self._oldest = max(link.number for link in chain.links if link.manifest.has_every_key)
         needed = chain.links[self._oldest :]
         self.files = [(link, file) for link in reversed(needed) for file in link.manifest.records]
@@ -67,6 +68,7 @@ class MergedChain:
         self._partitions = 0
         self._copied_by: dict[tuple[str, int], int] = {}
         """The last link that copied a whole partition, by bucket ("" for all) and partition."""
+        # Every link after the first is an increment.
         for link in needed[1:]:
             assert link.manifest.increment is not None
             self._partitions = link.manifest.increment.partitions

@@ -38,7 +38,8 @@ async def read_page(
     except ProtocolError as error:
         if not is_unknown_message(error, ReadChanges):
             raise
-    # Only a node of this release could tell which members are older, and none has answered.
+    # The node is too old to know `ReadChanges`, and cannot tell which other members are too. So
+    # name all members that are up.
     ring = await ask_for(requests, GetRing(), timeout_s=TIMEOUT_S)
     names = ", ".join(sorted(node.name for node in ring.nodes if node.state != "down"))
     raise WrongState(f"incremental backups need release 0.4 on every node: upgrade {names}")
@@ -84,6 +85,7 @@ async def check_resumable(
     Another region may lack writes from before these positions, which no increment would add. A node
     recognizes the positions of another region even if it cannot read the logs.
     """
+    # All positions come from the same region, so it is enough to try one of them.
     bucket, prefix = next(iter(scope.prefix_by_bucket.items()))
     if bucket not in positions:
         return

@@ -55,7 +55,8 @@ def state_at(
         raise BackupError(f"there is no cut at or before {at.isoformat()}; {_available(states)}")
     chosen = usable[-1]
     time, backup, link = chosen
-    # A backup whose manifest is lost may be the one that the operator means.
+    # All candidates must be of one cluster and scope. That includes the increments of a backup
+    # whose manifest is lost, because it may be the one that the operator means.
     remains = [link for each in backups if not each.chain.links for link in each.detached]
     candidates = [state.link for state in usable] + remains
     if len({candidate.manifest.identity for candidate in candidates}) > 1:
@@ -91,6 +92,7 @@ def _may_hide_state(damaged: FoundBackup, chosen: _State, at: datetime) -> bool:
     """Return whether an unusable state of ``damaged`` may lie between ``chosen`` and ``at``."""
     if damaged.links and damaged.links[0].manifest.identity != chosen.link.manifest.identity:
         return False
+    # A detached increment cannot be restored, but its manifest still shows its time.
     if any(chosen.time < _time_of(link) <= at for link in damaged.detached):
         return True
     # A lower bound on the time of the unusable states, or None if there is none.
@@ -118,12 +120,14 @@ def _may_be_newer(backup: FoundBackup, chosen: FoundBackup) -> bool:
         return True  # Only the folder's name says that it is older, and the name may be wrong.
     if time is not None:
         return time > start or (wins_tie and time == start)
+    # The name has no time, so the backup is older only if it has increments, and all are older.
     return not (are_older and all(are_older))
 
 
 def later_links(backups: Sequence[FoundBackup], chosen: Chain) -> list[ChainLink]:
     """Return the states of the same cluster that may have saved the users after ``chosen``."""
     state = chosen.last
+    # `own` is the backup that contains the chosen state.
     own = next(each for each in backups if each.place is chosen.links[0].place)
     others = [
         each
@@ -139,11 +143,12 @@ def later_links(backups: Sequence[FoundBackup], chosen: Chain) -> list[ChainLink
         # After the clock was set back, a higher serial number alone makes a backup later.
         if is_set_back and _has_higher_serial(each, own):
             later += each.links
+        # `each` claims a later start than `own`, but has a lower serial number and earlier cuts.
         elif _contradicts_serial(own, each) and all(
             link.manifest.cut and state.manifest.cut and is_dated_before(link, state)
             for link in each.links
         ):
-            continue  # The cuts and the serial numbers agree, so its machine's clock was ahead.
+            continue  # It is older, and the clock of its machine was ahead.
         else:
             later += [link for link in each.links if _may_follow(link, state)]
     earlier = {link.digest for link in chosen.links}

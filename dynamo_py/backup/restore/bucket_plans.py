@@ -109,6 +109,7 @@ class Planner:
     def missing_types(self, buckets: Mapping[str, str]) -> set[str]:
         """Return the types of ``buckets`` that have properties in the backup but none in the
         cluster."""
+        # Skip the buckets that are renamed into another type.
         kept = {type_of(old) for old, new in buckets.items() if type_of(old) == type_of(new)}
         return {name for name in kept if name and self._is_saved(name) and not self._is_set(name)}
 
@@ -132,9 +133,9 @@ class Planner:
             if new_type in types:
                 inherited = types[new_type].after
             wanted = self._saved.get(old, {})
-            # Set on the bucket itself the properties that it used to inherit, and no longer would.
-            # The exception is a merge into the same type, if that type has properties. It keeps the
-            # properties that were set on the type after the backup, just as it does for a bucket.
+            # Set on the bucket itself the properties that it inherited in the backup, but would not
+            # inherit now. The exception is a restore without --replace into the same type, if that
+            # type has properties: those may have been set after the backup, so they stay in effect.
             if replaces or old_type != new_type or not self._is_set(new_type):
                 wanted = _not_in(inherited, saved_type) | wanted
             plan = self._plan(old, new, wanted, inherited, replaces=replaces)
@@ -175,6 +176,7 @@ class Planner:
         before = self._current.get(bucket, {})
         plan = BucketPlan(bucket, before, dict(before), self._unreadable_lines(source, bucket), [])
         unreadable = self._unreadable.get(source, {})
+        # The properties that would change if the bucket got exactly ``wanted``.
         differing = plan._replace(after=wanted).changed
         names = [name for name in differing if name not in unreadable]
         if self._is_set(bucket) and not replaces:
@@ -200,6 +202,8 @@ class Planner:
         left_out = f"{title(bucket)}: {listed({name: value}, [name])} is not restored"
         if is_strong(bucket.encode()) and name in (*QUORUMS, "resolver"):
             plan.notes.append(f"{left_out}: strong buckets have no quorums and no resolver")
+        # A valid quorum that is too high for this cluster gets only a note. A value above
+        # `REPLICAS_MAX` is invalid in any cluster, and fails below.
         elif name in QUORUMS and self._replicas < value <= REPLICAS_MAX:
             reason = f"{self._smallest} keeps fewer replicas ({self._replicas})"
             plan.notes.append(f"{left_out}: {reason}")
@@ -311,6 +315,7 @@ def _assignment(name: str, value: Any) -> str:
         if value:  # Show seconds, without trailing zeros.
             value = f"{value / 1000:.3f}".rstrip("0").removesuffix(".")
     elif name in QUORUMS and value:
+        # Decode the stored number, which may stand for a name such as "all".
         value = getattr(properties_from(BucketProperties(**{name: value})), name)
     return f"{name}={shown(str(value or 'none'))}"
 

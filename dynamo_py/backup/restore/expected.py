@@ -115,6 +115,7 @@ class ExpectedKeys:
         try:
             table = cls(path)
         except sqlite3.DatabaseError as error:
+            # A table that another process has open is not damaged, and must not be deleted.
             if error.sqlite_errorcode == sqlite3.SQLITE_BUSY:
                 raise
         else:
@@ -171,6 +172,7 @@ class ExpectedKeys:
     ) -> Iterator[ExpectedKey]:
         """Yield the keys of `between` for each of the ``partitions`` that has any keys."""
         self._db.execute(_SORT)
+        # Jump to the next partition that has keys, instead of querying each partition.
         query = "SELECT min(partition) FROM expected WHERE partition >= ?"
         first = partitions.start
         while first < partitions.stop:
@@ -200,6 +202,7 @@ class ExpectedKeys:
         self._db.execute(_SORT)
         order = "partition, key, timestamp, number"
         query = f"SELECT {_COLUMNS} FROM expected WHERE {condition} ORDER BY {order}"
+        # Column 2 is the key. In this order, the last row of each key is the winner.
         for _, rows in groupby(self._db.execute(query, arguments), itemgetter(2)):
             *_, last = rows
             yield ExpectedKey(*last)

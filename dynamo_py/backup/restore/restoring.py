@@ -120,6 +120,7 @@ class Restoration:
         """The `KeyStatus` that the survey found for each row, indexed by row number. The status is
         0 if another row has the same key and takes precedence."""
         self._bounds: dict[str, tuple[bytes, bytes]] = {}
+        # A placeholder, until `read` has the backup's settings and the cluster's time.
         self._chooser = ValueChooser(SavedSettings(), 0)
         self._survey: Comparison | None = None
         self._counts_all = False
@@ -252,7 +253,8 @@ class Restoration:
         restore with ``--replace`` does.
         """
         self._counts_all = counts_all
-        # Otherwise, the rest of an interrupted commit would count as a later write, and be kept.
+        # Let interrupted transactions finish first. Their remaining writes would otherwise look
+        # newer than the survey, and the restore would keep them.
         await self._await_commits()
         began = self._survey_started = await hybrid_time(self._requests)
 
@@ -272,7 +274,8 @@ class Restoration:
             call = partial(ask_for, self._requests, scan, timeout_s=MESSAGE_S)
             return await until_answered(self._requests, call, wait_s=self._wait_s)
 
-        # If no scan is permitted, the survey uses gets, which wait for held keys too.
+        # Use the widest scan that the user may run. If there is none, the survey uses gets, which
+        # wait for transactions too.
         scans = self._scans()
         if not self.is_exact:  # Only the backup's buckets change, and the last scan covers them.
             scans = scans[-1:]
@@ -295,7 +298,8 @@ class Restoration:
         in_cluster = await until_answered(self._requests, ask, wait_s=self._wait_s)
         if not (in_cluster or self._manifest.has_transactions):
             return []
-        # Even without a newer key, a transaction may have moved a key to an unscanned bucket.
+        # Without --replace, later writes are kept. If the cluster has run transactions, assume such
+        # writes even if no key is newer, because they may be in buckets that were not scanned.
         keeps_writes = not self.replaces and (in_cluster or KeyStatus.NEWER in statuses)
         risks = {
             "it keeps later writes, but brings back deleted and older keys": keeps_writes,
@@ -328,6 +332,7 @@ class Restoration:
 
         def mark(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
             before = self._statuses[key.number] & ~_AHEAD
+            # A key counts as restored if it differed in the survey, and is equal now.
             restored[key.number] = status in _EQUAL and before not in _EQUAL
 
         # If the backup has few of the cluster's keys, a get for each is faster than a scan.
@@ -346,8 +351,13 @@ class Restoration:
         is_written: bool = False,
         saves_extra_until: float = -1,
     ) -> Comparison:
-        """Compare using the widest scan that is needed and that the user is permitted to run. If no
-        scan is permitted or ``scans`` is false, read the keys one by one."""
+        """Compare the cluster with the backup, using the widest of `_scans` that the user may run.
+
+        If no scan is permitted or ``scans`` is false, read the keys one by one. ``step`` names the
+        comparison in progress reports, and ``is_written`` says that `write` has already run. Keys
+        that the backup lacks are recorded for deletion if their timestamp is at most
+        ``saves_extra_until``, so -1 records none.
+        """
 
         def new() -> Comparison:
             def report(keys: int) -> None:
@@ -359,7 +369,9 @@ class Restoration:
                 on_key,
                 report,
                 wait_s=self._wait_s,
-                # A later write of the same value may differ only by a few seconds of its TTL.
+                # --replace must also undo a later write of the same value, which may differ only by
+                # a few seconds of its TTL. After writing, allow for nodes that restore expiry times
+                # only approximately.
                 needs_exact_expiry=self.replaces and not is_written,
                 awaits_commits=self.replaces,
             )
@@ -372,6 +384,8 @@ class Restoration:
                 await result.scan(prefixes, self._target.has, saves_extra_until=saves_extra_until)
             except PermissionDenied as error:
                 denied = error
+                # A restore of everything has now missed the buckets that are not in the backup. A
+                # restore of named buckets does not need to see those, so the flag stays true.
                 self.has_seen_all_buckets = bool(self._target.buckets)
             else:
                 return result
@@ -420,6 +434,7 @@ class Restoration:
         With ``since=0``, the nodes keep every value that is newer than the backup.
         """
         assert self._survey is not None, "the survey comes first"
+        # The statuses of the keys to send.
         due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
         if not self.replaces:
             await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
@@ -458,6 +473,7 @@ class Restoration:
     def _saved(self, statuses: set[int]) -> Iterator[SavedKey]:
         """Yield the backup's keys whose status in the survey is one of ``statuses``."""
         for link, file, numbers in self._files:
+            # Skip a file without decoding it if none of its keys is to be sent.
             found = self._statuses[numbers.start : numbers.stop]
             if statuses.isdisjoint(found):
                 continue

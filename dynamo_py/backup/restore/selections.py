@@ -1,7 +1,8 @@
 """Tells a selection that was empty at the time of a backup from a misspelled one.
 
-Restoring an empty selection with ``--replace`` deletes all of its keys, which is right for a queue
-that was empty, and wrong if the user has named the wrong backup. So some state must know the name.
+If the backup has no keys of the selected bucket or prefix, a restore with ``--replace`` deletes all
+such keys from the cluster. That is right for a queue that was empty, but wrong if the user has
+named the wrong backup. So the bucket or prefix must occur in at least one state.
 
 A *state* is a full backup or one of its increments.
 """

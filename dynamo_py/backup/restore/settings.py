@@ -169,7 +169,8 @@ class _PropertyRestore:
             if name not in entries or entries[name].version < written.version:
                 entries[name] = written
         current = {name: each.properties for name, each in entries.items()}
-        # Properties belong to the whole cluster, so a quorum must fit the smallest region.
+        # A region keeps at most one replica per node. Properties belong to the whole cluster, so a
+        # quorum must fit the smallest region.
         replicas = min(ring.replicas, len(set(ring.owners)))
         smallest = "this cluster"
         if ring.has_other_regions:
@@ -202,8 +203,8 @@ class _PropertyRestore:
         if not plan.changed:
             return []
         try:
-            # Try to set all properties in one request. If a merge is interrupted and repeated, it
-            # skips any bucket that already has some properties.
+            # Try to set all properties in one request. Otherwise, an interrupted restore could
+            # leave only some of them, and a rerun without --replace would skip the bucket.
             await self._set(change_message(plan.bucket, plan.after, plan.changed), plan)
         except PermissionDenied:
             self._report.notes.append(

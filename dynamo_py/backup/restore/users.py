@@ -94,6 +94,7 @@ def without_revoked(
         except (DamagedBackupFile, OSError) as error:
             warn(f"the revocations in {link.place} cannot be read: {error}")
             continue
+        # A state without any entries may not have saved the users, so it proves no revocation.
         if current:
             reason = f"the backup of {link.manifest.time} lacks it, so it counts as revoked"
             for entry in saved:
@@ -137,6 +138,7 @@ async def _missing_in_older_cluster(
         AccessOutcome(entry.user, entry.kind, entry.scope, reason, is_failure)
         for entry in saved
         if (entry.user, entry.kind, entry.scope) not in here
+        # Report a missing user once, and not again for each credential and right.
         and (entry.kind == USER or (entry.user, USER, b"") in here)
     ]
 
@@ -159,6 +161,7 @@ def _subject(outcome: AccessOutcome | AccessEntry) -> str:
         return f"password of {user}"
     if kind == TOKEN:
         return f"token {scope.hex()[:TOKEN_ID_CHARACTERS]} of {user}"
+    # The scope of a right is a bucket and a key prefix. That of a role is the role's name.
     bucket, _, prefix = (each.decode(errors="replace") for each in scope.partition(SEPARATOR))
     if kind == ROLE:
         return f"role {shown(bucket)} of {user}"

@@ -42,6 +42,7 @@ class ValueChooser:
             SavedValue(bytes_of(value.value), value.expires_ms, _fields_of(value))
             for value in values
         ]
+        # A strong key holds a single value, so merge the states of a counter, set or map.
         if len(saved) > 1 and is_strong(routing_key):
             saved = with_merged_states(saved)
         return max(value.timestamp for value in values), saved
@@ -53,6 +54,7 @@ class ValueChooser:
         If all siblings have expired, or if the winner under last-write-wins has, return only the
         newest sibling, which is expired.
         """
+        # Build a record, so that the nodes' own rules decide which values are visible.
         record = Record(siblings=tuple(starmap(_sibling_of, enumerate(row.values))))
         if not visible_values(record, self._now_ms, self._is_last_write_wins(row.bucket)):
             return row.values[-1:]

@@ -82,12 +82,15 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
         )
     if not key:
         key = "key" if "key" in columns else "_id"
+    # If the only other column is called "value", store that column instead of the whole row.
     is_value_guessed = value is None and {key, "value"} == set(columns)
     if is_value_guessed:
         value = "value"
     elif value == WHOLE_ROW and value not in columns:
         value = None
     advice = ""
+    # In these two cases, the chosen key may be only a part of a row's identity, or unrelated to it.
+    # Setting `advice` also turns on the check for duplicate keys.
     if plan.json and plan.json.unwrap == "dynamodb":
         advice = f"If the table has a sort key, name it too: --key {key.split(',')[0]},SORT_KEY"
     elif has_mongodb_id and key == "key" and options.key is None:
@@ -206,6 +209,7 @@ def key_and_value(row: Fields, columns: Columns, codec: str | None) -> tuple[byt
     key = _key_of(row, columns)
     if columns.value is None:
         return key, cbor_of(row.document) if codec == "cbor" else row.document
+    # Storing only the guessed column would silently drop the other columns of this row.
     if columns.is_value_guessed and not row.values.keys() <= {columns.key, columns.value}:
         raise InvalidRequest(
             f"earlier rows have only the columns {columns.key} and value, and this one has"

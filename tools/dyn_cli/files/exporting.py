@@ -147,7 +147,7 @@ class Exporter:
         walk = PartitionWalk(requests, [self._prefix], concurrency=READERS)
         await walk.run(export_page, dict(done.read))
         self._write()
-        if done.keys:
+        if done.keys:  # An export without keys neither creates nor replaces the file.
             self._finish()
         self._part.unlink(missing_ok=True)
         self._job.finish()

@@ -51,6 +51,7 @@ def import_file(
     if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
         note(f"{path} has changed while it was read, so rows may be missing: import it again")
         answer = answer._replace(status=ExitStatus.ANSWER_IS_NO)
+    # This advice is set only if rows with the same key are different records, so data is lost.
     if ledger.done.replaced and columns.unique_key_advice:
         note(
             f"the key is not unique, so {counted(ledger.done.replaced, 'row')} of {path} may be"

@@ -161,6 +161,8 @@ class Importer:
     async def is_in_cluster(self, earlier: ImportProgress, keys: ExpectedKeys) -> bool:
         """Return whether every key that an earlier run stored is still unchanged in the cluster."""
         properties_of = self._requests.properties_of
+        # If a bucket's codec has changed, the earlier run has stored its rows in the wrong
+        # encoding.
         if any(properties_of(bucket).codec != codec for bucket, codec in earlier.codecs.items()):
             return False
         comparison = Comparison(self._requests, keys, wait_s=self._wait_s)
@@ -168,6 +170,7 @@ class Importer:
         # looked up individually.
         is_scanned = keys.rows() > LOOKED_UP_MAX
         if is_scanned:
+            # In each bucket, scan only the prefix that its lowest and highest imported key share.
             prefixes = prefixes_for([_common_prefix(*each) for each in keys.bounds().values()])
             try:
                 # The function says that no other key in the cluster counts as a difference.
@@ -202,6 +205,7 @@ class Importer:
     async def _check_rights(self) -> None:
         """Raise `PermissionDenied`, before anything is written, if a row names a bucket that the
         user may not write to."""
+        # With --bucket, the buckets that the rows name are not used.
         if self._bucket is not None:
             return
         for bucket in sorted(self._source.buckets()):
@@ -231,6 +235,7 @@ class Importer:
         is_small = window.size_bytes < READ_AHEAD_BYTES_MAX
         read_ahead = following.read_ahead if is_small else lambda count: None
         by_key = window.by_key
+        # Each item has the rows of one key. Order the items by partition, and then by key.
         unstored = [by_key[key] for key in sorted(by_key)]
         unstored.sort(key=lambda rows: rows[0].partition)
         # For each key, store its last row. If the nodes reject that row, try the previous row.
@@ -300,6 +305,7 @@ class Importer:
         content, bucket = row.content, self._bucket_of(row)
         codec = self._requests.properties_of(bucket).codec or None
         self._ledger.done.codecs.setdefault(bucket, codec or "")
+        # A string is the reason why the reader has rejected the row.
         if isinstance(content, str):
             raise InvalidRequest(content)
         if isinstance(content, ImportedKey):

@@ -118,6 +118,7 @@ def _describe_error(document: bytes | memoryview, error: msgspec.MsgspecError) -
     """Describe a JSON error without its byte offset, so that the summary can group equal errors."""
     if _NOT_FINITE.search(document):
         return "JSON has neither NaN nor Infinity"
+    # The group matches only an escaped surrogate that is not part of a pair.
     if any(escape[1] for escape in _SURROGATES.finditer(document)):
         return "a string has an unpaired surrogate"
     return str(error).partition(" (byte ")[0]
@@ -155,6 +156,7 @@ def check_width(text: Raw) -> None:
         commas = (each for each in _outer_tokens(document) if document[each.start()] == ord(","))
         if any(count >= MEMBERS_MAX for count, _ in enumerate(commas, 1)):
             raise InvalidRequest(f"it has more than {MEMBERS_MAX} members")
+    # The names are always decoded, even though the values are not, so they need their own limit.
     names_bytes_max = DECODED_BYTES_MAX // 8
     is_large_object = len(document) > names_bytes_max and document[0] == ord("{")
     if is_large_object and sum(map(len, _names(document))) > names_bytes_max:
@@ -207,10 +209,12 @@ def check_decodable(document: bytes) -> None:
     # Subtract the memory for the text. The rest is the budget for the objects, which `cost`
     # estimates from the punctuation.
     budget_bytes = DECODED_BYTES_MAX - characters * (4 if _WIDE.search(document) else 2)
+    # This quick estimate is too high, because it also counts the punctuation inside strings. If it
+    # exceeds the budget, count again without the strings.
     if cost(0, len(document)) <= budget_bytes:
         return
     start = 0
-    for string in _STRINGS.finditer(document):  # Punctuation inside strings costs nothing.
+    for string in _STRINGS.finditer(document):
         budget_bytes -= cost(start, string.start()) + 2 * _DECODED_BYTES[b'"']
         start = string.end()
         if budget_bytes < 0:

@@ -92,6 +92,8 @@ class Ledger:
         self._keys_path: Path | None = progress_path.with_name(f"{progress_path.name}.keys")
         self._keys: ExpectedKeys | None = None
         earlier = self._job.unchecked()
+        # Reuse the earlier run's way of reading the file now. Its counts wait for `open`, which
+        # checks them against the cluster.
         self.done = ImportProgress(plan=earlier.plan if earlier else None)
         self._is_open = False
         self.was_outdated = False
@@ -161,6 +163,7 @@ class Ledger:
         done.stored += len(stored)
         done.rejected += len(rejected)
         done.expired += expired
+        # The remaining rows were superseded by a later row with the same key.
         done.replaced += len(rows) - len(stored) - len(rejected) - expired
         # These rows were accepted, but some part of them could not be preserved.
         lossy = [r.row for r in rows if r.row.loss and not (r.reason or r.has_expired)]
@@ -215,6 +218,7 @@ class Ledger:
                 if why not in reasons and len(reasons) >= REASONS_MAX:
                     why = OTHERS
                 times, first = reasons.get(why, (0, ""))
+                # A row from another database has no line, and its text is the key's name.
                 location = f"line {row.line}" if self.unit == "line" else text
                 reasons[why] = times + 1, first or location
             self.done.rejected_bytes = file.tell()

@@ -97,6 +97,7 @@ def find_plan(path: Path, options: ImportOptions) -> tuple[ReadingPlan, list[str
     file cannot be read.
     """
     sample = first_bytes(path)
+    # Parquet's magic bytes take precedence over --format and the extension.
     is_parquet = sample.startswith(PARQUET)
     file_format = "parquet" if is_parquet else (options.format or format_of(path))
     has_csv_options = options.columns or options.header_line

@@ -34,6 +34,7 @@ def is_readable(data: bytes, codec: str) -> bool:
         if len(data) > VALUE_BYTES_MAX:
             return True
         return _is_json(data) if codec == "json" else _is_cbor(data)
+    # Decoding back-references can take exponential time, so check only the syntax.
     if codec == "cbor" and may_expand(data):
         return _is_cbor(data)
     try:

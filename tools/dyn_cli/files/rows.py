@@ -60,7 +60,7 @@ class ImportedKey(NamedTuple):
     def check(self) -> None:
         """Raise `InvalidRequest` if nodes would reject the key, a value's size or an expiry
         time."""
-        prefixed_key(b"", self.key)
+        prefixed_key(b"", self.key)  # Called only to validate the key.
         for value in self.values:
             if len(value.value) > VALUE_BYTES_MAX:
                 raise InvalidRequest(

@@ -181,7 +181,8 @@ def _fits_the_import_limits(saved: Saved) -> bool:
     if len(line) + line.count(b'"') > ROW_BYTES_MAX - KEY_BYTES_MAX:  # CSV doubles each quote.
         return False
     try:
-        # An import does not decode a single JSON value, so only its stored text counts then.
+        # An import does not decode a JSON value without siblings. Only the fields count then, which
+        # are large if they hold the original text of the value.
         if saved.value is UNSET or saved.siblings:
             check_decodable(line)
         elif STORED_TEXT in saved.fields:
@@ -195,10 +196,12 @@ def _saved_value(sibling: SavedValue, codec: str | None, *, is_base64: bool) -> 
     """Return the exported form of one value, with its expiry time and metadata."""
     data, fields = sibling.value, sibling.fields
     kind = fields.get(TYPE_FIELD, b"").decode(errors="replace")
+    # `saved` is None unless the value is a counter, set or map that has a readable form.
     saved = _with_data_type(kind, data) if kind in DATA_TYPES and not is_base64 else None
     if saved is None:
         saved = Saved(base64=data) if is_base64 else _plain(data, codec)
     else:
+        # The readable form already shows the type.
         fields = {name: each for name, each in fields.items() if name != TYPE_FIELD}
     saved.expires_ms = min(sibling.expires_ms, EXPIRES_MS_MAX)
     saved.fields = {name: data_of(each) for name, each in fields.items()} | saved.fields
@@ -516,6 +519,7 @@ def from_cells(row: Mapping[str, Any]) -> Saved:
     Raises one of the exceptions in `UNREADABLE_ROW` if the row is invalid.
     """
     cells = {name: _bytes_in(name, row.get(name)) for name in COLUMNS}
+    # The extra byte allows for the apostrophe that escapes a formula.
     if any(len(cells[name]) > KEY_BYTES_MAX + 1 for name in ("bucket", "key", "type")):
         raise InvalidRequest(f"a bucket, key or type is longer than {KEY_BYTES_MAX} bytes")
     if any(cell for name, cell in row.items() if name not in COLUMNS):

@@ -160,6 +160,7 @@ def find_encoding(path: Path, sample: bytes, named: str | None = None) -> Encodi
         start = codecs.getincrementaldecoder(name)(_KEEP_INVALID).decode(sample[begin:])
     except UnicodeError as error:
         raise Refused(f"{path} is not in {name} (--encoding): {error}") from None
+    # Only the ASCII characters matter for finding the style of line breaks.
     return Encoding(name, begin, _has_old_breaks(start.encode("ascii", "replace")))
 
 
@@ -198,6 +199,7 @@ def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[st
     if not any(sample[0::4] + sample[1::4]):
         return "utf-32-be", 0
     share_at_odd = sample[1::2].count(0) / nulls
+    # In UTF-16, nearly all NULs are at odd offsets (little-endian) or at even ones (big-endian).
     if 0.1 < share_at_odd < 0.9:
         raise Refused(
             f"{path} is no text: it has {nulls} NUL bytes at its start. If it is text, name its"
@@ -229,11 +231,13 @@ def _utf_8_or_code_page(path: Path) -> str:
             is_western = is_western and _is_western(chunk)
     valid_lines = lines - invalid_lines
     has_no_valid_letter = letters == invalid_bytes
+    # Windows-1252 is a candidate if the invalid bytes fit it, and any valid UTF-8 is accidental.
     if invalid_bytes and is_western and (has_no_valid_letter or not _has_real_utf_8(path)):
         # Windows-1252 text is rarely valid UTF-8 by accident. If such lines dominate the file, they
         # may be real UTF-8 after all.
         if valid_lines <= 3 * invalid_lines:
             return "cp1252"
+    # Otherwise, the file is UTF-8 if most of its non-ASCII lines or characters are valid.
     elif valid_lines >= invalid_lines or letters >= 2 * invalid_bytes:
         return "utf-8"  # The readers reject the invalid rows.
     if not is_western:

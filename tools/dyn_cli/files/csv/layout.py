@@ -125,12 +125,14 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
     sample = stream.read(HEADER_BYTES_MAX + 1)
     delimiters = options.delimiter or DELIMITERS
     is_cut = len(sample) > HEADER_BYTES_MAX
+    # A first line such as "sep=;" declares the delimiter, and is not part of the table.
     if declared := _SEPARATOR.match(sample):
         delimiters = options.delimiter or declared[1].decode()
         sample = sample[declared.end() :]
         begin += declared.end()
         line += 1
 
+    # Parse the sample with each candidate delimiter, and take the one with the best score.
     dialects = [Dialect(each, options.quoting or "double") for each in delimiters]
     rows_by_dialect = {each: _first_rows(sample, each, begin, line) for each in dialects}
     fitness = {each: _fitness(rows_by_dialect[each], each.delimiter, options) for each in dialects}
@@ -197,6 +199,7 @@ def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tupl
         splits_rows = not below or bool(below[0].fault) or len(below[0].cells) > 1
         # After that, prefer the earlier header, and then more rows of the same width.
         return 2, splits_rows, -header.line, usual_rows if width > 1 else 0
+    # The file has a single column, or its whole first line is the key's name.
     if width < 2 or _name(rows[0].text) == options.key:
         return _UNFIT
     table_start = next(at for at, row in enumerate(rows) if len(row.cells) == width)
@@ -236,6 +239,7 @@ def _misquoted_rows(rows: list[CsvRecord], dialect: Dialect) -> int:
     if dialect.quoting != "double":
         return 0
     delimiter = re.escape(dialect.delimiter.encode())
+    # A cell is either quoted as a whole, with inner quotes doubled, or has no quote at all.
     cell = rb'(?:(?:"[^"]*+")++|[^"%b]*+)' % delimiter
     well_formed = re.compile(rb"%b(?:%b%b)*+[\r\n]*" % (cell, delimiter, cell))
     return sum(not well_formed.fullmatch(row.text) for row in rows if b'"' in row.text)
@@ -267,6 +271,7 @@ def _with_header(
     ``cut_at`` is the offset at which the sample ends, or None if it reaches the end of the file.
     """
     header = rows[0] if options.header_line else _find_header(rows, options.key, guesses)
+    # A header that ends exactly where the sample ends has probably been cut off.
     if header.end == cut_at:
         raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
     layout = _below_header(header, dialect)
@@ -292,6 +297,7 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     header = _named_header(rows, key) or _unnamed_header(rows, key)
     data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
     is_like_data = bool(data) and _looks_like_next_row(header, rows)
+    # A row that looks like data is accepted only if it really names the key column.
     if is_like_data and (not _has_column(header, key) or _is_position(key, header)):
         raise Refused(
             f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
@@ -328,6 +334,7 @@ def _named_header(rows: list[CsvRecord], key: str) -> CsvRecord | None:
     ):
         return rows_with_key[1]
     width, _ = _usual_width(rows)
+    # Ignore rows with a single cell, unless the table has only one column.
     headers = _possible_headers([row for row in rows if len(row.cells) >= min(width, 2)], key)
     if len(headers) > 1:
         raise Refused(
@@ -388,6 +395,7 @@ def _interrupts_table(rows: list[CsvRecord], at: int, key_column: int) -> bool:
     header, above = rows[at], rows[:at]
     width = len(header.cells)
     below = [row for row in rows[at + 1 :] if len(row.cells) == width]
+    # There is no table to compare with, or a blank line separates it from the lines above.
     if not below or _follows_blank_line(rows, at):
         return False
     alike = _rows_like(above, header, below, key_column)
@@ -416,6 +424,7 @@ def _rows_like(
     that end in a colon never do.
     """
     width = len(header.cells)
+    # For each column, the kinds of content that it has in the table.
     kinds = [{_kind_of(row.cells[column]) for row in table} - {"empty"} for column in range(width)]
     used_columns = sum(map(bool, kinds))
     key_shapes = {_shape_of(row.cells[key_column]) for row in table}
@@ -506,6 +515,7 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
             if _is_header_below_title(rows, at, key, is_comment=is_comment):
                 return [row]
             return [first, row]
+        # A different row of names after a blank line may start a second table.
         if row.cells != first.cells and _starts_second_block(rows, at):
             return [first, row]
 
@@ -542,9 +552,12 @@ def _is_header_below_title(rows: list[CsvRecord], at: int, key: str, *, is_comme
     # A spreadsheet pads a label with empty cells, but not the header of a narrow table.
     is_padded = not title.cells[-1].strip()
     may_be_short_header = _name(title.cells[0]) == key and not (is_padded or _has_data(title))
+    # A label starts in the first column, whereas a header may leave that column unnamed.
     starts_with_empty_cell = 0 not in filled
     if may_be_marked_header or may_be_short_header or starts_with_empty_cell or _has_data(row):
         return False
+    # The row is the header if it starts a new block shortly after the title, or if it directly
+    # follows the title and has data below it.
     rows_between = at - 1
     if _follows_blank_line(rows, at):
         return rows_between <= _LABELS_BETWEEN_MAX
@@ -574,6 +587,7 @@ def _contradicts_header(rows: list[CsvRecord], at: int, key: str, *, is_label: b
     between, below = rows[1:at], rows[at + 1 :]
     width = _filled_columns(first)[-1] + 1
 
+    # A row fits the first row if it has a cell for each of its columns, and no value beyond them.
     def fits(each: CsvRecord) -> bool:
         return bool(each.fault) or _filled_columns(each)[-1] < width <= len(each.cells)
 
@@ -590,7 +604,8 @@ def _contradicts_header(rows: list[CsvRecord], at: int, key: str, *, is_label: b
     follows_label = key_at > 0 and (is_label or b":" in label)
     if follows_label and has_key_moved and not _has_data(row):
         return True
-    if _COMMENT.match(label) and label.endswith(b" " + row.cells[0]):  # It lists the same names.
+    # The first row is a comment that repeats the header, as "# id,name" above "id,name".
+    if _COMMENT.match(label) and label.endswith(b" " + row.cells[0]):
         return True
     # A header is text even in the columns that have only numbers, dates and similar data.
     data_columns = [each for each in _filled_columns(row) if _is_data_column(below, each)]
@@ -745,6 +760,7 @@ def _without_header(
         row.fault or (len(row.cells) >= len(columns) and not any(row.cells[len(columns) :]))
         for row in rows
     )
+    # Refuse the whole file only if it has more than two rows, and none of them fits.
     if len(rows) > 2 and width and not has_fitting_row:
         raise Refused(
             f"--columns names {counted(len(columns), 'column')}, but the rows have"

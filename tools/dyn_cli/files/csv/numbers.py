@@ -102,6 +102,7 @@ class NumberFinder:
         self._keys = {key, *key.split(",")}
         self._decimal = decimal
         self._is_comma_separated = delimiter == ","
+        # Thousands separators are accepted only if the user has named the decimal separator.
         self._patterns = _GROUPED if decimal else _PLAIN
         # In a comma-separated file, a quoted "1,250" far more often means 1250 than 1.25.
         possible = ["."] if self._is_comma_separated else [".", ","]
@@ -158,6 +159,7 @@ class NumberFinder:
             if is_key and as_json(cell, mark) != cell:
                 column.marks = []  # Keep it as text, so the key is stored exactly as written.
                 return
+            # An exponent or a very long number may overflow a float, or be a code such as 12E3.
             if _EXTREME.search(cell):
                 if not _fits_a_float(as_json(cell, mark)):
                     column.marks = []
@@ -169,6 +171,7 @@ class NumberFinder:
                     return
                 if not column.code and _SHORT_CODE.fullmatch(cell):
                     column.code = where(at)
+            # 1.25 proves that the mark is a decimal separator, whereas 1.250 may mean 1250.
             if not column.has_fractions and mark.encode() in cell:
                 if not _THOUSANDS.fullmatch(cell):
                     column.has_fractions = True
@@ -210,6 +213,7 @@ class NumberFinder:
         decimal = self._decimal or detected
         if decimal == "," and self._decimal is None:
             guesses.append("numbers with decimal commas (--decimal)")
+        # In a comma-separated file, only the point is considered as the decimal separator.
         is_certain = decimal in proven or self._is_comma_separated
         numbers = []
         notes = {}

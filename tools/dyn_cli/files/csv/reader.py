@@ -72,6 +72,7 @@ def complete_records(
             record = record._replace(cells=cells, was_padded=True)
         if not any(map(bytes.strip, cells)):
             return None
+        # Surplus cells are tolerated if they are empty, as after a trailing delimiter.
         if len(cells) < layout.cells_min or (len(cells) > width and any(cells[width:])):
             fault = f"it has {counted(len(cells), 'cell')}, and the header has {width}"
             return record._replace(cells=[], fault=fault)

@@ -162,6 +162,7 @@ class RecordReader:
         This is the fast path. `_read_record` handles all other cases.
         """
         text = text.rstrip(b"\r\n")
+        # A carriage return inside the line, or an escaped delimiter or line break, needs a scan.
         if b"\r" in text:
             return None
         if self._has_escapes and (b"\\" + self._delimiter in text or text.endswith(b"\\")):
@@ -196,6 +197,7 @@ class RecordReader:
         second_line = buffer.find(b"\n", 0, end - 1) + 1 if self._has_quotes else 0
         if second_line:
             are_rows = self._are_rows(second_line, end)
+            # Two stray quotes can pair up, and join several rows into one of the wrong width.
             if are_rows and not fault and self._has_wrong_width(spans):
                 fault = UNCLOSED_QUOTE
             if fault and (are_rows or fault != UNCLOSED_QUOTE):
@@ -203,6 +205,7 @@ class RecordReader:
                 self._count_reread(end)
                 end = second_line
                 fault = UNCLOSED_QUOTE
+            # The quote is never closed, and the following lines look like the text of its cell.
             elif fault:
                 fault = f"{fault}; the row extends to the end of the file"
         with memoryview(buffer) as view:
@@ -254,6 +257,7 @@ class RecordReader:
         self._is_skipping = False
         self._drop(end)
         size_bytes = self._offset - offset
+        # If the record is small now, the scan has stopped at a stray quote, and its fault applies.
         if size_bytes > ROW_BYTES_MAX and fault == UNCLOSED_QUOTE and self._line > line + 1:
             fault = f"{fault}; the row extends to the end of the file"
         elif size_bytes > ROW_BYTES_MAX:
@@ -284,6 +288,7 @@ class RecordReader:
             else:
                 at = self._end_of_plain_cell(at)
                 spans.append((start, at, False))
+            # Without a delimiter after the cell, the record has to end here.
             if not buffer.startswith(self._delimiter, at):
                 at = self._advance(_RETURNS, at)
                 if at == len(buffer) or buffer.startswith(b"\n", at):
@@ -339,6 +344,7 @@ class RecordReader:
     def _are_rows(self, start: int, stop: int) -> bool:
         """Return whether the text from ``start`` to ``stop`` looks like rows: at least half of its
         first lines have enough cells."""
+        # Exported values are arbitrary text. If the width is unknown, any line may be a row.
         if self._is_exported:
             return False
         if self._widths is None:

@@ -125,8 +125,10 @@ def survey(
 
     stats = read_with(layout.dialect.quoting)
     if options.quoting is None:
+        # A comma or semicolon as the delimiter, or a quoted header, implies double quotes.
         if not (layout.dialect.delimiter in _ALWAYS_QUOTED or layout.has_quoted_header):
             stats = _choose_quoting(stats, read_with, options, guesses)
+        # Tell the user about a quoted cell whose lines may really be separate rows.
         if stats.hiding_line:
             guesses.append(
                 f"one quoted cell from line {stats.hiding_line} on, though its lines look like rows"
@@ -167,6 +169,7 @@ def _choose_quoting(
     has_signs_of_escapes = looks_like_psql or quoted.has_escaped_delimiter
     if may_be_escaped and has_signs_of_escapes and not is_quoting_proven:
         escaped = read_with("backslash")
+        # Prefer escapes if they break fewer rows, or as few in a file that looks like psql output.
         is_better = escaped.broken < quoted.broken
         is_as_good = escaped.broken == quoted.broken and escaped.width <= quoted.width
         fits = is_better or (is_as_good and looks_like_psql)
@@ -267,6 +270,7 @@ def _add_backslashes(stats: _Survey, record: CsvRecord, escaped_text: re.Pattern
     """Count a record that contains a backslash as evidence for or against psql's escapes."""
     stats.backslash_line = stats.backslash_line or record.line
     stats.has_null = stats.has_null or NULL in record.cells
+    # A large record keeps only the start of its text, so check its cells instead.
     is_excerpt = sum(map(len, record.cells)) > len(record.text)
     if not all(map(escaped_text.fullmatch, record.cells if is_excerpt else [record.text])):
         stats.has_other_backslash = True

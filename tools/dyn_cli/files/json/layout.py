@@ -183,6 +183,7 @@ def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
     # JSON values stay undecoded, so only the other members count towards the memory limit.
     check_decodable(b",".join(part for name, part in parts if name not in ("value", "siblings")))
     for name, part in parts:
+        # These members can contain objects that the import decodes.
         if name in ("cbor", "map", "fields", "key") and b"{" in (text := bytes(part)):
             decoded(text)  # Reject repeated names. `from_line` would keep only the last.
     return from_line(document)
@@ -223,6 +224,7 @@ def find_json_layout(
         layout.rejects_annotations = not any(_has_annotations(each.text) for each in objects)
     layout.columns = list(columns)
     layout.is_exported = layout.unwrap == "none" and _are_exported(objects)
+    # A file with a single object may have the real rows nested inside it.
     if len(elements) == 1 and not shape.has_pages:
         layout.advice = _advice(path, objects[0].text)
     return layout
@@ -250,6 +252,8 @@ def _has_lines(sample: bytes) -> bool:
     """Return whether the sample looks like JSON Lines: it has several lines, and at least half of
     them look like complete objects."""
     lines = list(islice(filter(None, map(bytes.rstrip, sample.split(b"\n"))), _SAMPLED_LINES_MAX))
+    # A first line that ends in "[" or starts with "[{" opens an array, whose items may also have
+    # one line each.
     if len(lines) < 2 or lines[0].endswith(b"["):
         return False
     objects = sum(line.lstrip().startswith(b"{") and line.endswith(b"}") for line in lines)
@@ -386,6 +390,8 @@ def _collections(members: Mapping[str, Raw], at: str, depth: int) -> Iterator[tu
     2, and then the collection's size. ``at`` is the jq path of ``members``.
     """
     starts = {name: bytes(memoryview(each)[:EXCERPT_BYTES]) for name, each in members.items()}
+    # An object whose values are all objects may map keys to rows. That is likely only if it has
+    # many members.
     if len(members) > 1 and all(each.startswith(b"{") for each in starts.values()):
         entries = "to_entries[]" if at == "." else f"{at} | to_entries[]"
         size_bytes = sum(map(len, members.values()))

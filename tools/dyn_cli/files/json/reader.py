@@ -169,6 +169,7 @@ class _Window:
         self.base = 0
         """The offset of the first byte of ``data``."""
         self._mark = 0
+        # Line breaks have been counted up to the offset `_counted`, which is on line `_line`.
         self._counted, self._line = 0, 1
         self._is_at_end = False
         self._limit: int | None = None
@@ -190,6 +191,7 @@ class _Window:
     def fill(self, at: int) -> bool:
         """Read another chunk for a scan that has reached ``at``. Return False at the end of the
         stream."""
+        # Inside `limited`, the stream seems to end at `_limit`.
         if self._is_at_end or (self._limit is not None and self.end >= self._limit):
             return False
         # Keep the current row, which starts at the mark, unless it is too large to store anyway.
@@ -276,6 +278,7 @@ class _Window:
                 return self.base + found.end()
             if self._is_at_end:
                 return None
+            # Search the last bytes again with the next chunk, because a match may span both.
             at = self.end - _PEEK_BYTES
             self.mark(at)
 
@@ -366,6 +369,7 @@ class Splitter:
             line, first = window.mark(at), window.byte(at)
             if first == _END:
                 break
+            # A broken element may have swallowed the end of its page, so a new page may follow it.
             may_start_page = has_pages and (is_recovering or not open_lists)
             is_plain_list = first == ord("[") and not has_pages
             closes_list = first == ord("]") and open_lists
@@ -373,6 +377,7 @@ class Splitter:
                 head_bytes, page_names = head
                 at += head_bytes
                 open_lists = 1
+            # A list holds rows if it opens the file, is empty, or starts with an object or a list.
             elif is_plain_list and (is_first or window.match(_OPENS_ROWS, at)):
                 at += 1
                 open_lists += 1
@@ -443,6 +448,7 @@ class Splitter:
         if self._next_start is None:
             next_element = self._next_outer_object(max(end, at + 1))
         else:
+            # Search from the element's start, unless that has already left the buffer.
             next_element = window.search(self._next_start, at if at >= window.base else end)
         end = window.end if next_element is None else next_element
         if next_element is None:
@@ -494,6 +500,7 @@ class Splitter:
                     return at, TOO_DEEP
                 stack.append(_CLOSERS[byte])
                 at += 1
+            # The byte is a closing bracket, which must match the innermost open one.
             elif byte != stack.pop():
                 return at, _UNBALANCED
             elif not stack:
@@ -523,6 +530,7 @@ class Splitter:
             if window.byte_before(at) == ord("{"):
                 # The string's closing quote is missing, and this quote belongs to the next object.
                 return window.base + max(window.data.rfind(b"{", 0, quote), 0), False
+            # Text such as `}, ` before this quote also shows that the closing quote is missing.
             if _SWALLOWED_BRACKET.search(window.data, max(quote - 8, 0), quote):
                 return at, False
             at = follower
@@ -534,8 +542,12 @@ class Splitter:
             # The match ends just after the opening brace.
             start = at = found - 1
             window.mark(start)
-            if window.byte_before(start) in b'":[':  # It is nested, so skip it.
+            # After ":" the object is the value of a member, and after "[" an item of a list. After
+            # a quote, it is inside a string, or follows a name that lacks its colon. No row starts
+            # in any of these places, so skip the object.
+            if window.byte_before(start) in b'":[':
                 at = max(self._scan(start)[0], found)
+            # Otherwise it is a row, unless it is a later item of a nested list.
             elif (at := self._inner_list_end(start)) == start:
                 return start
         return None
@@ -549,6 +561,7 @@ class Splitter:
         """
         window, at = self._window, start
         ends_rows = _ENDS_ITEMS if self._shape.has_pages else _ENDS_ROWS
+        # Limit the look-ahead, so that the object at ``start`` stays in the buffer.
         with window.limited(start + ROW_BYTES_MAX // 2):
             while (first := window.byte(at)) != ord("]"):
                 if first in _CLOSERS:

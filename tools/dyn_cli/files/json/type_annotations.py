@@ -30,6 +30,7 @@ def _number(text: str) -> Raw:
     ``07``."""
     if not (parts := _NUMBER.fullmatch(text)):
         raise ValueError(text)
+    # The pattern has already dropped the leading zeros of `whole`.
     sign, whole, fraction, exponent = parts.groups("")
     point = "." if fraction else ""
     return Raw(f"{sign.strip('+')}{whole or 0}{point}{fraction}{exponent}".encode())
@@ -61,7 +62,7 @@ def unwrap_mongodb(document: bytes) -> bytes:
         try:
             value = _encode(_mongodb_value(decoded(annotation[0])))
         except (ValueError, OverflowError, InvalidRequest):
-            continue
+            continue  # Plain JSON cannot express this value, so keep its annotation.
         plain += view[start : annotation.start()]
         plain += value
         start = annotation.end()

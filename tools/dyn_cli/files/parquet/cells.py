@@ -119,6 +119,7 @@ class Schema:
         groups = (metadata.row_group(at) for at in range(metadata.num_row_groups))
         if not self.index.fits(sum(max(0, group.num_rows) for group in groups)):
             return None
+        # Number the name if a column already has it.
         *_, name = _unique([*self.names, str(self.index.name)])
         if name != str(self.index.name):
             self.renamed.append(name)
@@ -132,6 +133,7 @@ class Schema:
         for field, name in zip(fields, _unique([each.name for each in fields]), strict=True):
             if name != field.name:
                 self.renamed.append(prefix + name)
+            # `_field` advances `_leaf_count` past the field's physical columns.
             first = self._leaf_count
             convert = self._field(field, prefix + name)
             columns.append(Column(name, list(range(first, self._leaf_count)), convert))
@@ -179,6 +181,7 @@ class Schema:
             return lambda array, coarse: _lists(inner, array, coarse)
         # The type is not nested, so it is the next physical column.
         leaf = self._leaves[self._leaf_count]
+        # pyarrow reads a dictionary of durations as integers, so restore its real type.
         if types.is_int64(kind):
             kind = self._durations.get(self._leaf_count, kind)
         self._leaf_count += 1
@@ -198,10 +201,12 @@ class Schema:
         """Return the Arrow type as which to read the cells, and the function that converts each
         cell. The function is None if no conversion is needed."""
         if types.is_floating(kind):
+            # A 16-bit float is read as its bits, and decoded by `_half`.
             if kind.bit_width == 16:
                 return pyarrow.uint16(), lambda bits: self._number(_half(bits), path)
             return kind, lambda number: number if isfinite(number) else self._number(number, path)
         if types.is_decimal(kind):
+            # Write the digits as a JSON number, because a float could round them.
             return kind, lambda number: Raw(format(number, "f").encode())
         if types.is_temporal(kind):
             return _integer_type(kind), _temporal(kind, path)
@@ -395,6 +400,7 @@ def _pairs(pair: Iterable[Callable[[Any, Any], list[Any]]], array: Any, coarse: 
 def _lists(convert: Callable[[Any, Any], list[Any]], array: Any, coarse: Any) -> list[Any]:
     """Convert an array of lists: convert all their items at once, and then slice the result."""
     spans = _spans(array)
+    # `items` starts with the first item of the first list, so shift the spans by its index.
     first = spans[0][0] if spans else 0
     items = convert(_items(array, spans), _items(coarse, spans))
     return _with_nulls(array, (items[start - first : stop - first] for start, stop in spans))

@@ -126,6 +126,7 @@ def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]
     if schema.unknown_types:
         notes.append(f"the underlying values of the unknown types {_listed(schema.unknown_types)}")
     key = layout.key or "key"
+    # Predict which column becomes the value, as `choose_columns` will choose it.
     guessed_value = "value" if {key, "value"} == set(names) else None
     value = layout.value or guessed_value
     if value in (None, WHOLE_ROW):
@@ -160,6 +161,7 @@ def read_rows(
 ) -> Iterator[SourceRow]:
     """Yield the rows of a Parquet file, skipping the first ``begin`` rows."""
     key = layout.key or "key"
+    # With --value, read only the key and value columns. None reads all columns.
     wanted = None
     if not is_exported and layout.value not in (None, WHOLE_ROW):
         wanted = {key, *key.split(","), str(layout.value)}
@@ -194,6 +196,7 @@ class _Reader:
         self._columns: dict[int, Column] = {
             position: column
             for position, column in enumerate(self.schema.columns)
+            # A column is needed if a wanted name is its own, or is a path into it.
             if wanted is None or any(f"{each}.".startswith(f"{column.name}.") for each in wanted)
         }
         # Columns are selected by index, because names may be duplicates or contain dots.
@@ -265,6 +268,7 @@ class _Reader:
         reason = f"row group {index + 1} is damaged: it ends early"
         if not leaves:
             reason = f"row group {index + 1} is damaged: its columns cannot be found"
+        # The size of a group's only row is known, so a huge row is rejected without reading it.
         elif row_count == 1 and self._is_huge(leaves):
             reason = _TOO_LARGE
         else:
@@ -300,6 +304,7 @@ class _Reader:
         if dictionaries != last_dictionaries:
             schema = _schema(opened("ns"), self._layout)
             self._last_schema = dictionaries, schema
+        # Old-style (INT96) timestamps overflow in nanoseconds, so they are read in both units.
         units = ("ns", "ms") if schema.has_int96 else ("ns",)
         parts = []
         for part in parts_of(self._columns, leaves, schema.dictionary_leaves):
@@ -339,6 +344,7 @@ class _Reader:
             fitting = _BATCH_BYTES * len(batch) // max(1, size_bytes)
             for reader in readers:
                 reader.set_batch_size(max(1, min(4 * len(batch), fitting, rows_max)))
+            # Leave out the rows that an earlier run has imported.
             first = min(skipped, len(batch))
             skipped -= first
             if size_bytes <= _BATCH_BYTES:

@@ -36,6 +36,7 @@ def year_text(year: int) -> str:
 
 def date_text(days: int) -> str:
     """Format the date that is ``days`` days after 1 January 1970."""
+    # `date` supports only the years 1 to 9999, so find the date within its 400-year cycle.
     cycles, day_in_cycle = divmod(days + _EPOCH_DAY - 1, _CYCLE_DAYS)
     day = date.fromordinal(day_in_cycle + 1)
     return f"{year_text(day.year + cycles * _CYCLE_YEARS)}-{day.month:02}-{day.day:02}"

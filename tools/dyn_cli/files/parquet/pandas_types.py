@@ -79,6 +79,7 @@ def range_index(metadata: bytes) -> RangeIndex | None:
     ranges = [each for each in indexes if isinstance(each, RangeIndex)]
     if not ranges:
         return None
+    # Several range indexes raise `ValueError` here, and so count as unreadable metadata.
     (index,) = ranges
     return None if (index.name, index.start, index.step) == (None, 0, 1) else index
 

@@ -57,6 +57,7 @@ def connection_options(url: str) -> dict[str, Any]:
             "not a URL of Redis: write redis://HOST:PORT/DB, or redis://USER:PASSWORD@HOST:PORT/DB"
             " with %23 for # and %2F for / in a password"
         ) from None
+    # The URL cannot override these, because the import expects the replies of RESP2 as bytes.
     fixed = {"protocol": 2, "decode_responses": False, "encoding": "utf-8"}
     return defaults | timeouts | given | fixed
 
@@ -112,6 +113,7 @@ class RedisLink:
                 return self._exchange(commands)
             except self._redis.ConnectionError:  # Servers close idle connections.
                 self.close()
+                # This reconnects. The run ID changes whenever the server starts.
                 run_id = self._read_info().get("run_id")
                 if not run_id or run_id != self.run_id:
                     raise Refused(

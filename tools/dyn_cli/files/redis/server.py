@@ -111,6 +111,7 @@ class RedisServer:
                 if isinstance(reply, ErrorReply):
                     raise Refused(f"{link.address} cannot list its keys: {reply.text}")
                 cursor = int(reply[0])  # 0 means that the shard is complete.
+                # SCAN may return a key more than once.
                 names = list(dict.fromkeys(reply[1]))
                 next_shard = index if cursor else index + 1
                 yield reader.read(names), f"{next_shard}:{cursor}"
@@ -139,8 +140,8 @@ class RedisServer:
             return
         slot_count = 0
         for node in sorted(each for each in nodes if each.slots):
-            # With TLS, prefer the host name, because certificates name the host and not its IP
-            # address.
+            # redis-py sets a connection class for a rediss:// URL. With TLS, prefer the host name,
+            # because certificates name the host and not its IP address.
             is_tls = "connection_class" in options
             announced = node.hostname if is_tls and node.hostname else node.ip
             host = announced or options["host"]
@@ -149,6 +150,7 @@ class RedisServer:
             except Refused as error:
                 reason = f"a shard of the cluster cannot be read: {str(error).partition(';')[0]}"
                 self._gaps.append(SourceKey(f"{host}:{node.port}".encode(), reason))
+                # Count its slots anyway, so that the check below does not report them again.
                 slot_count += node.slot_count
             else:
                 self._shards.append(shard)

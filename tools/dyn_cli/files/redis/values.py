@@ -103,6 +103,7 @@ class ValueReader:
             self._changed.append(name)
         elif error.code in ("MOVED", "ASK"):
             yield SourceKey(name, "it has moved to another shard of the cluster")
+        # NOPERM can also refer to a whole command. Its own text is then the better reason.
         elif error.code == "NOPERM" and "command" not in error.text:
             yield SourceKey(name, "the user of Redis may not read this key")
         else:
@@ -204,6 +205,7 @@ def _ttl_ms(key_ttl_ms: int, field_ttls_ms: list[int] | ErrorReply) -> tuple[int
     # Redis deletes a hash when its last field expires.
     if expiring and len(expiring) == len(field_ttls_ms):
         key_ttl_ms = max(expiring) if key_ttl_ms == _NO_TTL else min(key_ttl_ms, max(expiring))
+    # A field that would expire before the whole key loses its TTL.
     if expiring and (key_ttl_ms == _NO_TTL or min(expiring) < key_ttl_ms - _SAME_TIME_MS):
         return key_ttl_ms, "fields of the hash have a TTL, but the fields of a map do not expire"
     return key_ttl_ms, ""
@@ -225,6 +227,7 @@ def _to_source_key(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceK
                 raise InvalidRequest("a field of a map has a name, without NUL")
             has_escapes = [name.encode() for name in names] != raw_names
             if has_escapes:
+                # Escaping the bytes that are not UTF-8 has made two names equal.
                 if len(set(names)) < len(names):
                     raise InvalidRequest(_NOT_TEXT)
                 loss = "; ".join(filter(None, (loss, f"{_NOT_TEXT}, so it is stored with escapes")))

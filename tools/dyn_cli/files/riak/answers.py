@@ -247,12 +247,14 @@ def _multipart_siblings(head: Head, body: bytes) -> list[RiakSibling]:
     """Split a ``multipart/mixed`` body into its parts."""
     if (boundary := _BOUNDARY.search(head.get("content-type"))) is None:
         raise BadResponse("its siblings did not come as multipart/mixed")
+    # Each part follows a line "--BOUNDARY", and the line "--BOUNDARY--" closes the last part.
     dashes = b"--" + boundary[1].encode("latin-1")
     last_delimiter = b"\r\n" + dashes + b"--"
     closing = body.rfind(last_delimiter)
     if closing < 0 or body[closing + len(last_delimiter) :].strip():
         raise BadResponse("its siblings are cut off")
     delimiter = b"\r\n" + dashes + b"\r\n"
+    # The first delimiter may lack its leading line break.
     opening = delimiter if body.startswith(delimiter) else delimiter.removeprefix(b"\r\n")
     start = len(opening)
     if not body.startswith(opening) or start > closing:
@@ -277,8 +279,9 @@ def _multipart_siblings(head: Head, body: bytes) -> list[RiakSibling]:
 def values_in(head: Head, body: bytes) -> tuple[list[SavedValue], str]:
     """Return the values of a Riak object, excluding tombstones, and a description of any metadata
     that could not be preserved."""
-    # In a multipart sibling, Riak writes one header line per index term. dynamo-py's own nodes join
-    # the terms on one line, as in a response with status 200.
+    # In a multipart sibling, Riak writes one header line per index term. dynamo-py's own nodes,
+    # whose boundaries start with "sibling-", join the terms on one line, as Riak does in a response
+    # with status 200.
     has_line_per_term = head.status == 300 and "boundary=sibling-" not in head.get("content-type")
     values, losses = [], []
     for sibling in siblings_in(head, body):
@@ -286,6 +289,7 @@ def values_in(head: Head, body: bytes) -> tuple[list[SavedValue], str]:
             found, lost = _fields(sibling.headers, has_line_per_term=has_line_per_term)
             values.append(SavedValue(sibling.body, 0, found))
             losses += lost
+    # Report at most three distinct losses.
     return values, "; ".join(list(dict.fromkeys(losses))[:3])
 
 

@@ -108,6 +108,7 @@ class RiakLink:
                 head = connection.ask(self._request(path, "identity"), LISTING_S)
                 pieces = body_pieces(connection.stream, head)
                 if head.status != 200:
+                    # This raises the error that fits the status.
                     self.body_of(head, next(pieces, b""))
                 yield from listed_keys(pieces, is_framed=head.is_framed)
             except OSError as error:

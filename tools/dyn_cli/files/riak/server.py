@@ -136,6 +136,7 @@ class RiakServer:
         self.id = ["sorted listings", *self._named]
         """Identifies what is read. If two runs have the same ID, the second can resume from
         positions that the first has saved."""
+        # The Riak data type of each bucket type, such as "counter", or "" for plain values.
         self._data_types: dict[str, str] = {DEFAULT_TYPE: "", **DATA_TYPES}
 
     def close(self) -> None:
@@ -152,7 +153,8 @@ class RiakServer:
 
         Raises `Refused` if the server does not respond.
         """
-        # ``first`` is the type and name of the bucket in which the earlier run stopped.
+        # ``first`` is the type and name of the bucket in which the earlier run stopped. A new
+        # import starts as if it had completed a bucket that sorts before all others.
         *first, stage, after = json.loads(end) if isinstance(end, str) else ("", "", _DONE, "")
         remaining = [(bucket, _INDEX, "") for bucket in self._buckets if list(bucket) > first]
         if stage != _DONE:
@@ -167,6 +169,7 @@ class RiakServer:
             def pages() -> Iterator[Page]:
                 for bucket, stage, after in remaining:
                     for keys, position in self._pages(bucket, saved, stage, after):
+                        # Anything but a list of names is a report that the listing is incomplete.
                         if isinstance(keys, list):
                             yield self._read(threads, bucket, keys), position
                         else:
@@ -257,6 +260,7 @@ class RiakServer:
         page.
         """
         listing = bucket.path("keys")
+        # Use the index, unless the bucket has already been listed. If the index fails, list it.
         if listing not in saved:
             try:
                 yield from self._index_pages(bucket, after)
@@ -351,6 +355,7 @@ class RiakServer:
         head, body = answer
         if head.status == 404:
             return [], ""
+        # Riak's grow-only set becomes an ordinary set.
         name = "set" if kind == "gset" else kind
         if name not in ("counter", "set", "map"):
             raise BadResponse(f"a {kind}: there is no such type here")
