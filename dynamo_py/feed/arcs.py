@@ -43,7 +43,11 @@ def with_possible_keys(
 
 
 def skip_in_future(copies: StoredCopies, asked: ListChanges, empty: list[int]) -> None:
-    """Let later feeds and scans skip the ``empty`` partitions, if whole buckets were listed."""
+    """Let later feeds and scans skip the ``empty`` partitions, if whole buckets were listed.
+
+    ``empty`` has the partitions in which this listing has found no row with the request's prefix.
+    `Occupancy` tracks whole buckets, so the result for a longer prefix is of no use to it.
+    """
     # A snapshot may still have a record that the store has purged.
     if not empty or copies.snapshots.by_cut:
         return
@@ -64,6 +68,8 @@ def irregular(copies: StoredCopies, proposals: Proposals, asked: ListChanges, si
     log, replica = copies.change_log, copies.replica
     # If this node has answered the reader during its own downtime, it has been rolled back.
     is_lost = asked.promised and log.was_down_at(asked.promised)
+    # These problems concern all logs of this node: needed entries were deleted, the node was rolled
+    # back, or it was down at the end of the sweep's period.
     if log.entries.trimmed > since or is_lost or log.was_down_at(asked.until):
         return -1  # The bitmap of all partitions.
     found = ~log.steady_since(min(since, asked.until))

@@ -32,6 +32,8 @@ def encode_attendance(attendance: Attendance) -> list[tuple[bytes, int]]:
         edges = partitions ^ (partitions << 1)  # The bits that differ from the bit below them.
         own = []
         for number in range(edges.bit_length() // WORD_BITS + 1):
+            # An entry has room only for word numbers below `WORDS_MAX`, so a marker entry starts
+            # each further block of words.
             if number and number % WORDS_MAX == 0:
                 own.append((node, NEXT_WORDS))
             word = (edges >> (number * WORD_BITS)) % 2**WORD_BITS
@@ -46,6 +48,7 @@ def decode_attendance(promises: Sequence[tuple[bytes, int]]) -> Attendance:
     """Return the attendance in the ``promises`` of a backlog."""
     last = {node: at for at, (node, _) in enumerate(promises)}
     attendance: Attendance = {}
+    # For each node, the amount that its `NEXT_WORDS` entries add to the following word numbers.
     skipped: dict[bytes, int] = {}
     for at, (node, word) in enumerate(promises[:ATTENDANCE_ENTRIES_MAX]):
         if word == NEXT_WORDS:

@@ -108,9 +108,11 @@ def primaries_of(view: ClusterView, partitions: range) -> set[bytes]:
 
 def _check_region(view: ClusterView, position: FeedPosition) -> None:
     """Reject another region's position, because each region logs a write at a different time."""
+    # The position of a new feed, whose `since` is 0, belongs to no region yet.
     if not position.since or position.region == view.region:
         return
     own, theirs = view.regions[view.region].name, position.region
+    # A region's id starts with its name and a "#", so even a removed region can be named.
     name = view.regions[theirs].name if theirs in view.regions else theirs.partition("#")[0]
     if name == own:
         raise cursor_expired(f"it belongs to an earlier region {own}, which has been removed")
@@ -123,7 +125,11 @@ def _lacks_logs(logs: dict[bytes, LogState]) -> bool:
 
 
 def _may_have_been_down(listed: ChangedKeys, time: int) -> bool:
-    """Return whether ``time`` is in one of a node's downtimes, or beyond a truncated list."""
+    """Return whether ``time`` is in one of a node's downtimes, or beyond a truncated list.
+
+    A node lists only its first `INHERITED_DOWNTIMES_MAX` downtimes. If the list is full, any later
+    time may be in a downtime that was left out.
+    """
     is_truncated = len(listed.downtimes) >= INHERITED_DOWNTIMES_MAX
     if is_within(time, listed.downtimes):
         return True
@@ -194,7 +200,11 @@ class FeedCoordinator:
         return replace(page, base=base, next=following)
 
     async def _read_cut(self, asked: ReadChanges, deadline: float) -> ChangePage:
-        """Read a page as of a cut, or from the current records if the cut is lost."""
+        """Read a page as of a cut, or from the current records if the cut is lost.
+
+        A *cut* is a consistent snapshot of the cluster. Its id includes the time that the change
+        logs had when it was taken.
+        """
         log_time = decode_cut_id(asked.cut).log_time
         try:
             page = await self._read(asked, deadline, None, _ALL_KEYS)
@@ -277,6 +287,8 @@ class _PageReader:
         self._check_cursor()
         end = common_end(each.end for each in self._lists.values())
         keys = [(partition, key) for partition, key in self._keys(end) if key.startswith(wanted)]
+        # A cut has its own copy of the pending Paxos proposals, so only a read of the current
+        # records has to resolve them first.
         if self._asked.cut:
             self._check_cut()
         else:
@@ -284,6 +296,7 @@ class _PageReader:
         size_bytes = max(1, min(self._asked.size_bytes, PAGE_BYTES_MAX))
         states = await read_states(self._rounds, keys[: self._limit], size_bytes, self._asked.cut)
         self._deferred |= states.failed
+        # If the page shows a proposal from a cut, make sure that Paxos has not dropped it since.
         await confirm_proposals(self._coordinator.get_all, states.unconfirmed, self._deadline)
         cut = self._asked.cut
         now_ms = decode_cut_id(cut).time_ms if cut else self._coordinator.wall_ms()
@@ -291,6 +304,7 @@ class _PageReader:
         offsets = [sweep.offset_after(end, *address) for address in keys[: len(records)]]
         # The offset at which the next page starts, or None if this page ends the sweep.
         following = None if end is None else sweep.offset_at(end)
+        # The page had no room for all listed keys, so the next page resumes after its last key.
         if len(offsets) < len(keys):
             following = offsets[-1]
         return self._page(offsets, records, following, now_ms)
@@ -337,7 +351,11 @@ class _PageReader:
         return bitmap_of(self._partitions) & ~in_at_least(required, bitmaps)
 
     async def _list(self, *, ignores_inherited: bool) -> dict[bytes, ChangedKeys]:
-        """Ask every primary for its changed keys, and return the replies by node."""
+        """Ask every primary for its changed keys, and return the replies by node.
+
+        With ``ignores_inherited``, a primary does not take the downtimes of a log's earlier owners
+        for a sign of a rollback. An *arc* names a whole range of partitions at once.
+        """
         request = partial(self._request, ignores_inherited=ignores_inherited)
         nodes = primaries_of(self._view, self._partitions)
         self._rounds.silent |= nodes - self._view.up
@@ -353,7 +371,11 @@ class _PageReader:
         return lists
 
     def _arc_for(self, node: bytes) -> ListedArc | None:
-        """Return the short form of a node's partitions, unless the cursor tells them apart."""
+        """Return the remaining partitions as one range (an *arc*) for a request to ``node``.
+
+        The result is None if the request has to name each partition, because the node is too old
+        for arcs, or because the cursor does not treat all these partitions alike.
+        """
         view, sweep, partitions = self._view, self._sweep, self._partitions
         supports_arcs = view.nodes[node].is_known_to_support(LEVEL_WITH_ARCS)
         if not supports_arcs or not sweep.is_uniform(node, partitions):
@@ -371,7 +393,8 @@ class _PageReader:
         if arc is None:
             named = list(own)
         elif arc.is_unscanned:
-            # Even with an arc, the node needs its first partitions to preload their records.
+            # A new feed lists existing keys. Even with an arc, name the first partitions, so that
+            # the node can preload their records.
             named = list(islice(own, LISTED_PARTITIONS_MAX))
         else:
             named = []
@@ -381,6 +404,8 @@ class _PageReader:
             unscanned=[at for at in named if at in sweep.unscanned],
             oldest=sweep.oldest,
             until=sweep.position.until,
+            # Only a new sweep has just read its end from a node's clock. Any other end comes from
+            # the client, and must not advance a clock.
             advances=not self._asked.position.until,
             offset=sweep.position.offset,
             limit=self._limit,
@@ -399,13 +424,16 @@ class _PageReader:
         self._deferred = set()
         self._expired = set()
         for node, listed in self._lists.items():
-            # The reader may have skipped all nodes that know of the restore.
+            # A restore expires older cursors. Compare it with the cursor's oldest time, because
+            # earlier sweeps may have skipped all nodes that know of the restore.
             if asked.position.since and listed.restored > sweep.oldest and not asked.for_backup:
                 raise cursor_expired("a backup has been restored to its keys since")
             self._states |= {(at, node): LogState.TRIMMED for at in self._rolled_back(node)}
             self._states |= {(partition, node): LogState.LATE for partition in listed.late}
             self._states |= {(partition, node): LogState.TRIMMED for partition in listed.trimmed}
             self._states |= {(partition, node): LogState.UNKNOWN for partition in listed.unfit}
+        # A repeated listing ignores inherited downtimes, so apply what `_weigh_downtimes` has
+        # concluded from them.
         for address, state in self._suspects.items():
             if self._states.get(address) is not LogState.TRIMMED:
                 self._states[address] = state
@@ -424,6 +452,7 @@ class _PageReader:
         """
         logs = self._logs(partition)
         verdict = self._verdict(partition, logs)
+        # Before a cursor expires, it also waits for the members that have not reported their logs.
         if self._may_grow(partition, logs, counts_silent=verdict is Verdict.EXPIRED):
             # The late logs may become complete, so they count like the logs of silent nodes.
             logs |= {node: LogState.UNKNOWN for node in logs if logs[node] is LogState.LATE}
@@ -436,9 +465,9 @@ class _PageReader:
             self._expired.add(partition)
 
     def _rolled_back(self, node: bytes) -> list[int]:
-        """Return the partitions that a node has served during a downtime after its kept promise.
+        """Return the partitions for which a node's listing proves that it has been rolled back.
 
-        In other words, the cursor says that the node took part in the partition's previous read,
+        For each of them, the cursor says that the node took part in the partition's previous read,
         but the node's data directory says that it was not running then.
         """
         sweep, listed = self._sweep, self._lists[node]
@@ -472,6 +501,8 @@ class _PageReader:
 
     def _verdict(self, partition: int, logs: dict[bytes, LogState]) -> Verdict:
         """Decide whether to read, defer or expire the partition, given the states of its logs."""
+        # The logs that may be witnesses: they did not start too late, and nothing shows that they
+        # missed the last read.
         candidates = (
             node
             for node, log in logs.items()
@@ -484,7 +515,11 @@ class _PageReader:
         )
 
     def _would_lack_witness(self, logs: dict[bytes, LogState]) -> bool:
-        """Return whether release 0.4 would see only skipped nodes when it needs a witness."""
+        """Return whether release 0.4 would see only skipped nodes when it needs a witness.
+
+        A member of that release may serve the reader's next sweep, and ignores the cursor's record
+        of witnesses. A witness is needed if too few of the partition's ``logs`` are complete.
+        """
         complete = (node for node, log in logs.items() if log is LogState.COMPLETE)
         is_needed = bool(self._older_members) and _lacks_logs(logs)
         return is_needed and all(map(self._sweep.missed_page, complete))
@@ -548,6 +583,8 @@ class _PageReader:
         that was running. So a witness refutes it, and a primary that has not answered still may.
         """
         sweep = self._sweep
+        # Without a skipped node or a deferred partition, every node has answered the reader's last
+        # read, so no outage can explain a downtime at that time.
         if not (sweep.position.backlog.nodes or sweep.last_read):
             return False
         may_be_outage = False
@@ -558,6 +595,7 @@ class _PageReader:
             suspects = [node for node, log in logs.items() if log is LogState.TRIMMED]
             # The states of the witnesses' logs. `UNKNOWN` means that a witness may still answer.
             witnesses = {log for node, log in logs.items() if self._is_witness(partition, node)}
+            # A downtime in a majority of the logs counts as a rollback.
             if len(suspects) >= majority(len(logs)):
                 return False
             if LogState.COMPLETE in witnesses:
@@ -593,7 +631,9 @@ class _PageReader:
         if (partition, node) in self._in_gap:
             return True
         if sweep.was_present(partition, node):
-            # The node's promise may predate that read, so only its downtimes reveal a rollback.
+            # The cursor says that the node took part. The node reports every read after its promise
+            # as missed, so believe it only if it may have been down then. An older node does not
+            # list its downtimes.
             time = sweep.previous_read_of(partition)
             is_unproven = node in self._older_members or _may_have_been_down(listed, time)
             return is_unproven and partition in listed.absent
@@ -615,7 +655,10 @@ class _PageReader:
             )
 
     def _check_cut(self) -> None:
-        """Raise `CutLost` unless a majority has listed each readable partition from the cut."""
+        """Raise `CutLost` unless a majority has listed each readable partition from the cut.
+
+        Deferred and expired partitions are not read, so they need no snapshot.
+        """
         bitmaps = self._view.placement.bitmaps
         held = (bitmaps[node] & ~bitmap_of(each.without_cut) for node, each in self._lists.items())
         if self._without_majority(held) & ~bitmap_of(self._deferred | self._expired):
@@ -643,10 +686,16 @@ class _PageReader:
         )
 
     async def _decide(self, keys: list[KeyAddress]) -> None:
-        """Resolve the pending proposals of ``keys``. Defer a partition if that fails."""
+        """Resolve the pending proposals of ``keys``. Defer a partition if that fails.
+
+        A strong key's write may have been acknowledged while the replicas still hold it only as a
+        Paxos proposal. An ordinary get runs Paxos, which turns such a proposal into a record.
+        """
         proposed = {address for each in self._lists.values() for address in each.undecided}
         if undecided := sorted(proposed.intersection(keys)):
+            # `Quorum()` is the bucket's default, and 0 says that no client has routed the get.
             gets = [Get(key, Quorum(), 0) for _, key in undecided]
+            # Leave half of the remaining time for reading the page's records.
             halfway = self._deadline - self._coordinator.left_s(self._deadline) / 2
             outcomes = await self._coordinator.get_all(gets, deadline=halfway)
             for (partition, _), outcome in zip(undecided, outcomes, strict=True):
@@ -705,6 +754,7 @@ class _PageReader:
             # A listing of the existing keys omits deleted keys, unlike a listing of changes.
             if offset.partition not in sweep.unscanned or self._exists(offset.key, record, now_ms):
                 shown.append((offset, record))
+        # Omit a key without a value that a transaction holds. It is logged again on its release.
         if covers_strong_keys(self._asked.prefix) and not self._asked.for_backup:
             shown = [(offset, record) for offset, record in shown if not _is_reserved(record)]
         # Report a problem only for partitions that really lack a majority. For the `hurried` ones,
@@ -714,6 +764,7 @@ class _PageReader:
         return ChangePage(
             [offset for offset, _ in shown],
             public_records(self._asked.prefix, [record for _, record in shown]),
+            # The page's `base`, to which a reader adds an offset to get the cursor of one change.
             sweep.position_at(SweepOffset()),
             sweep.position_at(following),
             now_ms,
@@ -763,13 +814,19 @@ class _PageReader:
             if 0 < promised_by(node, self._asked.position) < time
             and not self._sweep.was_present(partition, node)
         }
+        # The number of primaries that a read by a majority can do without.
         spare_count = len(primaries) - majority(len(primaries))
         if len(missed) < spare_count:
             return down
         return down | (set(primaries) - missed)  # The read needed all other primaries.
 
     def _keep_promises(self) -> None:
-        """Keep the evidence of a rollback until enough nodes have answered to judge it."""
+        """Keep the evidence of a rollback until enough nodes have answered to judge it.
+
+        The evidence is a node's promise. The next cursor keeps it for each node that is silent, or
+        that has reported a problem with a deferred partition, so that the next sweep checks it
+        again.
+        """
         doubtful = {node for partition, node in self._states if partition in self._deferred}
         for node in self._rounds.silent | doubtful:
             # A node that has failed only after its listing has taken part in this sweep.
@@ -790,6 +847,7 @@ class _PageReader:
             partitions=bitmap_of(visited) & ~bitmap_of(unusual | self._deferred),
             usable=None if needs_all_primaries else {node: bitmaps[node] for node in self._lists},
         )
+        # All partitions that this sweep has passed, including those of its earlier pages.
         swept = range(partitions_with(self._view, self._asked.prefix).start, visited.stop)
         # An older release does not list its downtimes, which `_was_absent` needs.
         self._sweep.record_attendance(swept, reads, self._older_members, plain)

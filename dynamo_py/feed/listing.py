@@ -59,11 +59,14 @@ class Listing:
         offset, is_scanned = self._asked.offset, partition in self._unscanned
         if self.end is not None:
             return
+        # The request's offset applies only to the partition in which the previous page ended. Any
+        # other partition starts at its first key.
         if partition != offset.partition:
             if not is_scanned and not self._entries.has_entries(partition, since):
                 return
             offset = SweepOffset(partition)
         if self._is_full:
+            # End the listing before the partition's first key.
             self.end = ListingEnd(partition, 0, b"")
         elif is_scanned:
             self._add_existing(offset)
@@ -87,6 +90,7 @@ class Listing:
         self._work += weight_of(page.entries)
         if not self._entries.is_in_memory(partition, since):
             self._work += SCAN_WORK
+        # A damaged row of the log may have had entries in this period.
         if page.lost:
             self.damaged.append(partition)
         keys = sorted(
@@ -95,6 +99,7 @@ class Listing:
         room = self._limit - len(self.keys)
         self.keys += [(partition, key) for key in keys[:room]]
         ceiling = page.until if page.until < until else 0  # 0 if the whole period was read.
+        # End the listing at the last key that fits, or after all keys up to the ceiling (None).
         if len(keys) > room:
             self.end = ListingEnd(partition, ceiling, keys[room - 1])
         elif ceiling:
@@ -113,6 +118,7 @@ class Listing:
             self._work += SCAN_WORK
             self._scanned_bytes += sum(len(key) + len(record) for key, record in page.rows)
             if page.next_start is None:
+                # Only a scan that began at the first key shows that the partition is empty.
                 if not (start or page.rows or page.damaged_keys):
                     self.empty.append(partition)
                 return

@@ -108,6 +108,7 @@ class LogRequests:
             for partition, key in self._proposals.undecided()
             if partition in self._log.coverage
         }
+        # Log each proposal only once, however many sweeps find it pending.
         logged, self._logged_proposals = self._logged_proposals, pending
         if new := [address for address, number in pending.items() if logged.get(address) != number]:
             self._log.entries.add(new)
@@ -130,6 +131,7 @@ class LogRequests:
                 reply(ChangedKeys([], None, [], [], [], [], 0, is_other_ring=True))
                 return
             asked, end = self._expanded(asked, asked.arc)
+        # Fail if a partition, or the whole store, is damaged and no other replica can stand in.
         is_malformed = isinstance(self._store.disk.refusal, DamagedStore)
         for partition, _, _ in asked.partitions:
             is_damaged = is_malformed or partition in self._replica.unreliable
@@ -161,15 +163,19 @@ class LogRequests:
         own = view.placement.bitmap(view.me) & bitmap_of(range(arc.first, arc.stop))
         wanted, stop = with_possible_keys(self._copies, asked, arc, own)
         wanted |= 1 << lowest_of(own, 0)  # The sweep may have stopped within this partition.
+        # The reply has to report the replicas that are not in sync.
         wanted |= ~self._in_sync_replicas.voting_bitmap()
         wanted |= irregular(self._copies, self._proposals, asked, arc.since)
         if asked.cut:
+            # It also reports the partitions without a usable snapshot in the cut, and those whose
+            # snapshot has Paxos proposals or keys that a transaction holds.
             primaries = len(view.route(arc.first).primaries)
             counted, unsettled = self._snapshots.survey(asked.cut, asked.prefix, primaries)
             wanted |= ~counted | unsettled
         partitions = list(members_of(wanted & own))
         expanded = replace(
             asked,
+            # The placement digests are 0, because the caller has already compared the whole ring.
             partitions=[(partition, 0, arc.since) for partition in partitions],
             unscanned=partitions if arc.is_unscanned else [],
         )
@@ -190,7 +196,7 @@ class LogRequests:
         was_down = log.was_down_at(asked.until)
         for partition, _, since in asked.partitions:
             coverage = log.coverage.get(partition)
-            # A successor is not bound by the promises that this node makes during a handover.
+            # A mirrored partition is being handed over. Its next owner would not keep our promise.
             if (
                 coverage is None
                 or partition not in voting
@@ -209,6 +215,7 @@ class LogRequests:
                 # The next cursor would claim a read at that time, which looks like lost data.
                 unfit.append(partition)
             if coverage is not None:
+                # A log that has moved here may have entries from a node that the reader skipped.
                 wanted = min(since, asked.oldest) if coverage.taken_over > since else since
                 listing.add(partition, wanted)
                 gaps += ((partition, start, end) for start, end in coverage.gaps if end > since)
@@ -271,7 +278,10 @@ class LogRequests:
         }
 
     def _counted(self, cut: bytes, partitions: Iterable[int]) -> set[int]:
-        """Return the ``partitions`` whose snapshot counts towards a majority."""
+        """Return the ``partitions`` whose snapshot counts towards a majority.
+
+        A node's snapshots count only if no hints were waiting for the node when it took them.
+        """
         snapshot = self._snapshots.by_cut.get(cut)
         if snapshot is None or not snapshot.is_complete:
             return set()
@@ -281,11 +291,13 @@ class LogRequests:
         self, asked: ListChanges, snapshots: dict[int, PartitionSnapshot]
     ) -> list[KeyAddress]:
         """Return the strong keys that have a proposal, or that a transaction holds in a cut."""
+        # The prefix lies within one bucket, and that bucket is not strong.
         if SEPARATOR in asked.prefix and not asked.prefix.startswith(STRONG_KEYS):
             return []
         within, unscanned = with_prefix(asked.prefix), set(asked.unscanned)
         undecided: list[KeyAddress] = []
         for partition, _, since in asked.partitions:
+            # The period is empty, as in the first sweep of a feed that skips the existing keys.
             if since >= asked.until and partition not in unscanned:
                 continue
             if partition in snapshots:
@@ -310,6 +322,7 @@ class LogRequests:
             if at % READ_KEYS == 0:
                 found = self._store.get_records(asked.keys[at : at + READ_KEYS])
             try:
+                # The batch omits large and damaged records, so read those one at a time.
                 record = found[address] if address in found else self._replica.get(*address)
             except Damaged:
                 record = None
@@ -348,15 +361,16 @@ class LogRequests:
         return StoredStates(records, [], unfit, proposed)
 
     def _entries(self, asked: GetLogEntries, reply: OnReply) -> None:
-        """Answer `GetLogEntries` with a page of a partition's log, and the period that it
-        covers."""
+        """Answer `GetLogEntries` with a page of a partition's log, and the period it covers."""
         log, now = self._log, self._log.clock.now()
         coverage = log.coverage.get(asked.partition)
         if coverage is None:
+            # This node does not log the partition, so report an empty log that starts now.
             reply(LogEntries([], now, has_more=False, start=now))
             return
         start = log.start_of(coverage)
         page = log.entries.read(asked.partition, max(asked.after, start), now, SORTED_ENTRIES)
+        # If a row is damaged, the log is complete only after that row.
         start = max(start, page.lost)
         downtimes = log.downtimes_of(coverage)
         has_more = page.until < now
@@ -367,6 +381,7 @@ class LogRequests:
     def _reply_when_committed(self, answer: Message, reply: OnReply) -> None:
         """Delay a reply until the records in it can no longer be lost in a crash."""
         try:
+            # An empty submission completes once all earlier changes are committed.
             self._store.submit((), lambda error: reply(error or answer))
         except DiskFull:  # The store has dropped its pending records, and can still be read.
             reply(answer)

@@ -94,7 +94,12 @@ class Rounds:
             self.hurried = 0 if is_retry else self._deferrable
 
     def _patience_s(self, node: bytes, kind: type[Message], with_majority: int) -> float:
-        """Return the time from the start of a round until ``node`` counts as a straggler."""
+        """Return the time from the start of a round until ``node`` counts as a straggler.
+
+        There is no limit if the node is needed for a partition that must not be deferred. The time
+        is 0 if each of its partitions has a majority or is `hurried`. Otherwise, `LateReplies`
+        decides.
+        """
         # A bitmap of the node's partitions that do not have a majority of replies yet.
         needing = self.view.placement.bitmaps.get(node, 0) & ~with_majority
         if needing & ~self._deferrable:
@@ -135,6 +140,7 @@ class Rounds:
                     self.silent.add(node)
                 changed.set()
 
+        # Ask this node last, so that the other nodes work while it computes its own reply.
         for node in sorted(pending, key=lambda node: (node == view.me, node)):
             answer = partial(on_reply, node)
             self._peers.ask(view, node, requests[node], wait_s=wait_s, on_reply=answer)
@@ -143,10 +149,12 @@ class Rounds:
         self.silent |= pending
         for node in pending:
             self._late.give_up(node, kind)
+        # From now on, `on_reply` only records that a reply was late.
         pending.clear()
         if any(isinstance(reply, OtherPlacement) for reply in replies.values()):
             raise PlacementChanged(outcome="not_applied")
         for reply in replies.values():
+            # All partitions have the same number of replicas, so partition 0 stands for any.
             if isinstance(reply, Damaged) and view.has_one_replica(0):
                 raise with_final_outcome(reply, is_write=False)
         return {node: reply for node, reply in replies.items() if isinstance(reply, kind)}

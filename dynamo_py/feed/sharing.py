@@ -106,6 +106,7 @@ class _Part:
         ``keys`` are the page's keys in sorted order, each with its index.
         """
         asked = self.readers[0].asked
+        # Find the keys that start with the prefix, and then take them in the page's order.
         start = bisect_left(keys, (asked.prefix, 0))
         stop = bisect_right(keys, asked.prefix, key=lambda each: each[0][: len(asked.prefix)])
         for at in sorted(at for _, at in keys[start:stop]):
@@ -126,6 +127,7 @@ def sharing_key(position: FeedPosition, silent: frozenset[bytes]) -> FeedPositio
     carries these times along unchanged. Without this rule, such readers would never share a read.
     """
     backlog = position.backlog
+    # The rule applies only if the backlog has nothing but nodes that are still silent.
     has_only_nodes = backlog == Backlog(backlog.nodes, promises=backlog.promises)
     if not backlog.nodes or not has_only_nodes:
         return position
@@ -139,7 +141,11 @@ def sharing_key(position: FeedPosition, silent: frozenset[bytes]) -> FeedPositio
 
 
 def with_backlog(page: ChangePage, backlog: Backlog) -> ChangePage | None:
-    """Adapt a page to another position with the same `sharing_key`, or return None."""
+    """Adapt a page to another position with the same `sharing_key`, or return None.
+
+    ``backlog`` is that position's backlog. It can replace the page's only if the sweep has left the
+    backlog unchanged.
+    """
     if backlog == page.base.backlog:
         return page
     if page.next.backlog != page.base.backlog:
@@ -191,6 +197,7 @@ class _Queue:
         if any(reader.position.since != self.until for reader in readers):
             self._start()  # The watch does not cover such a reader's period.
             return
+        # Without a change, the sweep starts when the first reader's wait ends.
         if (due_s := min(reader.due_s for reader in readers)) < self._due_s:
             self._timer.cancel()
             self._due_s = due_s
@@ -280,6 +287,7 @@ class SharedSweeps:
             nonlocal timer
             end = await node.feed.end_of_sweep(_common_prefix(readers), self._deadline(readers))
             queue.until = end.until
+            # If the reads take this long, let the bucket's next sweep start without them.
             timer = node.timers.set(PAUSE_S_MAX, stop_waiting)
             by_position: defaultdict[FeedPosition, list[_Reader]] = defaultdict(list)
             for reader in readers:
@@ -294,10 +302,12 @@ class SharedSweeps:
             await self._run(readers, read_all)
         if not is_overdue:
             timer.cancel()
+            # Pause so that the answered readers can send their next requests. Many take longer.
             answered = sum(reader not in self._replies for reader in readers)
             node.timers.set(min(PAUSE_S + answered * READER_PAUSE_S, PAUSE_S_MAX), queue.end_pause)
 
     async def _resume(self, place: tuple[bytes, FeedPosition]) -> None:
+        """Serve the readers that wait at one prefix and position, until no more arrive."""
         while readers := self._resuming[place]:
             self._resuming[place] = []
             await self._run(readers, partial(self._serve, None, readers))
@@ -377,7 +387,8 @@ class SharedSweeps:
             parts = [part for part in parts if part.take(page, keys)]
             is_sweep_finished = not position.until
             if is_sweep_finished or not parts:
-                # The first page's time shows no value as expired that a page has found alive.
+                # Keep the first page's wall time, by which readers judge expiry. A later time could
+                # show a value as expired that an earlier page has found alive.
                 whole = replace(first, next=position)
                 return {
                     part.readers[0]: replace(whole, offsets=part.offsets, records=part.records)
@@ -418,6 +429,7 @@ class SharedSweeps:
             return
         now_s = self._node.monotonic()
         for reader in readers:
+            # Send the empty page to a reader that has waited long enough. Others wait again.
             if now_s >= min(reader.due_s, reader.arrived_s + EARLY_S):
                 self._answer([reader], page)
             elif reader in self._replies:

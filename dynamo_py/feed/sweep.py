@@ -90,6 +90,8 @@ def verdict_of(states: Sequence[LogState], *, is_strict: bool, has_witness: bool
     if has_majority and is_strict:
         return Verdict.EXPIRED  # Copying the partition is better than waiting for another log.
     is_one_log_enough = has_witness and not is_strict and not count[LogState.TRIMMED]
+    # The cursor expires if there would be too few complete logs even if all unknown logs turned out
+    # to be complete. Otherwise, the partition waits for the unknown logs, if there are any.
     required = 1 if is_one_log_enough else overlapping
     if complete + unknown < required:
         return Verdict.EXPIRED
@@ -118,8 +120,9 @@ def is_before(end: ListingEnd | None, partition: int, key: bytes) -> bool:
 
 def promised_by(node: bytes, position: FeedPosition) -> int:
     """Return a time at which ``node`` has answered a reader, or 0. A rollback loses that time."""
-    # Look at the current sweep first, and then at the previous sweep. In each, a node has answered
-    # unless the backlog lists it as skipped.
+    # Look at the current sweep (`next_backlog`, `until`) first, and then at the previous sweep
+    # (`backlog`, `since`). In each, a promise that the backlog has kept comes first. Without one,
+    # the node has answered at the sweep's end, unless the backlog lists it as skipped.
     if kept := dict(position.next_backlog.promises).get(node):
         return kept
     if position.until and node not in dict(position.next_backlog.nodes):
@@ -160,7 +163,8 @@ class _OpenBacklog:
     def encoded(self) -> Backlog:
         """Return the `Backlog` for a cursor. The attendance is stored among its ``promises``."""
         partitions, last_read = _by_time(self.partitions), _by_time(self.last_read)
-        # If the times of the last reads are merged, they name sweeps that a node may have missed.
+        # `_by_time` merges times if there are too many. A merged time can name a sweep that a node
+        # has missed, so the attendance would be wrong, and is omitted.
         is_exact = len(set(self.last_read.values())) <= BACKLOG_TIMES_MAX
         attendance = encode_attendance(self.attendance) if is_exact else []
         nodes = tuple(sorted(self.nodes.items()))
@@ -209,7 +213,8 @@ class Sweep:
 
     def skip_node(self, node: bytes) -> None:
         """Leave the log of a node that has not answered to the next sweep."""
-        # A first sweep has no duration, but `has_witness` must tell it from the following sweep.
+        # In a feed's first sweep, `since` equals `until`. Record an earlier time, so that
+        # `has_witness` can tell a node that has missed this sweep from one that misses the next.
         since = min(self.position.since, self.position.until - 1)
         self._next.nodes.setdefault(node, self._backlog.nodes.get(node, since))
 
@@ -232,6 +237,7 @@ class Sweep:
         ``plain`` has further reads, which need not be examined one by one.
         """
         following = self._next
+        # Only a node that one of the two backlogs mentions can have missed a read.
         listed = following.nodes.keys() | following.promises.keys()
         nodes = listed.union(self._backlog.nodes, self._backlog.attendance, following.attendance)
         attendance = {}
@@ -307,7 +313,9 @@ class Sweep:
             return True
         if node in backlog.attendance:
             return self.was_present(partition, node)
-        # Release 0.4 records no attendance, but its times show that a partition waited for a node.
+        # The cursor has no attendance for this node, for example because release 0.4 has issued it.
+        # A skipped node still counts if its log resumes at the same time as the waiting partition,
+        # which has then not advanced without it, unless its last answer was before that read.
         if not self.was_skipped(node):
             return True
         has_waited_for_node = self.since(partition, node) == backlog.partitions.get(partition)
@@ -406,13 +414,15 @@ class Sweep:
     def record_read(self, partition: int, silent: Iterable[bytes]) -> None:
         """Record that a partition is being read without the primaries in ``silent``."""
         since = self._backlog.partitions.get(partition)
+        # Only a partition that an earlier sweep has deferred has its own time.
         if since is None:
             return
         # The partition leaves the backlog, so each silent node inherits its resume time.
         for node in silent:
             self._next.nodes[node] = min(since, self._next.nodes.get(node, since))
         if partition in self.unscanned:
-            # An interrupted scan may have shown keys that have been deleted since.
+            # An interrupted scan may have shown keys that have been deleted since. So the next
+            # sweep also lists the partition's changes from that time on.
             self._next.partitions.setdefault(partition, since)
 
     @property
@@ -452,6 +462,7 @@ class Sweep:
 
 
 def _by_time(times: dict[int, int]) -> PartitionsByTime:
+    """Group the partitions by their time, into at most `BACKLOG_TIMES_MAX` bitmaps."""
     # An earlier time never skips a change, so the latest times are merged if there are many.
     latest = max(sorted(set(times.values()))[:BACKLOG_TIMES_MAX], default=0)
     by_time: defaultdict[int, list[int]] = defaultdict(list)

@@ -69,6 +69,7 @@ class LogWatches:
         for partition in members_of(watched & entries.changed_since(asked.since)):
             if entries.has_entries(partition, asked.since):
                 found = entries.read(partition, asked.since, now, work_left).entries
+                # Count the cost in entries. A read from the store costs extra.
                 work_left -= weight_of(found)
                 if not entries.is_in_memory(partition, asked.since):
                     work_left -= SCAN_WORK
@@ -135,6 +136,7 @@ class WaitingReaders:
         watch = WatchLog(asked.prefix, asked.since, wait_ms)
         wait_s = wait_ms / 1000 + REPLY_S
         nodes = primaries_of(view, partitions_with(view, asked.prefix)) & view.up
+        # Ask this node first. If it reports a change immediately, no other node is asked.
         for node in sorted(nodes, key=lambda node: (node != view.me, node)):
             if reply in self._waiting:
                 self._peers.ask(view, node, watch, wait_s=wait_s, on_reply=on_reply)

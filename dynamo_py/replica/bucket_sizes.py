@@ -161,6 +161,8 @@ class BucketMeter:
         rows_end = self._sampled_rows + STEP_ROWS
         bytes_end = self._sampled_bytes + STEP_BYTES
         for _ in range(STEP_PAGES_MAX):
+            # Check the sample's limits only between partitions, because `report` uses only fully
+            # counted partitions.
             if self._sampling is None or self._cursor(self._sampling) is None:
                 is_enough = (
                     self._sampled_rows >= SAMPLE_ROWS
@@ -208,6 +210,7 @@ class BucketMeter:
         found = [
             BucketUsage(
                 bucket.decode(errors="replace"),
+                # The sample may have missed a bucket, which is at least as large as its growth.
                 max(round(sizes[bucket] * scale), growth[bucket]),
                 growth[bucket],
                 growth_ms,

@@ -59,6 +59,7 @@ class Conflicts:
             self.values.pop(key, None)
             return
         if key not in self.values and len(self.values) >= KEYS_MAX:
+            # Keep the keys with the most values.
             drop_lower_half(self.values, int)
         self.values[key] = count
 

@@ -69,6 +69,7 @@ def changed(
     state = current_state(held, data_type, now_ms)
     # The change must be later than this actor's previous change, even if the clock is behind.
     seen = state.seen(actor)
+    # Without another replica, nothing merges old parts back in, so they can be combined.
     if is_alone:
         unfolded = state
         state = state.folded(actor)

@@ -43,7 +43,11 @@ class Eraser:
     """Returns whether an index or a snapshot has to see the deleted records of a key's bucket."""
 
     def may_erase(self, partition: int, key: bytes) -> bool:
-        """Return whether the records of this key's bucket can now be deleted without a read."""
+        """Return whether the records of this key's bucket can now be deleted without a read.
+
+        They cannot if Paxos state, an index or a snapshot depends on each record, or if the
+        partition has known damage.
+        """
         return not (
             key.startswith(STRONG_KEYS)
             or self._needs_records(key)
@@ -66,6 +70,8 @@ class Eraser:
 
         Raises `NodeUnavailable` if a record changes meanwhile. Store errors propagate. In each
         case, the remaining records are intact, and have their due entries.
+
+        ``permit`` is awaited before each step, so that the caller can pace the erasure.
         """
         # Any change to a record removes the partition from this set, which stops the erasure.
         self._replica.unchanged.add(partition)
@@ -95,6 +101,7 @@ class Eraser:
         ``stored_in`` is the store's partition for the records or the due entries of ``partition``.
         """
         assert partition in self._replica.unchanged, "an erasure stops if a record has changed"
+        # Before the first step, the store can still tell which keys with siblings belong here.
         if space is Space.RECORDS and not start:
             self._forget_conflicts(partition)
         commits = Commits()
@@ -116,6 +123,8 @@ class Eraser:
             self._trees.drop(partition)
         if partition in self._due.queues:
             self._due.reset(partition)
+        # Tell running tombstone collections that these keys have changed.
         self._inspections.note_partition(partition)
+        # This node forgets its own CRDT changes, so it must use a new actor for later ones.
         self._replica.records.record_loss(partition)
         self._replica.bucket_sizes.forget(partition)

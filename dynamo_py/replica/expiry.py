@@ -123,6 +123,7 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     if new.expiry_stamp.is_change:
         # A restored CRDT brings its stamp, and must win against the versions that it replaces.
         # Raising the stamp would make a later restore mistake it for a recent `expire`.
+        # So unless it is the latest anyway, it becomes *dormant*, which merges ignore.
         is_latest = all(NO_STAMP < each.expiry_stamp < new.expiry_stamp for each in held.siblings)
         return new if is_latest else with_dormant_stamp(new)
     if not (held.siblings or new.expires_ms):
@@ -138,6 +139,7 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
         stamps = [each for each in stamps if not each.is_change]
     if stamps:
         return with_expiry(new, new.expires_ms, max(stamps))
+    # The expiry time is new, so its stamp must be later than all stamps in the record.
     timestamp = later(new.timestamp, held.expiry_timestamp())
     return with_expiry(new, new.expires_ms, ExpiryStamp(timestamp, is_change=False))
 

@@ -64,6 +64,8 @@ class LeaseAges:
             is_renewal = claim and earlier.claim and claim.id == earlier.claim.id
             acquired_s = earlier.acquired_s if is_renewal else now_s
             self._timed[key] = _Timed(writes, now_s, claim, acquired_s)
+        # Evict the oldest entry. No lock outside the table has changed after it, so its time
+        # becomes the bound for all of them.
         if len(self._timed) > TIMED_LOCKS_MAX:
             _, evicted = self._timed.popitem(last=False)
             self._others_since_s = evicted.since_s

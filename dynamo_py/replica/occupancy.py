@@ -38,6 +38,7 @@ class Occupancy:
 
         The bitmap may be negative, which means that it includes all higher partitions.
         """
+        # A prefix with a separator lies within one bucket. Any other is the start of bucket names.
         name, is_one_bucket, _ = prefix.partition(SEPARATOR)
         if is_one_bucket:
             return self.seen.get(name, 0) | self._unknown.get(name, self.untracked)

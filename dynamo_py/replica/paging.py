@@ -87,6 +87,7 @@ def count_keys(
     """
     counts: dict[bytes, tuple[int, int]] = {}
     start: bytes | None = asked.start
+    # A list of names takes many short scans, each of which can skip a bucket. A count takes one.
     scans = SEEKS_MAX if asked.names_only else 1
     limit = ROWS_PER_SEEK if asked.names_only else COUNTED_ROWS
     for _ in range(scans):

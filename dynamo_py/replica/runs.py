@@ -119,7 +119,10 @@ def _are_plain(records: Sequence[bytes]) -> Iterable[bool]:
 
 
 def _as_collectable(encoded: bytes) -> Record | None:
-    """Decode a record from which only entries of the due index are derived, or return None."""
+    """Decode a record from which only entries of the due index are derived, or return None.
+
+    Such a record is small, has one sibling, and has no HTTP index header.
+    """
     if len(encoded) > PLAIN_BYTES_MAX or (has_fields(encoded) and _HEADER_INDEX in encoded):
         return None
     try:
@@ -137,6 +140,7 @@ def split_run(
         return None, rows
     keys = [key for key, _ in rows]
     records = [record for _, record in rows]
+    # Compare each key with the key before it.
     is_ascending = all(map(lt, [b"", *keys], keys))
     if not is_ascending:
         return None, rows
@@ -144,9 +148,11 @@ def split_run(
     chosen = [False] * len(rows)
     decoded: list[RecordChange] = []
     for bucket, part in buckets_in(keys):
+        # Paxos state and index entries must change in the same commit as their record.
         if bucket.startswith(STRONG_KEYS) or is_indexed(keys[part.start]):
             continue
-        # Buckets are mostly uniform, and a failing `is_plain` costs more than decoding.
+        # Buckets are mostly uniform, and a failing `is_plain` costs more than decoding. So if the
+        # first arriving record is not plain, go straight to decoding all of them below.
         if not is_arriving or is_plain(records[part.start]):
             chosen[part] = _are_plain(records[part])
         if is_arriving and not all(chosen[part]):
@@ -170,6 +176,7 @@ def rows_per_page(previous: Rows) -> int:
     stride = 1 + len(previous) // 16
     sample = [record for _, record in previous[::stride]]
     fitting = RUN_BYTES_MAX * len(sample) // (1 + sum(map(len, sample)))
+    # Records that are not plain have to be decoded, so a page of them must be smaller.
     plain_count = sum(map(is_plain, sample))
     if plain_count < len(sample) / 2:
         fitting = min(fitting, DECODED_ROWS_MAX)

@@ -63,6 +63,7 @@ class PartitionSnapshot:
 
     def free(self, keys: KeyRange) -> int:
         """Stop keeping before-images for ``keys``, and return the number of freed bytes."""
+        # With too many freed ranges, free nothing. A range that extends an earlier one adds none.
         if keys.low not in self._freed and len(self._freed) >= FREED_RANGES_MAX:
             return 0
         self._freed[keys.low] = max(keys.high, self._freed.get(keys.low, b""))
@@ -197,6 +198,7 @@ class Snapshots:
         snapshot = self.by_cut.get(cut_id)
         if not (snapshot and snapshot.is_confirmed and prefix.startswith(snapshot.prefixes)):
             return 0, 0
+        # As in `readable`, the number of primaries must not have fallen since the cut.
         does_count = snapshot.is_complete and snapshot.primaries_max <= primaries
         counting = snapshot.bitmap if does_count else 0
         return counting, snapshot.unsettled

@@ -116,6 +116,7 @@ class StoredCopies:
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
+        # After damage, rows may turn up without a write, so no partition counts as empty any more.
         self.on_damage.subscribe(lambda partition: self.replica.occupancy.forget())
         self.saved_trees = self._open_trees()
         self.change_log = self._open_change_log(clock)
@@ -138,6 +139,7 @@ class StoredCopies:
         """Return an object that deletes whole replicas."""
 
         def needs_records(key: bytes) -> bool:
+            # A snapshot keeps each deleted record, and an index needs it to find its entries.
             if self.snapshots.by_cut or self._is_indexed(key):
                 return True
             # Any record with named fields may have entries for HTTP index headers.
@@ -190,6 +192,7 @@ class StoredCopies:
         """Apply a new list of cluster members and new bucket properties."""
         self.index.buckets = buckets
         self._has_indexes = bool(buckets.indexed())
+        # Once this process has known another member, it never counts as alone again.
         self.replica.records.is_alone &= len(nodes) == 1
         self.inspections.keep(nodes)
 
@@ -211,6 +214,7 @@ class StoredCopies:
             self._updates.give_up()
             self.saved_trees.rebuild_doubtful(self._updates.partitions)
             if self._updates.partitions:
+                # They may now have a misplaced key of a sorted bucket, which nothing has noticed.
                 self.group_marker.clear()
             self._updates.partitions.clear()
         self.lease_ages.reset()
@@ -282,6 +286,7 @@ class StoredCopies:
         if change.value is None:
             return True
         if change.space is Space.META:
+            # New entries of the secondary index only take more space.
             if change.partition == ENTRIES:
                 return False
             if not change.key.startswith(PROPOSAL):  # A proposal holds a record, checked below.
@@ -290,6 +295,7 @@ class StoredCopies:
             return False
         record = decode_record(change.value)
         key = change.key.removeprefix(PROPOSAL) if change.space is Space.META else change.key
+        # A record without a live value is no delete if a transaction is about to give it one.
         pending = pending_write_in(record)
         has_pending_value = pending is not None and pending.value is not None
         if is_gone_at(record, self._wall_ms()) and not has_pending_value:

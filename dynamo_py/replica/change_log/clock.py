@@ -54,7 +54,8 @@ class LogClock:
     def skip_lost_promises(self, *, has_source: bool = True) -> None:
         """Advance the clock beyond any time that a lost data directory can have issued.
 
-        Without a source whose clock it could follow, it also allows for the other nodes' clocks.
+        ``has_source`` is False if this node has no other replica to copy from. The clock then also
+        advances by `TOLERATED_LEAD`, in case a node with a fast clock cannot be asked.
         """
         self.extend_promise()
         self.observe(self._promised)

@@ -110,6 +110,7 @@ class EntryStore:
         found = [(rows.decode_journal(value), key, value) for key, value in stored.items() if value]
         found.sort(key=lambda each: each[0].sequence)
         newest = found[-1][0] if found else JournalRow(0, 0, 0, 0, [])
+        # Resume the clock after every time that the previous process has issued or promised.
         self._clock.observe(newest.clock_floor)
         self._loaded_at = self._clock.floor
         self._added_at: dict[int, int] = {}
@@ -128,6 +129,7 @@ class EntryStore:
             if row.submissions:
                 self._count_journal_row(row, key, value)
                 self._reload(row.submissions)
+        # After a failed commit, memory may also have entries that no journal row has yet.
         self._reload(self._unjournaled)
         return True
 
@@ -182,7 +184,11 @@ class EntryStore:
         self._slot = (rows.number_in(key) + 1) % JOURNAL_SLOTS
 
     def _pack_oldest(self) -> None:
-        """Take one step towards deleting the oldest journal row."""
+        """Take one step towards deleting the oldest journal row.
+
+        A journal row is needed until all its entries are packed. So a step either packs the
+        partition with the oldest unpacked entry, or deletes the row.
+        """
         partition = next(iter(self._unpacked), None)
         if partition is not None:
             first_timestamp, _ = self._unpacked[partition][0]
@@ -205,6 +211,7 @@ class EntryStore:
             # `changed_since` must also cover entries that have not come through `add`.
             if last > self._added_at.get(partition, 0):
                 self._others_until = max(self._others_until, last)
+            # The row ages from its last entry, but from now if a fast clock has dated that entry.
             row = PackedRow(min(now_ms, milliseconds(last)), part)
             value = self._packer.pack(row)
             self._queued[rows.packed_key(partition, last)] = value
@@ -245,6 +252,7 @@ class EntryStore:
         within = rows.packed_range(partition).after(after)
         damaged_key = b""
         for key, value in rows.scan_rows(self._store, within, 1):
+            # Skip a row that the next commit changes, and a damaged key from outside the range.
             if key in self._queued or key not in within:
                 continue
             if value is None:
@@ -255,6 +263,7 @@ class EntryStore:
             size_bytes = 0 if damaged_key else len(value) + rows.ROW_OVERHEAD_BYTES
             stored_ms = self._packer.unpack(value).stored_ms
             return StoredRow(rows.last_in(key), damaged_key or key, size_bytes, stored_ms)
+        # No intact row follows, so a damaged row counts as being as new as any packed entry.
         if not damaged_key:
             return None
         last = self._last_packed(partition)

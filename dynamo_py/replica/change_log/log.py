@@ -77,8 +77,10 @@ class ChangeLog:
         """The time of the last restore, by prefix. Do not change it directly."""
         downtimes = dict(rows.scan_rows(store, with_prefix(DOWNTIMES), 1)).get(DOWNTIMES)
         self._downtimes = rows.decode_downtimes(downtimes) if downtimes else []
+        # If the journal is damaged or has missed a batch, no log is complete any more.
         if not self.entries.load(sequence=last_data_batch(store)):
             self.stop_all()
+        # The node's downtime runs from the stored floor to the clock's first timestamp.
         self.clock.stopped_at = self.clock.floor
 
     def reload(self) -> None:
@@ -138,6 +140,7 @@ class ChangeLog:
         """Call ``on_commit`` once no restart can produce an entry at or before ``until``."""
         self.may_have_readers = True
         self.clock.observe(until)
+        # A floor on disk reaches some seconds ahead, so most promises need no commit.
         if until <= self._stored_floor:
             on_commit(None)
         else:

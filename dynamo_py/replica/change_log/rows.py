@@ -147,6 +147,7 @@ def as_gaps(periods: Iterable[Period], after: int) -> tuple[Period, ...]:
     """Return at most `GAPS_MAX` ordered gaps that contain all of ``periods`` after a time."""
     gaps: list[Period] = []
     for start, end in overlaps(list(periods), [(after, OPEN)]):
+        # The periods are sorted, so one can only overlap the previous gap, which it then extends.
         if gaps and start < gaps[-1][1]:
             previous_start, previous_end = gaps[-1]
             gaps[-1] = previous_start, max(end, previous_end)

@@ -54,6 +54,7 @@ def shaped_heads(columns: Columns, *, is_json: bool) -> Iterator[tuple[str, byte
     There are no entries if the first field is missing.
     """
     first, *others = columns
+    # In an index of one field, a head is an entry with an empty key.
     if not others:
         for kind, term in _terms(first, is_json):
             yield kind, entry_of(term, b"")
@@ -72,6 +73,7 @@ def _terms(column: Collection[object], is_json: bool) -> Iterator[tuple[str, byt
             continue
         parsed = parse_text(value) if is_json and type(value) is str else None
         if parsed is None:
+            # A term starts with the letter of its kind.
             yield chr(term[0]), term
         else:
             # The literal term has the lower-case kind, and the parsed term the upper-case kind.

@@ -86,6 +86,8 @@ def _json_reader(names: Sequence[str]) -> Callable[[bytes], Document]:
     the same way as clients do.
     """
     read_all = partial(_as_object, json.loads)
+    # Build a struct with just these fields, so that msgspec skips all others. The names need not be
+    # identifiers, so the attributes are numbered.
     attributes = [f"field_{number}" for number in range(len(names))]
     try:
         kind = msgspec.defstruct(
@@ -126,6 +128,8 @@ def indexed_values(fields: IndexedFields, record: Record) -> Sequence[Sibling]:
     """
     siblings = record.siblings
     if (
+        # Merged values need several siblings, a compound index, and the times of the fields'
+        # changes, which only values that are merged by field have.
         len(siblings) < 2
         or "+" not in "".join(fields.names)
         or not any(map(valid_times_in, siblings))
@@ -146,6 +150,7 @@ def indexed_columns(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
     except _NOT_INDEXABLE:
         document = {}
     for name in fields.names:
+        # A top-level field with exactly this name wins over a path or a compound.
         if name in document:
             yield name, (elements_of(document[name]),)
         elif not is_top_level(name):
@@ -199,7 +204,10 @@ def _columns(start: object, paths: tuple[tuple[str, ...], ...]) -> Iterator[Colu
 
 @lru_cache(maxsize=1024)
 def _shared_prefix(paths: tuple[tuple[str, ...], ...]) -> tuple[str, ...]:
-    """Return the common prefix of the first paths that start with the same field, if any."""
+    """Return the common prefix of the first paths that start with the same field, if any.
+
+    For example, the paths ``name``, ``items.sku`` and ``items.count`` give ``items``.
+    """
     for path in filter(None, paths):
         alike = [other for other in paths if other[:1] == path[:1]]
         if len(alike) > 1:

@@ -34,6 +34,7 @@ class FilteredSearch(EntrySearch):
             own = IndexedFields(fields.codec, (name,), read)
             # A filter without conditions asks for values that lack the field.
             if conditions:
+                # The conditions replace the query's low and high bounds, which stay empty.
                 query = Find(asked.bucket, name, b"", b"", conditions=conditions)
                 self._required.append(EntrySearch(own, query))
             else:
@@ -52,6 +53,7 @@ class FilteredSearch(EntrySearch):
     def _passes(self, sibling: Sibling) -> Generator[tuple[()], None, bool]:
         """Return whether a sibling passes all filters, and yield between the steps."""
         for search in self._required:
+            # One matching entry is enough, and its key does not matter.
             steps = search.steps(b"", (sibling,), limit=1)
             found = next(steps)  # Only the last item is the result.
             for found in steps:  # noqa: B007

@@ -133,6 +133,7 @@ class Index:
         """
         properties = self.buckets.properties_of_key(key)
         if not (
+            # Only a record in an indexed bucket, or with an HTTP index header, has entries.
             (properties is not NO_PROPERTIES and properties.indexed)
             # This inlines `has_fields`, because every replica runs it for every put.
             or (before and before[:1] == WITH_FIELDS and _HEADER_INDEX in before)
@@ -163,6 +164,7 @@ class Index:
         # `stored_among` also reports recently deleted rows, so confirm each candidate.
         candidates = self._store.stored_among(Space.META, ENTRIES, list(wanted))
         missing = wanted - {entry for entry in candidates if self._is_stored(entry)}
+        # The record has just turned out to be oversized.
         if marker_of(key) in missing:
             _log_oversized(key)
             self.parts.mark_stale()  # It may have entries from when fewer fields were indexed.
@@ -238,6 +240,7 @@ class Index:
         for key, record in unindexed:
             # Search each sibling separately, because the merged record may keep any subset of them.
             for sibling in indexed_values(fields, decode_record(record)):
+                # One entry beyond the limit shows `_merged` that the page is not the last.
                 steps = search.steps(key[len(asked.bucket) :], (sibling,), limit=_limit(asked) + 1)
                 derived = next(steps)  # Only the last item is the result.
                 for derived in steps:  # noqa: B007
@@ -264,6 +267,7 @@ class Index:
     def _stored_shapes(self, asked: GetEntries) -> Iterator[str]:
         """Yield the shapes for which an index has rows of the second layout."""
         prefix = b"".join((asked.bucket, asked.field.encode(), b","))
+        # Each name is a shape together with the NUL that ends it.
         for name in self._distinct(prefix, lambda rest: b"".join(rest.partition(SEPARATOR)[:2])):
             shape = name[:-1].decode("latin-1")
             # The name of an HTTP header may have a comma too, so check that this is a shape.

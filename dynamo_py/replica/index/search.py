@@ -5,7 +5,8 @@ each result. A record may hold very long lists, so the search never computes all
 
 A *term* is a value encoded as sortable bytes, and a *head* is an entry's terms without its key. A
 *column* holds the elements of one field. A *kind* is a letter for the type of a term, and a *shape*
-has one kind per field. A query's *reading* says how it compares a field, such as by time.
+has one kind per field. A query's *reading* says how it compares a field, such as by time. The kinds
+"D" and "S" are JSON texts that are compared as the decimal number or the time that they hold.
 """
 
 from __future__ import annotations
@@ -89,12 +90,14 @@ class EntrySelection:
 
     def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
         """Raises `InvalidRequest` if a condition is malformed."""
+        # A request of release 0.3 has only two bounds, which apply to literal terms.
         self.conditions = asked.conditions or [Condition("literal", asked.low, asked.high)]
         self._names = fields_of(asked.field)
         if len(self.conditions) > len(self._names):
             raise InvalidRequest(f"find: {asked.field} has fewer fields than the query")
         if any(each.reading not in _KINDS for each in self.conditions):
             raise InvalidRequest(f"find: a reading must be one of {', '.join(_KINDS)}")
+        # Only texts in JSON values are also parsed, and not those in CBOR or in HTTP headers.
         self.is_json = fields.codec != "cbor" and asked.field in fields.names
         self.kinds = [_KINDS[each.reading] for each in self.conditions]
         # A field without a condition matches any value, but only once: by its parsed term.
@@ -130,6 +133,7 @@ class EntrySelection:
                 " fields with + and without spaces"
             )
         for at, condition in enumerate(self.conditions):
+            # The kinds of terms that the index has for this field.
             held = {shape[at] for shape in shapes if at < len(shape)}
             if held and held.isdisjoint(self.kinds[at]):
                 names = " and ".join(sorted({_KIND_NAMES.get(kind, "text") for kind in held}))
@@ -169,6 +173,7 @@ class EntrySearch:
         self._work = 0
         each_term = asked.each_term and len(fields_of(asked.field)) == 1
         count = limit if each_term else 1
+        # A cache for `_compound_heads`: by position, the last column and its candidate terms.
         known: dict[int, tuple[object, list[bytes]]] = {}
         # The key may be long and is the same in all entries, so it is appended last.
         heads: list[bytes] = []
@@ -197,6 +202,7 @@ class EntrySearch:
         """
         selection = self.selection
         kinds = selection.kinds[0]
+        # Parse a text if the query compares texts as decimal numbers ("D") or as times ("S").
         if type(value) is str and selection.is_json and ("D" in kinds or "S" in kinds):
             value = _parsed(value, kinds)
         term = term_of(value)
@@ -217,6 +223,7 @@ class EntrySearch:
             if values is None:
                 yield ()
                 continue
+            # The values are sorted, so those in the query's range form one slice.
             start = bisect_left(values, within.low, key=_exact_head)
             end = bisect_left(values, within.high, start, key=_exact_head)
             wanted = values[start:end]
@@ -239,6 +246,7 @@ class EntrySearch:
 
         ``known`` caches the candidates of each column, because most columns are repeated.
         """
+        # The candidate terms of each field. Each combination of them is a possible head.
         options = []
         for at, column in enumerate(columns):
             if at not in known or known[at][0] is not column:
@@ -272,7 +280,8 @@ class EntrySearch:
                     # This number differs for terms below, at, between and above the bounds.
                     group = bisect_left(bounds, term) + bisect_right(bounds, term)
                     best[group] = self._first((term, best.get(group, term)), 1)[0]
-        # Only the first field of a compound index must be present.
+        # Only the first field of a compound index must be present. A later field without any term
+        # gets the term `MISSING`, if the query selects its kind "0".
         is_missing = at > 0 and not best and not any(map(term_of, indexable(column)))
         return [MISSING] if is_missing and "0" in selection.kinds[at] else list(best.values())
 
@@ -283,6 +292,7 @@ class EntrySearch:
         """
         kinds = self.selection.kinds[at]
         elements = iter(column)
+        # Parse the texts if the query compares them as decimal numbers ("D") or as times ("S").
         is_parsing = self.selection.is_json and ("D" in kinds or "S" in kinds)
         while step := list(islice(elements, STEP_ELEMENTS)):
             if is_parsing:
@@ -306,6 +316,7 @@ def _parsed(text: str, kinds: str) -> object:
     parsed = parse_text(text)
     if parsed is None:
         return text
+    # "S" is the kind of a parsed time, and "D" is the kind of a parsed decimal number.
     kind = "S" if type(parsed) is TimeText else "D"
     return parsed if kind in kinds else text
 

@@ -85,9 +85,13 @@ class PartitionGate:
         )
 
     async def enter(self, partition: int) -> None:
-        """Wait for the admission, or raise `NodeUnavailable`. The caller must hold no ticket."""
+        """Wait up to `ENTER_S` for the admission to a partition, or raise `NodeUnavailable`.
+
+        Call this before registering the work as in flight, which purging has to wait for.
+        """
         if self.admits(partition):
             return
+        # This starts entering the partition. The error is needed only if that takes too long.
         error = self.refuse(1 << partition)
         with trio.move_on_after(ENTER_S):
             while not self.admits(partition):

@@ -46,6 +46,7 @@ def trimmed(record: Record) -> Record:
     if not is_trimmable(record):
         return record
     vector = record.vector
+    # Keep only the actors that have written a sibling. The `cloud` has a vector's dots above a gap.
     live = {sibling.dot.actor for sibling in record.siblings}
     entries = tuple(dot for dot in vector.entries if dot.actor in live)
     cloud = tuple(dot for dot in vector.cloud if dot.actor in live)
@@ -83,6 +84,7 @@ def is_overgrown(record: Record) -> bool:
     This is true if it has many version vector entries that no sibling needs, or many lanes of which
     some are old. Such a record is trimmed even if its key is never idle.
     """
+    # The retired ids are sorted by time, so the first with a lane is the oldest lane's last write.
     if len(record.retired) > FEW_LANES:
         oldest = next(filter(has_lane, record.retired), None)
         # Use twice the retention time, so that the next write does not trigger another trim.
@@ -97,6 +99,7 @@ def is_worth_trimming(record: Record) -> bool:
     Restored values wait for their next write, unless the record `is_overgrown`. A restore can
     replace every key of a cluster, and trimming them all would cost more than the restore itself.
     """
+    # Only the write id of a restored value has an original timestamp.
     is_restored = record.siblings and all(
         original_timestamp_of(sibling.write_id) for sibling in record.siblings
     )

@@ -58,6 +58,7 @@ def entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
     if len(siblings) == 1 and (only := siblings[0]).value is not None:
         ends_ms, actors = only.expires_ms, len(vector.entries)
         purged = (_expiring(ends_ms, only.timestamp) + key,) if ends_ms else ()
+        # With one writer and no retired write ids, there is nothing to trim.
         if actors == 1 and not (vector.cloud or retired):
             return purged
         # Several actors, or a lane among the retired ids, make the record trimmable. The other
@@ -87,6 +88,7 @@ def all_entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
         purged = (position(DELETED, written_ms(record)) + key,)
     if is_overgrown(record):
         return (*purged, OVERGROWN + key)
+    # A deleted record is purged as a whole, so trimming it would be wasted work.
     return (*purged, TRIMMABLE + key) if gone_ms != 0 and is_worth_trimming(record) else purged
 
 
@@ -99,6 +101,7 @@ def _expiring(expires_ms: int, timestamp: int) -> bytes:
     if lifetime_ms >= _LONG_LIFETIME_MS:
         expires_ms |= ROUNDING_MS_MAX
     elif lifetime_ms > 0:
+        # Set as many low bits as 1/64 of the lifetime has, which adds less than twice that amount.
         expires_ms |= (1 << (lifetime_ms >> 6).bit_length()) - 1
     return EXPIRING + expires_ms.to_bytes(_TIME_BYTES)
 

@@ -132,6 +132,7 @@ class Inspections:
                 # Everything applied so far is on disk, because the next batch has not started.
                 on_inspected([self._state(watch, *key, primary_of) for key in keys])
 
+        # An empty durable submission calls back once all earlier changes are synced to disk.
         self._store.submit((), on_commit, durable=True)
 
     def _state(
@@ -146,6 +147,7 @@ class Inspections:
             copy = self._read_committed(Space.RECORDS, partition, key)
             pending = self._store.get(Space.RECORDS, partition, key)
         except Damaged:
+            # Damage blocks the collection only on a primary, because no other record is repaired.
             return KeyState(0, True, DAMAGED if partition in primary_of else "")
         if self._has_hint(partition, key):
             return KeyState(0, False, HINTED)
@@ -153,6 +155,7 @@ class Inspections:
             return KeyState(0, False, UNDECIDED)
         if is_sorted(key) and self.is_regrouping:
             return KeyState(0, False, REGROUPING)
+        # The key has an uncommitted change, or was written after the inspection began.
         if pending != copy or (partition, key) in watch.changed:
             return KeyState(0, False, CHANGING)
         if copy is None:

@@ -64,6 +64,7 @@ class RangeDigests:
 
     def split(self, key: bytes) -> None:
         """Note a new boundary key, before its record is added."""
+        # No record follows such a key, so the range after it is empty and needs no reread.
         if key > self.greatest:
             self.ends.append(key)
             self.digests.append(0)
@@ -74,6 +75,7 @@ class RangeDigests:
         """Remove the boundary at ``key``."""
         if (at := _index(self.ends, key)) is not None:
             del self.ends[at]
+            # Merge the range that ended at the key into the following range.
             digest = self.digests.pop(at)
             self.digests[at] ^= digest
         elif (at := _index(self.uncut, key)) is not None:
@@ -98,6 +100,7 @@ class RangeDigests:
         self.digests[at] ^= digest
         self.digests.insert(at, digest)
         self.ends.insert(at, key)
+        # A start that is no real boundary only marked the progress of the previous cut.
         if start and not ends_range(start):
             self.join(start)
 
@@ -170,6 +173,7 @@ def differing_spans(
     """
     # The XOR of the two running digests changes across a part exactly if that part differs.
     xors = [None if a is None or b is None else a ^ b for a, b in zip(mine, theirs, strict=True)]
+    # Keep the bounds that both replicas have, and always the two ends of the span.
     kept = [at for at, each in enumerate(xors) if each is not None or at in (0, len(xors) - 1)]
     return [
         (bounds[first] or b"", bounds[last])

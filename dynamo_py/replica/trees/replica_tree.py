@@ -116,11 +116,13 @@ class ReplicaTree:
         if kind != REPLACED:
             self.keys += kind
             if hashes.is_sparse and len(hashes.leaves) > SPARSE_LEAVES_MAX:
+                # Many leaves are in use, so an array is now smaller than the dictionary.
                 hashes.expand()
             if leaf % RANGE_KEYS == 0:
                 self._change_boundary(kind, key)
             if key > ranges.greatest:
                 ranges.greatest = key
+        # Update the digest of the range that contains the key.
         ranges.digests[bisect_left(ranges.ends, key)] ^= digest
 
     def _change_boundary(self, kind: int, key: bytes) -> None:

@@ -114,6 +114,7 @@ class TreeJournal:
         head, unwritten = self._head, self._unwritten
         rows = []
         position = self._batches.dropped + 1  # The position of the oldest pending batch.
+        # Take the edits of this batch. Those of later batches must wait for their records.
         while unwritten and unwritten[0][0] <= position:
             head.edits += unwritten.popleft()[1]
         self._last_written = head.edits

@@ -115,6 +115,7 @@ class Trees:
                 kind, grown_bytes = REMOVED, -len(key) - len(old)
             else:
                 continue  # A damaged record was removed, which the tree does not include.
+            # A large record is hashed later, in steps, and so is left out of this digest.
             if unhashed or (new is not None and len(new) >= LARGE_VALUE_BYTES):
                 old, new = self._defer_large(partition, key, old, new)
             # One XOR removes the old record's digest from the tree, and adds the new one.
@@ -372,6 +373,7 @@ class Trees:
         asked = set(partitions)
         for partition in sorted(asked.difference(trees)):
             self.want(partition)
+        # A tree is incomplete while it is being scanned, or has a large record left to hash.
         if asked & self._scanning or any(each in asked for each, _ in self._unhashed):
             return None
         return digest_of(b"", packed([trees[each].total for each in partitions]))
