@@ -193,6 +193,7 @@ class Batch:
         for call in local_work:
             call()
         if self.open:
+            # No step is later than the timeout, and the last call answers what is left.
             calls = [
                 (min(at_s, self.wait_s), partial(self._with_each, step)) for at_s, step in steps
             ]

@@ -45,7 +45,8 @@ def check_put(put: Put, view: ClusterView) -> None:
 
 def check_strong(message: Get | Put, view: ClusterView) -> None:
     """Raise an error if ``message`` is not a valid request for a strong bucket."""
-    # The only quorum that a strong request may name is w="everywhere".
+    # A quorum option that is not set is 0. The only one that a strong request may set is
+    # w="everywhere".
     if any(message.quorum) and not (isinstance(message, Put) and message.quorum == _EVERYWHERE):
         raise InvalidRequest(
             "a majority decides in a strong bucket: leave the quorum out, or read one copy with r=1"
@@ -59,7 +60,8 @@ def check_strong(message: Get | Put, view: ClusterView) -> None:
 
 
 def _is_too_large(put: Put) -> bool:
-    # A restore puts a whole set or map, which may have grown beyond the limit for plain values.
+    # `TYPE_FIELD` marks the whole state of a counter, set or map, as a restore writes it. Such a
+    # state may have grown beyond the limit for plain values.
     is_state = TYPE_FIELD in put.fields
     return len(put.value or b"") > (STATE_BYTES_MAX if is_state else STRONG_VALUE_BYTES_MAX)
 
@@ -90,6 +92,7 @@ def check_scan(scan: Scan, view: ClusterView) -> None:
 
 def check_bounds(put: Put, view: ClusterView) -> None:
     """Raise an error unless the nodes can enforce the bounds of ``put``."""
+    # `is_decided` means that the key is in a strong bucket.
     if not put.is_decided or put.data_type != COUNTER:
         raise InvalidRequest(
             "only a counter in a strong bucket can have a minimum or a maximum, because other"

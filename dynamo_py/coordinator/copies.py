@@ -40,6 +40,7 @@ def own_copy(
     route, name = view.route(partition), view.name_of(view.me)
     # A release without sorted buckets would place a sorted key in another partition.
     may_be_misplaced = is_sorted(asked.key) and view.members_known_to_lack(LEVEL_WITH_SORTED)
+    # A strong key needs consensus. A placement digest of 0 sends the client to a coordinator.
     if is_strong(asked.key) or may_be_misplaced:
         return Copy(None, 0, now_ms, name, 0, is_busy)
     found = own_copies([ReplicaGet(partition, asked.key, 0)]).records[0]
@@ -49,6 +50,7 @@ def own_copy(
         found is None
         or not found.complete
         or view.me not in route.primaries
+        # The client compares exactly `COPIES` replicas, which has to be the bucket's read quorum.
         or max(needs_of_get(quorum, len(route.primaries))) != COPIES
         # A primary for which other nodes hold hints is missing those writes. A primary that is down
         # does not matter, because it is not asked.
@@ -57,6 +59,7 @@ def own_copy(
         return Copy(None, 0, now_ms, name, 0, is_busy)
     record = found.record
     digest = 0 if record is None else digest_of(asked.key, record)
+    # The client compares by digest, so it does not need the record from both replicas.
     if not asked.with_record:
         record = None
     return Copy(record, digest, now_ms, name, route.placement_digest, is_busy)

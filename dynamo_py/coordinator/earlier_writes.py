@@ -44,6 +44,7 @@ class EarlierWrites:
         quorum = retry_read_quorum(put.quorum, len(view.route(partition).primaries))
         wait_s = max(0.0, deadline - self._clock.monotonic()) * READ_SHARE
         reply = AwaitedReply()
+        # The get is a batch of one, so it has the number 0.
         get = GetRequest(0, partition, put.key, quorum)
         self._gets.begin(view, [get], only_outcome(reply), wait_s=wait_s)
         fetched = await reply.wait()

@@ -108,6 +108,7 @@ class Forwarding:
         self._slow_s.setdefault(node, FORWARD_S)
 
     def _measure(self, node: bytes, began_s: float) -> None:
+        """Remember the node's latency if it is too high for the usual timeout, `FORWARD_S`."""
         took_s = self._monotonic() - began_s
         if took_s * SLOW_FACTOR > FORWARD_S:
             self._slow_s[node] = took_s
@@ -117,8 +118,11 @@ class Forwarding:
     async def _ask_primary(
         self, view: ClusterView, node: bytes, message: Get | Put, left_s: float
     ) -> Message:
-        """Forward ``message`` to one primary, with a timeout that depends on the kind of
-        request."""
+        """Forward ``message`` to one primary, with a timeout that depends on the request.
+
+        A step of a transaction gets `STEP_S`. A strong request (``is_decided``) gets extra time if
+        the node is known to be slow. Any other request leaves half of its time for the next node.
+        """
         if type(message) is CommitStep:
             return await self._ask_while_up(node, message, min(STEP_S, left_s))
         if message.is_decided and node in self._slow_s:
@@ -195,6 +199,7 @@ class Forwarding:
                     unreached.append(node)
                 continue
             except DynamoError as error:
+                # Any other error is the node's answer, so the next node is not asked.
                 raise with_final_outcome(
                     error, is_write=isinstance(first, Put), has_earlier_attempt=bool(silent)
                 ) from None

@@ -139,6 +139,7 @@ class PutCoordinator:
             group = filling.get(group_key)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
                 timeline = Timeline("put", self._dependencies.clock.monotonic, began_s)
+                # This node stores the record for itself, or for the primary that it stands in for.
                 own_slot = route.replicas.index(stands_in_for or view.me)
                 group = PutGroup(batch, timeline, route, needs, own_slot, self._is_voting, answer)
                 filling[group_key] = group
@@ -147,6 +148,7 @@ class PutCoordinator:
         for group in groups:
             group.send(self._dependencies.regions)
         size_bytes = max((group.size_bytes for group in groups), default=0)
+        # A primary that is silent for this long is replaced by a fallback.
         budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
         batch.send((budget_s, PutGroup.replace_silent))
 
@@ -235,6 +237,7 @@ class PutGroup(Group):
     def send(self, regions: OtherRegions) -> None:
         """Send the records to the other replicas."""
         self._tally.asked(self._own_slot, self._view.me)
+        # "Minted" means that this node has issued the dots of the writes.
         self.timeline.mark("minted", self._view.me)
         for slot, primary in enumerate(self._primaries):
             if slot == self._own_slot:
@@ -269,6 +272,7 @@ class PutGroup(Group):
         self._is_committing, self._commit_error = False, error
         is_voting = self._is_voting
         non_voting = [at for at, put in enumerate(self._puts) if not is_voting(put.partition)]
+        # Treat the commit like another replica's reply, which lists the puts that are not in sync.
         self._on_reply(self._own_slot, self._view.me, error or ReplicaAcks(True, non_voting))
 
     def _on_reply(self, slot: int, node: bytes, reply: Message | DynamoError) -> None:
@@ -287,6 +291,7 @@ class PutGroup(Group):
             elif not self.is_decided:
                 if slot in self._tally.unfilled_slots():
                     self._ask_fallback(slot)
+                # While `send` is still running, leave this to its own call.
                 if self._is_sent:
                     self._ask_primaries_for_pw()
         self._decide_if_settled()
@@ -325,6 +330,8 @@ class PutGroup(Group):
             return [self._regions_missing(acked) for _ in self._puts]
         if tally.is_met:
             hinted = [Hinted(name_of(holder), name_of(target)) for holder, target in tally.hinted()]
+            # A put is degraded if fewer than W primaries that are in sync have stored it.
+            # `non_voting` lists a put once for each primary that has stored it while out of sync.
             non_voting, is_degraded = self._non_voting, tally.is_degraded()
             return [
                 Stored(

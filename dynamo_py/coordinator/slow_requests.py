@@ -74,6 +74,7 @@ class SlowRequests:
             return
         self._recent.append((keys, timeline))
         self._keys_count += len(keys)
+        # Drop the oldest timelines, but keep the newest even if it alone has too many keys.
         while self._keys_count > KEYS_MAX and len(self._recent) > 1:
             dropped, _ = self._recent.popleft()
             self._keys_count -= len(dropped)

@@ -93,6 +93,7 @@ async def decide_expiries(
         if done and monotonic() - began_s >= (halfway_s - began_s) / 4:
             return expiries._replace(end=keys[done - 1])
         stop = 2 * done if done else FIRST_GETS
+        # A strong get names no quorum, and the 0 says that no client's ring was used.
         gets = [Get(key, Quorum(), 0) for key in keys[done:stop]]
         done += len(gets)
         outcomes = await get_all(gets, deadline=halfway_s)
@@ -110,6 +111,8 @@ async def decide_expiries(
             values = decode_outline(found.record).values(found.now_ms)
             if not values:
                 continue
+            # The key has a value after all. Only a current page in the home region may show a newer
+            # value than its own.
             if is_home and not is_cut:
                 expiries.alive[key] = found.record
             elif values[0].dot in (each.dot for each in decode_outline(newest[key]).siblings):

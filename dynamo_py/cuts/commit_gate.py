@@ -59,6 +59,7 @@ class CommitGate:
 
     def close(self, on_drained: Callable[[], None]) -> None:
         """Delay new commits, and call ``on_drained`` when the others have ended or are too slow."""
+        # Close an open gate, unless earlier cuts have used up the allowed share of delays.
         if self._opened is None and self._repaid_s < self._monotonic() + ADVANCE_S:
             self._opened = trio.Event()
             self._open_timer = self._timers.set(CLOSED_S_MAX, self.open)

@@ -80,10 +80,14 @@ class CutCoordinator:
         is_outside_home = has_strong_keys and not is_guarded
         ready = await self._ask(view, view.local_nodes, ProbeSnapshot(user, is_guarded))
         _check_majorities(view, ready)
+        # The latest time in any node's change log. Each node promises to log later changes after
+        # it.
         log_time = max(status.log_time for status in ready.values())
         time_ms = self._wall_ms()
+        # The prefix tells the cut's readers that it is guarded.
         nonce = (GUARDED if is_guarded else b"") + self._random.randbytes(NONCE_BYTES)
         cut = CutId(nonce[:NONCE_BYTES], time_ms, log_time).encoded()
+        # The nodes that have to discard their snapshots: all of them, unless the cut succeeds.
         unused = set(ready)
         try:
             taken = await self._ask(view, ready, TakeSnapshot(cut, user, asked.prefixes))
@@ -119,6 +123,7 @@ class CutCoordinator:
         # A round takes `ROUND_SHARE` of the remaining time, so this makes its timeout `ROUND_S`.
         rounds = Rounds(self._peers, view, lambda: ROUND_S / ROUND_SHARE)
         requests = dict.fromkeys(nodes, message)
+        # The nodes that are not asked, such as those that missed an earlier round, count as silent.
         rounds.silent |= view.local_nodes.keys() - requests.keys()
         return await rounds.ask(requests, SnapshotStatus)
 
@@ -126,7 +131,10 @@ class CutCoordinator:
 def _check_majorities(
     view: ClusterView, replies: Mapping[bytes, SnapshotStatus], *, may_be_held: bool = False
 ) -> None:
-    """Raise an error if a node has reached a limit, or if a partition has too few snapshots."""
+    """Raise an error if a node has reached a limit, or if a partition has too few snapshots.
+
+    ``may_be_held`` adds a transaction to the possible causes that the error lists.
+    """
     for reply in replies.values():
         if reply.refusal:
             raise Overloaded(f"{reply.refusal}; try again later", outcome="not_applied")
@@ -138,6 +146,7 @@ def _check_majorities(
         counted[node] = reported & view.placement.bitmaps.get(node, 0)
     enough = in_at_least(majority(view.ring.replicas_in_force), counted.values())
     if lacking := bitmap_of(range(view.ring.partitions)) & ~enough:
+        # The error describes only the first partition that lacks a majority.
         partition = lowest_of(lacking, 0)
         primaries = view.route(partition).primaries
         missing = [node for node in primaries if not counted.get(node, 0) >> partition & 1]

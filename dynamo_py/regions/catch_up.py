@@ -156,6 +156,7 @@ class CatchUp:
         current = self._view().remote.get(self._region, placement)
         for partition, nodes in holders.items():
             is_held = len(roll_call.holders(nodes, partition)) >= required
+            # The majority counts only if the partition's primaries have not changed meanwhile.
             if is_held and current.digest(partition) == placement.digest(partition):
                 self._backlog.confirm(partition, started_s)
         return bool(holders)
@@ -236,6 +237,7 @@ class CatchUp:
 
         async def pull(partition: int) -> None:
             """Have the partition's node fetch the differences, and record the result."""
+            # Another primary has come up, so leave the partition to the next round.
             if self._is_outdated(view, partition):
                 busy.append(partition)
                 return

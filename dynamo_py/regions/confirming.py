@@ -62,6 +62,8 @@ class Confirmations:
     ) -> None:
         """Confirm the keys that a restore or an import has found to be stored already."""
         if self._coordinator.view.remote and not asked.is_trial:
+            # `SAME` is the outcome of a key that already had the saved value, and so was not
+            # written.
             pairs = zip(asked.saved, reply.outcomes, strict=True)
             skipped = [ConfirmEverywhere(each.key, True) for each, code in pairs if code == SAME]
 
@@ -75,6 +77,7 @@ class Confirmations:
     ) -> None:
         """Leave the key to a primary, because this node may not send its record."""
         primaries = view.route(partition).primaries
+        # A primary does not forward the request, so that it cannot go round in a circle.
         if view.me in primaries:
             raise _unconfirmed(view, view.region)
         asked = ConfirmEverywhere(key, True, EVERYWHERE)
@@ -92,6 +95,7 @@ class Confirmations:
         fetched = await coordinator.carry_out(get, deadline=deadline)
         assert isinstance(fetched, Fetched)
         view, wait_s = coordinator.view, REGIONS_SHARE * coordinator.left_s(deadline)
+        # The placement digest is 0, because each region has its own ring.
         puts = [ReplicaPut(view.partition_of(key), key, 0, fetched.record or NO_RECORD)]
         sender, replies = trio.open_memory_channel[tuple[str, bool]](len(view.remote) + 1)
         self._regions.send_and_confirm(
@@ -128,6 +132,7 @@ def _is_everywhere(view: ClusterView, asked: ConfirmEverywhere) -> bool:
     """Return whether the request has ``w="everywhere"``, or any of its buckets may by default."""
     if asked.w:
         return asked.w == EVERYWHERE
+    # With the separator, the prefix lies in one bucket. Otherwise it is the start of bucket names.
     if SEPARATOR in asked.prefix:
         return view.buckets.properties_of_key(asked.prefix).w == EVERYWHERE
     return any(

@@ -47,6 +47,7 @@ async def why_undelivered(
             if isinstance(error, Damaged):
                 damaged.append(f"{view.name_of(node)}: {error.message}")
         else:
+            # A reply counts only if the node has the same placement as this node.
             is_current = reply.placement == placement.whole_digest
             delivered[node] = set(reply.partitions) if is_current else ()
 
@@ -61,6 +62,7 @@ async def why_undelivered(
     on_left(undelivered)
     if not undelivered:
         return ""
+    # Damage explains the most. `min` picks the same node regardless of the order of the replies.
     if damaged:
         return min(damaged)
     silent = ", ".join(sorted(seen.name for node, seen in nodes.items() if node not in delivered))

@@ -57,6 +57,7 @@ class MajorityWrite:
         """Return whether the region has confirmed all records within ``wait_s`` seconds."""
         hedge_s = HEDGE_S + sum(len(put.record) for put in self._left) / HEDGE_BYTES_PER_S
         with trio.move_on_after(wait_s):
+            # Each attempt asks the next gateway of every record that is not confirmed yet.
             for attempt in count():
                 if not self._view().regions.is_present(self._region):
                     return True  # The region has been removed.
@@ -81,6 +82,7 @@ class MajorityWrite:
                 # The nodes of a region that has just been added are about to come up.
                 return view.regions[self._region].state == FILLING
             puts[gateways[attempt % len(gateways)]].append(put)
+        # A gateway that still owes a reply is not asked again. `NO_RECORD` adds no row.
         for gateway in sorted(puts.keys() - self._asked):
             self._asked.add(gateway)
             rows = [(put.partition, put.key, put.record) for put in puts[gateway] if put.record]

@@ -95,6 +95,7 @@ class RegionLifecycle:
         is_filling = entry.state == FILLING
         state = self._membership.state
         if entry not in self._ready_s:
+            # The steps start from the beginning, so watch for restarts from now on.
             self._roll_calls[entry] = RollCall(self._peers, lambda: self._membership.view)
             await self._roll_calls[entry].open_links()
         if is_filling:
@@ -121,6 +122,7 @@ class RegionLifecycle:
         restarted = await self._roll_calls[entry].restarted()
         if not restarted or _are_spare(view, restarted):
             return ""
+        # Without this time, `_advance` repeats all steps.
         del self._ready_s[entry]
         names = ", ".join(sorted(map(view.name_of, restarted)))
         return f"the partitions are compared again, because {names} may have restarted"
@@ -138,6 +140,7 @@ class RegionLifecycle:
         if entry not in self._ready_s:
             if why := await _first_reason(view, sorted(view.up), self._why_uninformed):
                 return why
+            # All live nodes now send their new writes, so only older records have to be delivered.
             self._ready_s[entry] = trio.current_time()
         until_s = self._ready_s[entry]
         undelivered: list[int] = []  # The number of partitions that each source has yet to deliver.
@@ -195,11 +198,13 @@ def _are_spare(view: ClusterView, nodes: Collection[bytes]) -> bool:
     bootstrap from the rest. Without this exception, one node with a flaky link or in a crash loop
     would block the change for ever. A leaving region can spare no node, because all have to reply.
     """
+    # An older release does not check that its majority had the records at the same time.
     if view.members_known_to_lack(LEVEL_WITH_ROLL_CALLS):
         return False
     if not all(node in view.nodes for node in nodes):
         return False
     for region, count in Counter(view.nodes[node].region for node in nodes).items():
+        # All partitions have the same number of primaries, so partition 0 stands for any.
         replicas = len(view.placement_in(region).preference_list(0).primaries)
         is_staying = view.regions.is_open(region) or view.regions[region].state == FILLING
         if not is_staying or replicas - count < majority(replicas):
@@ -226,4 +231,5 @@ async def _first_reason(
             reasons.append(f"{view.name_of(node)} {reason}")
 
     await for_each(nodes, check, at_once=len(nodes))
+    # `min` picks the same node regardless of the order of the replies.
     return min(reasons, default="")

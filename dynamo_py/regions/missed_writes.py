@@ -65,6 +65,7 @@ class MissedWrites:
         # that this node has just copied from the other region. If that region has changed them
         # since, it would fetch them back only to discard them.
         written_after = since
+        # Skip the part of the log that an earlier call has listed.
         since = max(since, self._listed_until.get(partition, 0))
         entries_left = self._trees.size(partition)[0]
         while since < until and entries_left > 0:
@@ -94,6 +95,7 @@ async def read_digests(
     step_keys = step_bytes = 0
     addresses = [(partition, key) for key in keys]
     for at, (_, key) in enumerate(addresses):
+        # Load the next records into memory together, so that reading them does not block.
         if at % STEP_KEYS_MAX == 0:
             await context.replica.prefetch.records(addresses[at : at + STEP_KEYS_MAX])
         if step_keys >= STEP_KEYS_MAX or step_bytes >= STEP_BYTES_MAX:

@@ -115,6 +115,7 @@ class Pulls:
         keys = [key for key, digest in asked.only if (key, digest) not in own]
         if not keys:
             return ExchangeOutcome()
+        # While this count is positive, this node's own repairs wait (`listed_at_s`).
         self._listed_count += 1
         try:
             return await anti_entropy.pull_keys(partition, asked.source, self, keys)
@@ -132,10 +133,11 @@ class Pulls:
         self.rows_max = max(ROWS_MIN, min(rows, ROWS_MAX))
 
     def store(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> None:
-        """Report this node's commit once all live primaries have replied, so they set the pace.
+        """Store fetched records on this node, and pass them on to the other primaries.
 
-        Otherwise records would queue in front of the gossip to the slowest primary. It would then
-        appear to be down, miss the records, and fetch them over the long link again.
+        ``on_commit`` is called only once all live primaries have replied, so they set the pace of
+        the pull. Otherwise records would queue in front of the gossip to the slowest primary. It
+        would then appear to be down, miss the records, and fetch them over the long link again.
         """
         results: list[StorageError | None] = []
         started_s = trio.current_time()
@@ -149,6 +151,7 @@ class Pulls:
         self._relay.store(puts, on_result, lambda missed: on_result(None), waits_for_all=True)
 
     def _on_stored(self, started_s: float) -> None:
+        """Request fewer records at a time if storing a batch was slow, down to `BUSY_ROWS`."""
         if trio.current_time() - started_s > SLOW_STORE_S:
             self.rows_max = min(self.rows_max, max(BUSY_ROWS, self.rows_max // 2))
 

@@ -159,12 +159,18 @@ class RegionService:
             remote.backlog.reset(partition, trio.current_time())
 
     async def _run(self) -> None:
+        """Start the shared tasks, once this node has checked that its disk was not rolled back."""
         await self._confirmed.wait()
         self._nursery.start_soon(self._supervise, "pulls from other regions", self._pulls.run)
         self._nursery.start_soon(self._supervise, "region lifecycle", self._lifecycle.run)
         await self._remote_check.run()  # Its error stops the node.
 
     async def _run_remote(self, remote: _Remote) -> None:
+        """Send records to one region, until that region is removed.
+
+        A node whose disk was rolled back could bring deleted values back. So sending starts only
+        after that was ruled out, first by this region and then by another region.
+        """
         with remote.scope:
             await self._confirmed.wait()
             await self._remote_check.passed.wait()
@@ -202,6 +208,7 @@ class RegionService:
             on_done(region, is_stored)
 
         for region, remote in self._remotes.items():
+            # The ticket makes tombstone collection wait until these records have been sent.
             self._nursery.start_soon(write, region, remote.backlog, in_flight.register(None))
 
     # --- reports ----------------------------------------------------------------------------------
@@ -212,15 +219,19 @@ class RegionService:
         Records count as older if they were stored at least ``asked.age_ms`` ago. Every other
         in-sync partition is scheduled for a comparison, so a later request can find it delivered.
         """
+        # Until another region has checked this node, its disk may have been rolled back.
         if self._remote_check.may_be_old:
             raise WrongState("has just started, and has not heard from another region yet")
         view, in_sync = self._view(), sorted(self._in_sync_replicas.voting())
+        # A region has its own records already.
         if asked.region == view.region:
             reply(Delivered(view.placement.whole_digest, in_sync))
             return
         remote = self._remotes.get(asked.region)
         if remote is None:
             raise NodeUnavailable("this node does not know that region")
+        # Raise `Damaged` if this node has lost records, because delivering the rest would hide
+        # that.
         self._check_may_move()
         until_s = trio.current_time() - asked.age_ms / 1000
         is_delivered = partial(remote.backlog.require, until_s=until_s)

@@ -84,6 +84,7 @@ class RegionStream:
     def add(self, puts: Iterable[ReplicaPut]) -> None:
         """Send the records of these keys soon, or leave them to the next comparison."""
         waiting, now_s = self._waiting, trio.current_time()
+        # Only the first key has to wake `run`, which then continues while any key waits.
         if not waiting:
             self._work.set()
         for put in puts:
@@ -105,6 +106,7 @@ class RegionStream:
             while self._waiting and self._window.free_bytes > 0:
                 for gateway, batch in self._take_batches().items():
                     self._send(gateway, batch)
+                # If more keys wait, only yield. Otherwise pause, so that new writes form a batch.
                 await trio.sleep(0 if self._waiting else LINGER_S)
             await self._work.wait()
 
@@ -119,6 +121,7 @@ class RegionStream:
             gateways = view.gateways(self._region, partition)
             record = self._read(partition, key) if gateways else None
             if record is None:
+                # No gateway is up, or the record cannot be read, so leave it to `catch_up`.
                 self._backlog.miss(partition, since_s, trio.current_time())
                 continue
             batch = batches[gateways[0]]

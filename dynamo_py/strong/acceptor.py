@@ -71,6 +71,7 @@ class Acceptor:
             newest = accepted[key].number if key in accepted else self.newest_number(key)
             if proposal.number < newest:
                 return None
+            # An equal number means that the acceptor has this record already.
             if proposal.number > newest:
                 accepted[key] = proposal
         return AcceptorUpdate(None, accepted)

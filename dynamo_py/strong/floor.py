@@ -43,6 +43,7 @@ class RetryFloor:
         if floor <= self._stored:
             on_commit(None)
             return
+        # The higher floor takes effect immediately, but counts as stored only after the commit.
         value = self.value = max(self.value, floor)
 
         def on_stored(error: StorageError | None) -> None:

@@ -39,6 +39,7 @@ class LockEmbargo:
     def observe(self, loss: HomeLoss) -> None:
         """Apply the current cluster state."""
         since_s = self._monotonic() - loss.age_s
+        # The age is only a lower bound, so keep the earliest estimate for the same takeover.
         self._since_s = min(self._since_s, since_s) if loss.term == self._term else since_s
         self._term = loss.term
 

@@ -60,6 +60,7 @@ class WriteReceipt(NamedTuple):
 
     def encoded(self) -> bytes:
         """Return the receipt as an entry of ``Record.retired``."""
+        # The amount follows the fixed fields, with room for its sign bit. 0 takes no bytes.
         size_bytes = self.amount.bit_length() // 8 + 1 if self.amount else 0
         amount = self.amount.to_bytes(size_bytes, "big", signed=True)
         return _FIXED.pack(self.write_id, self.timestamp, self.number) + amount
@@ -113,6 +114,7 @@ class Receipts:
         if len(self._by_lane) <= FEW_RECEIPTS:
             return
         by_age = sorted((_ticks_of(entry), lane) for lane, entry in self._by_lane.items())
+        # Go from the oldest receipt on, and always keep the `FEW_RECEIPTS` newest.
         for ticks, lane in by_age[:-FEW_RECEIPTS]:
             if len(self._by_lane) <= RECEIPTS_MAX and ticks > now_ticks - KEPT_TICKS:
                 break

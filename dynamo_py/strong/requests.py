@@ -69,10 +69,12 @@ class AcceptorRequests:
         was_voting = self._is_voting(partition)
         # Only a survey, which asks with ballot 0, needs the digest of the members and the roster.
         digest = 0 if asked.ballot else self._holders_digest()
+        # A node outside the home region (`is_fenced`) reports whether it has dropped all proposals.
         is_cleared = proposals.is_fenced and not proposals.undecided()
 
         def answer(error: StorageError | None) -> None:
             ballot = proposals.promised(partition).ballot
+            # The reply counts only if the replica was in sync both before and after the commit.
             is_voting = was_voting and self._is_voting(partition)
             floor, home = proposals.floor.value, proposals.home
             reply(error or Promised(ballot, is_voting, *page, floor, home, digest, is_cleared))
@@ -114,6 +116,7 @@ class AcceptorRequests:
                 unpromised.remove(partition)
 
         for partition in sorted(unpromised):
+            # A node promises nothing outside the home region, or while it hands its replica over.
             if not (proposals.is_fenced or proposals.is_given_away(partition)):
                 on_stored = partial(on_commit, partition)
                 if not proposals.promise(partition, promise, on_stored, is_established=True):
@@ -160,6 +163,7 @@ class AcceptorRequests:
 
     def refusal_of(self, requests: Sequence[ReplicaGet | ReplicaPut]) -> OtherBallot | None:
         """Return a rejection unless all reads and proposals use the promised ballot."""
+        # A request's `ballot` also identifies its coordinator, so note that this node is active.
         self._heard_s[tag_in(requests[0].ballot)] = self._monotonic()
         for each in requests:
             if each.ballot and not self.proposals.accepts(each.partition, each.ballot):

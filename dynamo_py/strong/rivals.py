@@ -89,12 +89,14 @@ class Rivals:
         probes = {node: self._probe(view, node) for node in others}
         while True:
             answered = [node for node, probe in probes.items() if probe.is_answered]
+            # `ended_s` is infinite while a probe is running.
             awaited = [node for node, probe in probes.items() if probe.ended_s == math.inf]
             for node in earlier:
                 if node in answered:
                     raise OtherCoordinator(node, view.name_of(node))
             has_majority = len(answered) + 1 >= needed  # This node counts too.
             may_take = not has_holder or has_majority
+            # Take over only after the probes of all earlier coordinators have ended unanswered.
             if may_take and set(earlier).isdisjoint(awaited):
                 return
             if not awaited:

@@ -132,9 +132,11 @@ class VotingRound(Group):
             return PlacementChanged(outcome=outcome)
         if self._is_refused:
             return BallotNeeded(outcome=outcome)
+        # One key may have cost the round its votes, so retry each key alone.
         if self._has_unusable_key and len(self.keys) > 1:
             return RetryAlone(outcome=outcome)
         needed = self.votes.needed
+        # All partitions of a round have the same replicas, so any of them will do.
         down = missing_nodes(self._view, next(iter(self._proposers)), Needs(needed, needed))
         advice = "try again once a majority is up"
         if outcome == "unknown":

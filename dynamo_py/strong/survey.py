@@ -55,6 +55,7 @@ def _should_bound(view: ClusterView, holders: frozenset[bytes]) -> bool:
     """
     local = view.local_nodes.keys()
     home = view.regions.home_state
+    # If every member is a holder, asking only the holders saves nothing.
     if len(holders) == len(view.nodes):
         return False
     # Either there is no other region, or the other regions may still have proposals from an earlier
@@ -98,6 +99,7 @@ class Survey:
         ``failed_before`` is the result of the previous survey under this ballot.
         """
         others = self._nodes - self._primaries
+        # A node that is down cannot report its proposals, so the survey fails immediately.
         self.failed.update(others - self._view.up)
         if self.failed:
             self._end()
@@ -144,8 +146,10 @@ class Survey:
 
     def _passes(self, node: bytes, reply: Promised) -> bool:
         """Return whether a node's reply shows no proposal that the coordinator lacks."""
+        # With another list of members or another roster, the node may know of further holders.
         if self.is_bounded and reply.holders_digest != holders_digest(self._view):
             return False
+        # A node in another region passes only if it has no proposals at all.
         if node not in self._view.local_nodes:
             return not reply.proposals
         newest = partial(self._proposals.newest, self._partition)

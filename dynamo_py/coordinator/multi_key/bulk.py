@@ -111,6 +111,7 @@ class BulkWriter:
         ]
         if len(stored) == len(values):
             return StoredMany(stored, [])
+        # The request can be rejected as a whole only if every value has been tried.
         if len(outcomes) == len(values):
             raise_if_refused(outcomes.values())
         # Write the remaining values one by one: the values that could not be batched, and the
@@ -147,6 +148,7 @@ class BulkWriter:
         keys = page.keys
         deletes = self._requests(
             scan.partition,
+            # This delete is only a template. The key, write id and context of each request follow.
             Put(keys[0], None, b"", b"", 0, scan.quorum, scan.ring),
             [(key, None, blake2b(key, digest_size=16, salt=salt).digest()) for key in keys],
             page.contexts,
@@ -187,6 +189,7 @@ class BulkWriter:
         """
         view = self._coordinator.view
         bucket = view.buckets.properties_of_key(put.key)
+        # Apply the bucket's defaults only once, and copy the result into every request.
         first = self._coordinator.planner.put_request(view, bucket, 0, partition, put)
         template, quorum = first.write, first.quorum
         retried, expires_ms = template.retried, template.expires_ms
@@ -218,6 +221,7 @@ class BulkWriter:
         bucket = view.buckets.properties_of_key(portion.put.key)
         needs = needs_of_get(apply_read_defaults(bucket, Quorum()), len(primaries))
         is_voting = self._coordinator.is_voting(portion.partition)
+        # Neither R nor PR may exceed 1, and this replica has to be in sync (`is_voting`).
         return view.me in primaries and max(needs) == 1 and is_voting
 
     async def _read(
@@ -248,6 +252,7 @@ class BulkWriter:
             to_write = [n for n in numbers if n not in failed] if failed else numbers
             if to_write:
                 values = [message.values[n] for n in to_write]
+                # A key that was not read has the context None, which replaces all local values.
                 contexts = [_seen(found.get(n)) for n in to_write]
                 puts += self._requests(partition, put, values, contexts, to_write)
         return failed | await self._put_all(puts, deadline)

@@ -174,6 +174,7 @@ class _Answers:
             # `built` is the number of partitions, counted from the first, whose index is complete.
             if reply.built < self._view.ring.partitions:
                 self.building[node] = (reply.built, reply.progress)
+            # Count the reply, and remove the partitions that now have a quorum from the bitmap.
             add_vote(self._votes, self._counted(node, reply))
             self.without_quorum &= ~self._votes[self._required]
         if not self.silent or not self.without_quorum:
@@ -235,6 +236,7 @@ class _SpareNodes:
 
     def among(self, view: ClusterView, nodes: Sequence[bytes]) -> list[bytes]:
         """Return the ``nodes`` that a query asks only if the other nodes are not enough."""
+        # A node with pending hints is missing writes, so no node is left out while there is one.
         if view.hinted or trio.current_time() >= self._until_s:
             return []
         return [node for node in nodes if node in self._nodes]
@@ -282,6 +284,7 @@ class FindCoordinator:
         """Return a page of matching records. Raises `QuorumNotMet` if too few replicas answer."""
         if not _has_index(asked, self._coordinator.view.buckets.properties_of_key(asked.bucket)):
             # This node may have been down or slow when the index was added.
+            # Fetch the other nodes' bucket properties, in at most a third of the remaining time.
             await self._catch_up(self._coordinator.left_s(deadline) / 3)
         view = self._coordinator.view
         properties = view.buckets.properties_of_key(asked.bucket)
@@ -292,6 +295,7 @@ class FindCoordinator:
         reserved_s = left_s() * 2 / 3  # The last batch of gets may take several round trips.
         match = _Match(asked, properties, left_s, reserved_s)
         page = await self._page(view, asked, match, deadline)
+        # If no record has matched, read on, which saves the client a request for each empty page.
         for _ in range(EMPTY_PAGES_MAX):
             if page.keys or page.next_start is None or page.is_building or match.is_spent:
                 break
@@ -302,10 +306,12 @@ class FindCoordinator:
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
             if current_work().are_others_waiting():
                 break
-        # A client that sends no `conditions` can also use a node of release 0.3, if there is one.
+        # `is_mixed` means that the client's pages may come from different releases. A query without
+        # `conditions` can also be sent to a node of release 0.3, if there is one.
         is_mixed = not asked.conditions and view.members_known_to_lack(LEVEL_WITH_CONDITIONS)
         if is_mixed and has_long_term((start, *page.positions, page.next_start)):
-            # Such a client may ask release 0.3 for another page, which orders long terms by key.
+            # Release 0.3 orders long terms differently, so its next page would not continue this
+            # one. Reject the query instead.
             feature = "index terms of 256 bytes or more"
             view.require_support(LEVEL_WITH_CONDITIONS, feature, if_unknown="reject")
         return page
@@ -328,6 +334,7 @@ class FindCoordinator:
         entries = {entry for source in sources for entry in source.entries if entry in covered}
         is_degraded = any(source.degraded for source in sources)
         needs = needs_of_get(match.quorum, view.ring.replicas_in_force)
+        # A record that a read quorum has sent identically does not have to be read with a get.
         agreed = answers.agreed_records(max(needs.answers, needs.primaries))
         page = await self._checked(asked, entries, agreed, end, match, deadline)
         # If the indexes have no entry at all, the query may use the wrong type for its field.
@@ -388,6 +395,7 @@ class FindCoordinator:
         while done < len(candidates):
             size_bytes = sum(len(each.record) for each in found)
             is_full = len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX
+            # Even if time is short, check at least one batch, so that the query makes progress.
             if is_full or (done and match.is_spent):
                 end = first_entries[candidates[done - 1]]
                 break
@@ -426,6 +434,7 @@ class FindCoordinator:
         self, asked: Find, keys: Sequence[bytes], deadline: float
     ) -> dict[bytes, Fetched]:
         """Get each key from a quorum of its replicas. Raises the error of the first failed get."""
+        # The 0 says that no client's ring was used to choose this node.
         gets = [Get(asked.bucket + key, asked.quorum, 0) for key in keys]
         outcomes = await self._coordinator.get_all(gets, deadline=deadline) if gets else []
         read = {}
@@ -446,6 +455,8 @@ class FindCoordinator:
         before = dict(answers.building)
         backoff = Backoff(POLL_S)
         until_s = trio.current_time() + min(BUILD_WAIT_S, match.left_s() / 2)
+        # Poll while a quorum is missing and some node is building. If the build has not advanced
+        # when the time is up, the caller reads the records instead.
         while answers.without_quorum and answers.building:
             if (wait_s := until_s - trio.current_time()) < POLL_S:
                 return answers if answers.building == before else None
@@ -464,6 +475,8 @@ class FindCoordinator:
         The nodes that were too slow for a recent query (`_SpareNodes`) are asked only if the other
         nodes have not formed a quorum after `HEDGE_S`.
         """
+        # The first condition's range is also sent on its own, because release 0.3 does not read
+        # `conditions`.
         conditions = match.selection.conditions
         message = GetEntries(
             asked.bucket,
@@ -480,6 +493,7 @@ class FindCoordinator:
         )
         required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
         answers = _Answers(view, message, required, self._phases())
+        # The other half of the time is for reading the records.
         wait_s = self._coordinator.left_s(deadline) / 2
         until_s = trio.current_time() + wait_s
         nodes = [
@@ -502,7 +516,11 @@ class FindCoordinator:
     async def _read_all(
         self, partition: int, asked: Find, match: _Match, deadline: float
     ) -> _Source:
-        """Compute a partition's next index entries by reading all of its records."""
+        """Compute a partition's next index entries by reading all of its records.
+
+        The records are in key order instead of index order, so the whole partition has to be read.
+        Only the first ``asked.limit`` entries in index order are kept.
+        """
         entries: list[bytes] = []
         start: bytes | None = b""
         is_truncated = is_degraded = False
@@ -582,6 +600,7 @@ class _Match:
         search = self._search.filtered_steps if is_filtered else self._search.steps
         _, key_in_bucket = split_routing_key(key)
         steps = search(key_in_bucket, values, limit=LIMIT_MAX + 1)
+        # The search yields between steps, so that other tasks can run. Its last result counts.
         found = next(steps)
         for step in steps:  # Only a very long list takes more than one step.
             if not self.left_s():  # Otherwise the client's retries would pile up.

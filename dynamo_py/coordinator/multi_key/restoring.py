@@ -198,6 +198,8 @@ class Restorer:
                 " bucket"
             )
         assert isinstance(write.context, Context)
+        # A strong write goes through the usual routing, so turn it into a first attempt (0) of a
+        # put.
         put = Put(
             key,
             write.value,
@@ -245,6 +247,8 @@ def _status_if_kept(
         return RESTORED  # An earlier attempt of this request has written the key.
     if not values:
         return ABSENT if message.is_trial else None
+    # `written` is when the values were stored. `original` is the same, except that a restored value
+    # counts with the time of its original write.
     written = max(sibling.timestamp for sibling in values)
     original = max(sibling.original_timestamp for sibling in values)
     # The two sides are ordered by the time of the write, and then by the time of the last `expire`.
@@ -258,6 +262,7 @@ def _status_if_kept(
         return None if needs_saved_time and not message.is_trial else SAME
     if held_times > saved_times and (message.is_trial or not since):
         return YOUNGER
+    # With `since`, only a write after that time protects the key.
     if since > 0 and written > since:
         return YOUNGER
     return OLDER if message.is_trial else None
@@ -272,6 +277,7 @@ def _write(
     original = saved.timestamp if now < saved.timestamp < ORIGINAL_TIMESTAMP_END else 0
     seen = _replacing_context(held, max(message.since, original))
     seed = saved.write_id
+    # `is_once` means that the client never uses a write id twice.
     if is_strong(saved.key) and not message.is_once:
         # The loop below cannot avoid the write ids that a deleted strong key remembers, because a
         # get does not show them. So make the id depend on the key's current context.
@@ -343,7 +349,10 @@ def _unexpired(values: list[SavedValue], now_ms: int) -> list[SavedValue]:
 
 
 def _write_id(seed: bytes, timestamp: int, number: int) -> bytes:
-    """Return the write id for one sibling. It encodes the original timestamp, if there is any."""
+    """Return the write id for one sibling. It encodes the original timestamp, if there is any.
+
+    ``number`` is the sibling's index, which gives each sibling of a key a different id.
+    """
     if 0 < timestamp < ORIGINAL_TIMESTAMP_END:
         return restored_write_id(timestamp, int.from_bytes(seed[-4:], "big") + number)
     salt = number.to_bytes(4, "big")

@@ -134,6 +134,7 @@ class ArcReplies:
         self._hedging.latencies.end(node, began, self._monotonic(), is_answered=is_answered)
         self._waiting.discard(node)
         self._changed.set()
+        # Ignore an error, and a reply that does not cover even the first partition.
         if not isinstance(reply, ArcPages) or reply.stop <= self._first.partition:
             return
         placement, first = self._view.placement, self._first
@@ -151,7 +152,8 @@ class ArcReplies:
         for partition, page in reply.pages:
             if placed >> partition & 1:
                 self._pages[partition].append(page)
-        # A node for which other nodes hold hints is missing writes, so it has no votes.
+        # A node for which other nodes hold hints is missing writes, so it has no votes. In a cut,
+        # the reply already accounts for the hints at the time of the snapshot.
         is_hinted = not first.cut and node in self._view.nodes_with_pending_hints(first.prefix)
         # `unfit` has the partitions whose page may lack keys. Its bit 0 is the first partition.
         unfit = decode_bitmap(reply.unfit) << first.partition

@@ -92,6 +92,7 @@ class Hedging:
 
     def to_probe(self, usual: Sequence[bytes], unasked: Sequence[bytes], now: float) -> list[bytes]:
         """Return the nodes in ``unasked`` that were skipped as slow and are due for a probe."""
+        # The nodes that would have been asked in the usual order, if none were slow.
         usually = usual[: len(usual) - len(unasked)]
         due = [n for n in unasked if n in usually and self.latencies.probe(n, now)]
         self._probes += len(due)
@@ -100,6 +101,7 @@ class Hedging:
     def waits_s(self, asked: Iterable[bytes]) -> tuple[float, float]:
         """Return the seconds to wait for ``asked`` before hedging, and before asking all others."""
         p95_s = self.latencies.p95_s(asked)
+        # Without a measured latency, use the configured wait for both steps.
         if not p95_s:
             return self.hedge_s, self.hedge_s
         follow_s = max(self.hedge_s, p95_s * FOLLOW_FACTOR)

@@ -128,6 +128,8 @@ class InFlight:
 
         ``number`` is the value that `may_have_unread` returned before the flush was sent.
         """
+        # If the number has changed, a later message went unanswered, which this flush may not
+        # cover.
         if self._unsure_since.get(node, 0) == number:
             self._read_all[node] = None
             self._unsure_since.pop(node, None)

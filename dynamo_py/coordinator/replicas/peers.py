@@ -179,17 +179,24 @@ class Peers:
             self._finish(asked, NodeUnavailable("the roster is changing", outcome="not_applied"))
 
     def _resolve(self, asked: _Asked, reply: OtherPlacement, is_repeated: bool) -> bool:
-        """Update the node that is behind. Return whether the request now awaits another reply."""
+        """Update the node that is behind, after ``reply`` has shown that the placements differ.
+
+        Return True if the request now awaits another reply, and False if the caller gets ``reply``.
+        """
         # If the reply had new entries, this node was behind, and the caller has to restart.
         if self._tables.merge_entries(reply.entries, asked.node):
             return False
         if not is_repeated:
+            # Otherwise the other node may be behind, so send it this node's state and try once
+            # more.
             self._tell_state(asked.address)
             self._request(asked, is_repeated=True)
         # The repeated request was rejected too, so the nodes may disagree on the number of
         # replicas. Fetch the other node's state, unless that is already under way.
         elif asked.node in self._rejected:
             self._rejected[asked.node].append((asked, reply))
+        # Each region's entry holds its number of replicas (N). The state has no such entries until
+        # a region is added or changed, and until then N is the same on all nodes.
         elif self._tables.message().regions:
             self._rejected[asked.node] = [(asked, reply)]
             on_reply = partial(self._on_state, asked.node)
@@ -204,6 +211,8 @@ class Peers:
     def _tell_state(self, address: str) -> None:
         """Send the whole state only once per link, however many requests the node has rejected."""
         state, link = self._tables.message(), self._links.link_to(address)
+        # `_told` has the link on which each address got `_told_state`. A newer state has to be sent
+        # again, and so does the same state after a reconnection.
         if state != self._told_state:
             self._told_state, self._told = state, {}
         if link is None or self._told.get(address) is not link:

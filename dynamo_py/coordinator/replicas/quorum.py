@@ -103,6 +103,7 @@ def because_of(down: Sequence[str]) -> str:
 
 def shortfall(needs: Needs, answers: int, primaries: int) -> str:
     """Describe an unmet quorum for an error message, as in ``1 of the 2 replicas needed``."""
+    # Name the primaries if only they are lacking, or if they are the stricter requirement.
     if answers >= needs.answers or needs.primaries > needs.answers:
         return f"{primaries} of the {needs.primaries} primaries needed"
     return f"{answers} of the {needs.answers} replicas needed"

@@ -86,8 +86,10 @@ class ReplicaFencing:
         # If this node knows a different latest claim, or none, it only reports its own state.
         if not is_latest_claim:
             return FencedReplica(view.regions.home_state)
+        # The sender has to fence every region that this node knows to have data.
         if view.regions.filled != asked.regions:
             raise NodeUnavailable("knows different regions")
+        # The page omits older records, so make sure that they have reached the new home.
         if asked.age_ms is not None and target != view.region:
             since_s = await self._delivered_until_s(target, asked.partition, since_s)
         self._check_vote(asked)
@@ -95,6 +97,7 @@ class ReplicaFencing:
 
     async def _store(self, home: HomeState) -> None:
         """Wait until ``home`` is on disk, so that a restart cannot lift the fence."""
+        # Many requests carry the same state, so only the first of them has to write it.
         if self._stored.merged(home) == self._stored:
             return
         async with self._storing:
@@ -113,6 +116,7 @@ class ReplicaFencing:
         view = self._membership.view
         now_s = trio.current_time()
         known = self._delivered
+        # Ask this node's own replication service, and reuse its answer for `REUSE_S`.
         if known.region != target or known.expires_s < now_s:
             until_s = max(since_s, self._recent.complete_since_s)
             asked = GetDelivered(target, int((now_s - until_s) * 1000))
@@ -156,6 +160,7 @@ class ReplicaFencing:
         self._replica.merge(puts, commits.add(), durable=True)
         self._proposals.floor.raise_to(page.retry_floor, commits.add())
         self._proposals.inherit(partition, page.ballot, page.proposals, commits.add())
+        # The replica may lose its vote during this wait, so it is checked again afterwards.
         await commits.wait()
         self._check_vote(asked)
         return Done()

@@ -45,5 +45,6 @@ async def has_no_proposals(peers: PeerAsking, view: ClusterView, node: bytes) ->
             return (await ask(peers, view, node, AskPromise(0, 0, 0, view.me))).is_cleared
     except DynamoError:
         return False
+    # A node with an older release has to be asked about each partition.
     await for_each(range(view.ring.partitions), check, at_once=REQUESTS_IN_FLIGHT_MAX)
     return is_clear

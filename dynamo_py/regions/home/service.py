@@ -87,6 +87,7 @@ class HomeService:
         """Fence or unfence this node, and start the tasks once there is a second region."""
         proposals, home = self._proposals, view.regions.home_state
         proposals.is_fenced = view.regions.deciding != view.region
+        # This node's Paxos ballots are valid only while its region decides, and only in one term.
         if proposals.is_fenced or home.term != proposals.home.term:
             self._strong.terms.end_all()
         if _has_opened_elsewhere(proposals.home, view):
@@ -153,6 +154,7 @@ class HomeService:
             if term != view.regions.home_state.term:
                 term = view.regions.home_state.term
                 since_s = trio.current_time()
+            # The node that has made the claim continues without waiting for its turn again.
             has_claimed_term = self._takeover is not None and self._takeover.claimed == term
             if _is_turn(view, trio.current_time() - since_s) or has_claimed_term:
                 if self._takeover is None:
@@ -195,7 +197,9 @@ class HomeService:
         return (
             regions.next_home == view.region
             and regions.deciding != view.region
+            # Wait until this node knows every region that may have decided writes.
             and all(region in regions for region in regions.possible_homes)
+            # The replicas are suspended while this node checks whether its disk was rolled back.
             and not self._in_sync_replicas.is_suspended
         )
 
@@ -211,6 +215,7 @@ class HomeService:
         if view.remote and ballot > home.ballot + UNANNOUNCED_BALLOTS_MAX:
             news = news._replace(ballot=ballot)
         age_s = self._strong.lock_embargo.age_s
+        # The version is 0 if no home was ever lost.
         if home.loss.term.version and age_s >= max(LOSS_AGE_S_MIN, 2 * home.loss.age_s):
             news = news._replace(loss=home.loss._replace(age_s=int(age_s)))
         if news != HomeState():
@@ -243,6 +248,8 @@ def _is_turn(view: ClusterView, waited_s: float) -> bool:
 def _has_opened_elsewhere(before: HomeState, view: ClusterView) -> bool:
     """Return whether another region has opened a term that is later than this node's proposals."""
     opened = view.regions.home_state.opened
+    # If this region had a later claim, the proposals may have been adopted for that claim, and have
+    # to be kept.
     has_adopted = any(claim > opened and claim.region == view.region for claim in before.claims)
     return opened > before.opened and opened.region != view.region and not has_adopted
 

@@ -74,6 +74,11 @@ class _Majority(NamedTuple):
 
 
 def _plan_of(regions: RegionMap) -> _Plan:
+    """Return the plan for the current claims.
+
+    Normally, only the regions that may have been the home supply records. If one of them is lost,
+    any region may have its last records, and its last ballot can only be estimated.
+    """
     home = regions.home_state
     if all(map(regions.is_present, regions.possible_homes)):
         return _Plan(home.claims, regions.filled, regions.possible_homes, 0)
@@ -148,6 +153,7 @@ class HomeTakeover:
     async def _claim(self, view: ClusterView) -> str:
         """Add this region's term to the cluster state. Return why that has failed, or ""."""
         home = view.regions.home_state
+        # Use the term that an operator has asked for, if that move is to this region and still due.
         is_wanted = home.wanted > home.term and home.wanted.region == view.region
         term = home.wanted if is_wanted else home.next_term(view.region)
         why = await self._decide(HomeState(claims=(term,)))
@@ -167,8 +173,12 @@ class HomeTakeover:
         """Return the reason that some majority could not store a claim, or "".
 
         A claim cannot be withdrawn, so such a majority would stop strong requests in all regions.
+
+        Each node is tested with a `FenceReplica` that has no new claim. The node then only stores
+        the current state, and returns no page.
         """
-        # This request adds no claim. It only has each node store the current state, as a test.
+        # The partition and its placement digest (both 0) are unused. None asks for no records, and
+        # b"" for the first page.
         asked = FenceReplica(0, 0, view.regions.home_state, view.regions.filled, None, b"")
         writable: set[bytes] = set()
         reasons: list[str] = []
@@ -186,6 +196,8 @@ class HomeTakeover:
         async with trio.open_nursery() as nursery:
             for node in sorted(view.up):
                 nursery.start_soon(probe, node)
+        # The probes are cancelled only on success. Otherwise one reason is enough, and `min` picks
+        # the same one regardless of the order of the replies.
         return "" if nursery.cancel_scope.cancel_called else min(reasons)
 
     async def _decide(self, news: HomeState) -> str:
@@ -232,6 +244,7 @@ class HomeTakeover:
             reasons.append(why)
         if self._is_outdated():
             return "the regions have changed"
+        # One reason is enough, and `min` keeps it the same from one attempt to the next.
         if reasons:
             return min(reasons)
         term = view.regions.home_state.term
@@ -269,6 +282,7 @@ class HomeTakeover:
         if region == view.region:
             # The last records of a lost home may have reached only a minority of this region.
             return ANY_AGE_MS if self._plan.ballot_min else None
+        # Another region lists the changes since the last comparison, if its records are needed.
         age_s = trio.current_time() - self._compared_s + TRANSIT_S
         return int(age_s * 1000) if region in self._plan.sources else None
 
@@ -291,6 +305,7 @@ class HomeTakeover:
                     self._membership.state.merge((), (), regions=view.regions.with_home(page.home))
                 if self._is_outdated():
                     raise NodeUnavailable("knows of another move")
+                # After the loss of a home, start above any ballot that it is likely to have used.
                 page = replace(page, ballot=max(page.ballot, plan.ballot_min))
                 adopt = AdoptReplica(partition, view.placement.digest(partition), page)
                 store = partial(self._send_page, view, adopt)
@@ -355,6 +370,7 @@ async def _on_majority(
     async with trio.open_nursery() as nursery:
         for node in filter(view.is_up, primaries):
             nursery.start_soon(run, node)
+    # The error has one reason, which `min` picks regardless of the order of the replies.
     if len(done) < needed:
         raise NodeUnavailable(min(reasons, default="too many nodes are down"))
     return _Majority(frozenset(done), needed)

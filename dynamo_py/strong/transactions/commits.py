@@ -124,6 +124,7 @@ class CommitCoordinator:
                 if moved.outcome == "unknown":  # The former home may have committed it.
                     raise
         _check_majority(view, partition)
+        # The anchor is a written key if there is any, so this transaction only reads.
         if not plan.decision.writes:
             self._check_id_of_reader(commit)
         if not commit.attempt and view.is_primary(partition, view.me):
@@ -131,6 +132,7 @@ class CommitCoordinator:
             record = self._replica.record_or_none(partition, plan.decision.key)
             if foreseen := foreseen_conflict(commit, record):
                 raise copy(foreseen)
+        # New commits wait briefly while a backup's cut is being taken.
         await self._gate.enter(deadline)
         self._running[commit.write_id] += 1
         try:
@@ -143,7 +145,12 @@ class CommitCoordinator:
         return Done()
 
     def _check_id_of_reader(self, commit: Commit) -> None:
-        """Reject an id that would let a mere reader push the anchor's floor into the future."""
+        """Reject an id that would let a mere reader push the anchor's floor into the future.
+
+        A write id contains the time at which its write began. Even a read-only commit leaves a
+        receipt for its id on the anchor. Removing that receipt raises the key's *retry floor* to
+        the id's time, and all writes with earlier ids are then rejected.
+        """
         now_ms = max(self._coordinator.wall_ms(), self._floor.value // TICKS_PER_MS + 1)
         if strong_sequence_of(commit.write_id) // TICKS_PER_MS > now_ms + READER_AHEAD_MS_MAX:
             raise WriteExpired("the write id lies in the future: send it again", now_ms=now_ms)
@@ -161,10 +168,13 @@ class CommitCoordinator:
         # may have committed.
         final_step = abort_step(anchor, commit.write_id) if failures else plan.decision
         age_s = commit.age_ms / 1000 + self._monotonic() - began_s
+        # The anchor needs the commit's attempt number and age to recognize a retry.
         final_step = repeated(final_step, commit.attempt, age_s)
         try:
             refusal = await self._steps.decide(final_step, deadline)
         except DynamoError as error:
+            # The decision is still open. If the step was an abort, this attempt has written
+            # nothing.
             raise with_final_outcome(error, is_write=not failures) from None
         if refusal is None:  # The transaction has committed.
             await self._apply(plan, deadline)
@@ -174,6 +184,7 @@ class CommitCoordinator:
         await self._steps.run_all(releases_of(held, is_committed=False), halfway_s)
         if refusal.outcome == "unknown":  # An earlier attempt may have committed long ago.
             raise copy(refusal)
+        # `settled` marks the error as final: no attempt has committed, or ever will.
         raise settled(_cause(commit, failures or {anchor: refusal}))
 
     async def _apply(self, plan: CommitPlan, deadline: float) -> None:
@@ -183,6 +194,7 @@ class CommitCoordinator:
         for key in decision.related:
             if key in failures:  # The client retries, because a scan could still miss this value.
                 raise copy(with_final_outcome(failures[key], has_earlier_attempt=True))
+        # The anchor has a mark only if the transaction writes other keys too.
         if decision.related:
             self._on_released(decision.key, CommitMark(decision.write_id, decision.related))
 

@@ -77,6 +77,7 @@ def _check_whole(commit: Commit) -> None:
             )
     if len(set(keys)) < len(keys):
         raise InvalidRequest("a transaction names each key only once")
+    # The first key is the anchor, whose write commits the transaction.
     if commit.written_keys and not commit.parts[0].writes:
         raise InvalidRequest("parts: start with a key that the transaction writes")
     if not strong_sequence_of(commit.write_id):
@@ -118,6 +119,7 @@ def _step(
         ring=0,
         ttl_ms=part.ttl_ms,
         fields=part.fields,
+        # A part without a context has no condition.
         replaces_all=part.context is None,
         expires_ms=part.expires_ms,
         expiry_seen=part.expiry_seen,
@@ -167,6 +169,7 @@ def foreseen_conflict(commit: Commit, anchor_record: bytes | None) -> ConditionF
     record = decode_outline(anchor_record)
     # `seen.seen` lists the writes that the client has read. It is empty if there was no value.
     is_newer = seen.seen and record.vector.number > seen.vector.number
+    # A record also gets a new number without a new value, so check the writes themselves.
     if is_newer and any(each.attempt not in seen.seen for each in record.siblings):
         return conflict(commit, 0, is_held=False)
     return conflict(commit, 0, is_held=True) if is_held(anchor_record) else None

@@ -47,11 +47,13 @@ class ReadHoldQueue:
             with trio.move_on_after(max(0.0, wait_s)):
                 while self.must_wait(partition, key, write_id):
                     await signal.wait()
+                # Let waiting gets and puts go first, or a series of holds would starve them.
                 await self._proposals.unfinished.yield_to_waiting(key)
         finally:
             del waiting[signal]
             if not waiting:
                 del self._waiting[key]
+            # This hold has left the queue, so the next one may be able to start.
             self.wake(key)
 
     def wake(self, key: bytes) -> None:

@@ -70,6 +70,7 @@ class TransactionRegister(StrongRegister):
         if step is None:
             if self._intent is None:
                 return super().put(write, is_admitted=is_admitted)
+            # An ordinary put has to wait for the release, unless it has been decided before.
             return self._earlier_result(write) or KeyHeld(outcome="not_applied")
         match step.kind:
             case "hold":
@@ -86,6 +87,7 @@ class TransactionRegister(StrongRegister):
 
     def _hold(self, write: Write, step: CommitStep) -> Applied | DynamoError:
         """Reserve the key with an intent, unless it is held or its condition fails."""
+        # The hold is a repetition, and its intent is stored already.
         if self._is_held_for(step):
             return _DONE
         # A delayed hold must not bring back an intent that has been applied.
@@ -109,6 +111,7 @@ class TransactionRegister(StrongRegister):
             return earlier
         if self._is_below_floor(write):
             return self._refuse_below_floor(write)
+        # The step is an abort, or its write id is too old or too new.
         if not may_commit:
             return self._make_void(write, self._expired())
         seen = context_of(write)
@@ -118,12 +121,14 @@ class TransactionRegister(StrongRegister):
             self._apply(write, seen)
         else:  # The holds will be released, so another attempt must not rely on them.
             self._make_void(write, self._expired())
+        # The mark proves the commit until the other written keys (`related`) have been released.
         if step.related:
             self._marks[write.write_id] = CommitMark(write.write_id, step.related)
         return _DONE
 
     def _release(self, step: CommitStep) -> None:
         """Remove the step's intent. An ``apply`` also stores the intent's pending write."""
+        # The step is a repetition, or its hold never succeeded.
         if not self._is_held_for(step):
             return
         pending = self._pending

@@ -69,6 +69,7 @@ class StepRunner:
         try:
             await self.run(step, deadline)
         except DynamoError as error:
+            # A settled error says that the write id is void. An expired id cannot commit either.
             if is_settled(error) or isinstance(error, WriteExpired):
                 return without_frames(error)
             raise

@@ -113,6 +113,8 @@ class TransactionSweeper:
         if len(view.nodes) > 1 or not view.members.has_transactions:
             return
         with trio.move_on_after(FINISH_S), suppress(DynamoError):  # The sweeps try again.
+            # An intent is in an undecided proposal, or in a record. The due index lists such
+            # records.
             for partition in self._due.occupied(view.ring.partitions):
                 keys = self._due.unfinished_keys(partition, START_ROWS_MAX) or ()
                 addresses.update((partition, key) for key in keys)
@@ -127,6 +129,7 @@ class TransactionSweeper:
         view = self._coordinator.view
         now_s = self._monotonic()
         earlier = self._due_s
+        # Only the primaries in the home region sweep a key.
         own = view.placement.partitions_of(view.me) if self._coordinator.home.is_here else ()
         # An entry that this sweep is the first to see may be one interval old already.
         new_due_s = now_s + PATIENCE_S - SWEEP_S
@@ -155,6 +158,7 @@ class TransactionSweeper:
                 self._unfinished.on_record(partition, key, None, record)
         finally:
             self._finishing.remove((key, entry))
+            # If the entry is still there, the next attempt comes after a pause.
             self._due_s[key, entry] = self._monotonic() + PATIENCE_S
 
     async def _is_running(self, intent: Intent) -> bool:
@@ -214,6 +218,7 @@ class TransactionSweeper:
                         start = await self._due.prefetch.run(read)
 
     def _search_page(self, partition: int, start: bytes) -> bytes | None:
+        """Report one page of the records with entries, and return the start of the next page."""
         found, end = self._due.read_records(
             partition, ALL_UNFINISHED, start, SEARCH_ROWS, SEARCH_BYTES
         )
