@@ -107,6 +107,7 @@ def _per_second(
     nodes: Sequence[NodeActivity], counted: Iterable[Sequence[KeyFigure]]
 ) -> list[tuple[bytes, float]]:
     """Add up the nodes' counts of each key, and return the keys with the highest rates."""
+    # Each node counts over its own recent window. Divide all counts by the longest window.
     window_ms = max((node.window_ms for node in nodes), default=0)
     window_s = window_ms / 1000 if window_ms else 1.0
     counts: dict[bytes, int] = {}

@@ -186,6 +186,8 @@ class Admin:
         Raises `WrongState` if too few nodes would remain for quorums, unless ``force`` is set.
         """
         message = DrainNode(node, force)
+        # Repeating the request polls the drain. If a poll fails, its error must say that the drain
+        # may have started.
         with as_one_call(self._requests) as requests:
             first = last = await ask_for(requests, message, timeout_s=timeout)
             while last.delivering:
@@ -311,6 +313,7 @@ class Admin:
         Raises `QuorumNotMet` unless a majority of every partition's primaries replies. The call may
         then have taken effect for some partitions only, and it is safe to retry.
         """
+        # This only ensures that the number can be sent. The node checks the lower limits.
         if not 0 <= above < 1 << 63:
             raise InvalidRequest(f"above: a fencing token, not {above!r}")
         await ask_for(self._requests, RaiseTokens(above, force), timeout_s=timeout)
@@ -388,6 +391,7 @@ class Admin:
         names = {"resolver": resolver, "codec": codec, "ttl": ttl, "index": index}
         message = change_of(bucket, {**quorums, **names})
         if is_strong(bucket_prefix(bucket)):
+            # In the message, 0 and "" unset a property, which a strong bucket allows too.
             strong.refuse_quorums(**{name: getattr(message, name) or None for name in quorums})
             strong.refuse_resolver(message.resolver or None)
         done = await ask_for(self._requests, message, timeout_s=timeout)
@@ -433,6 +437,7 @@ class Admin:
         ``on_progress`` is called after each partition. ``timeout`` applies to each request, not to
         the whole call.
         """
+        # If a later request fails, its error must say that earlier deletes may have been applied.
         with as_one_call(self._requests) as requests:
             deleted = await delete_keys(
                 requests, bucket_prefix(bucket), timeout_s=timeout, on_progress=on_progress

@@ -48,6 +48,7 @@ class ClientSecurity(NamedTuple):
         credential = f"cert:{certificate}" if certificate else self.credential
         if self.file:
             credential = f"file:{Path(self.file).expanduser().absolute()}"
+        # Without a CA file, True selects the system's certificate authorities.
         return {"credential": credential, "tls": trusted or True}
 
     def __repr__(self) -> str:
@@ -88,6 +89,7 @@ def options_from(environment: Mapping[str, str]) -> ConnectOptions:
     credential = environment.get("DYN_CREDENTIAL", "")
     if tls := environment.get("DYN_TLS"):
         return {"credential": credential, "tls": tls_of(tls)}
+    # None leaves the choice to `connect`, which uses TLS with a credential.
     return {"credential": credential, "tls": None if credential else False}
 
 
@@ -194,6 +196,7 @@ def access_of(credential: object, tls: object) -> ClientSecurity:
     text = credential or ""
     if not isinstance(text, str):
         raise InvalidRequest(_KINDS)
+    # Every kind of credential has the form ``prefix:rest``. `_KINDS` lists them for the user.
     _, _, after_colon = text.partition(":")
     if text and not after_colon:
         raise InvalidRequest(_KINDS)
@@ -214,6 +217,7 @@ def access_of(credential: object, tls: object) -> ClientSecurity:
     if not isinstance(trusted, str | ssl.SSLContext | None):
         raise InvalidRequest("tls: True, a PEM file with authorities, or an ssl.SSLContext")
     kind, _, rest = text.partition(":")
+    # A certificate identifies the user within TLS, so the handshake sends no credential.
     if kind == "cert":
         return ClientSecurity(ClientTls(trusted, rest))
     return ClientSecurity(ClientTls(trusted), text, file)

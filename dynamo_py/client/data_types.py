@@ -413,6 +413,7 @@ def _bounds(minimum: int | None, maximum: int | None) -> wire.CounterBounds | No
 
 def addition(amount: int) -> Operation:
     """Return the operation that adds ``amount`` to a counter, or raise `InvalidRequest`."""
+    # The empty path names the key's own counter, rather than a field of a map.
     return Operation(amounts={"": _amount(amount)})
 
 

@@ -25,6 +25,7 @@ async def change_index(
             f'field: the name of one index, such as "city" or "state+created", not {field!r}'
         )
     left = Countdown(requests, timeout_s)
+    # A bucket without a codec gets the caller's, if that is one which nodes can index.
     change = IndexChange(field.strip(), exists, codec if codec in BUCKET_CODECS else "")
     try:
         done = await ask_for(requests, SetBucket(bucket, index_change=change), timeout_s=left())
@@ -46,6 +47,7 @@ async def change_index(
 async def fetch_properties(requests: Requests, bucket: str, timeout_s: float) -> BucketProperties:
     """Return a bucket's properties from a node, and make the client use them."""
     found = await ask_for(requests, GetBuckets(), timeout_s=timeout_s)
+    # The properties may come from the bucket's type, such as ``maps/`` for ``maps/ann``.
     entries = [each for each in found.entries if each.bucket in (bucket, type_of(bucket))]
     for entry in entries:
         requests.bucket_set(entry)

@@ -86,6 +86,7 @@ class ClaimAges:
         """Return the seconds since this store first saw the write ``write`` of the lock
         ``name``."""
         now = self._monotonic()
+        # Remove the entry and insert it again below, so that the dict stays in order of use.
         previous_write, since = self._seen.pop(name, ("", now))
         if previous_write != write:
             since = now
@@ -211,6 +212,7 @@ class Lease:
         becomes free when its ``ttl`` expires, at the latest.
         """
         time_left = Countdown(self._requests, timeout)
+        # After a release that has failed with an error, the user may call this method again.
         is_retry = self._is_releasing and not (self._is_released or self._is_lost)
         if not is_retry:
             self._check_held()
@@ -246,6 +248,7 @@ class Lease:
                 self._stop_renewing = self._requests.repeat(self._keep_alive, self._renew_in_s())
         except BaseException as error:
             if _needs_withdrawal(error):
+                # This waiter may still be queued, or may have got the lock without learning of it.
                 with suppress(DynamoError):
                     await self._despite_cancellation(self._withdraw)  # noqa: ASYNC102
             raise
@@ -276,7 +279,12 @@ class Lease:
     # --- acquiring the lock -----------------------------------------------------------------------
 
     async def _acquire(self) -> None:
-        """Poll until the lock is acquired or the time allowed by ``wait`` is over."""
+        """Poll until the lock is acquired or the time allowed by ``wait`` is over.
+
+        Each poll is a compare-and-set of this lease's claim. The claim says how long the client has
+        waited, so that the node can give the lock to the longest waiter. A rejection shows the
+        current holder.
+        """
         monotonic = self._requests.monotonic
         started_s = monotonic()
         time_left = Countdown(self._requests, self._wait_s)
@@ -339,6 +347,7 @@ class Lease:
         """
         time_left = Countdown(self._requests, WITHDRAW_S)
         try:
+            # A claim without ``will_retry`` tells the node that this client is no longer waiting.
             await self._store(Claim(self._id, TTL_S_MIN, self._holder, waited_s=0.0), time_left())
         except ConditionFailed as error:
             if not self._adopt_own_claim(error):
@@ -414,6 +423,7 @@ class Lease:
 
         It is short enough to skip an unresponsive node in time, and long enough for a slow network.
         """
+        # One attempt gets `ATTEMPT_SHARE` of the timeout, and should fit twice the last write.
         attempt_s = max(ATTEMPT_S_MIN, 2 * self._write_s)
         return min(TIMEOUT_S, max(attempt_s / ATTEMPT_SHARE, self.left / 2))
 

@@ -232,6 +232,7 @@ def fetched(
     record = EMPTY if reply.record is None else decode_record(reply.record)
     now_ms = reply.now_ms
     has_siblings = len(record.siblings) > 1
+    # Both give the values that are neither deleted nor expired. The second is a fast path.
     values = live_values(record, now_ms) if has_siblings else record.values(now_ms)
     siblings: tuple[Sibling, ...] = ()
     for value in values:  # There is nearly always only one.
@@ -251,8 +252,8 @@ def fetched(
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings, are_same)
     elif not values and record.vector.number:
-        # Only a strong key has a number. A read of one replica may still find its tombstone, which
-        # the context should not include.
+        # Only a strong key has a number, which consensus assigns to each write. A read of one
+        # replica may still find a deleted key's tombstone, which the context should not include.
         record = Record(record.vector)
     return Fetched(
         key,
@@ -276,6 +277,7 @@ def _are_equal(
     Equal results of two updates do not count as the same value. If two clients each add an apple
     during a network split, their values are equal, but treating them as one would lose an apple.
     """
+    # The write id of an update ends with `CHANGE`.
     updates_count = sum(record.write_id.endswith(CHANGE) for record in records)
     if updates_count >= 2:
         return False

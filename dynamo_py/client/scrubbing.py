@@ -26,6 +26,8 @@ async def scrub(
     The user must be allowed to read ``prefix``. A node that does not reply for ``wait_s`` seconds
     is reported as silent. ``on_progress`` receives the share of the rows that has been verified.
     """
+    # ``latest`` has each node's last report. ``heard_s`` is when a node last reported that it is
+    # still scrubbing, and the wait for silent nodes counts from then.
     latest: dict[str, NodeScrub] = {}
     nodes_too_old: set[str] = set()
     heard_s = requests.monotonic()

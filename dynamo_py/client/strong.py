@@ -85,14 +85,17 @@ def found_by(error: ConditionFailed) -> Fetched | None:
 
     Returns None if the node did not include the state.
     """
+    # A node always sends its time with the state. An empty record means that the key has none.
     if not error.now_ms:
         return None
     record = base64.b64decode(error.record) or None
+    # The error does not say which replicas were read, so those fields stay empty.
     return Fetched(record, error.now_ms, [], False, 0)
 
 
 def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed:
     """Return a copy of ``error`` whose message explains why ``put`` failed and what to do next."""
+    # A conditional put without a context requires that the key has no value.
     if not put.context:
         message = "the key already has a value"
     elif not _has_value(found):

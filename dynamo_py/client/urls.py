@@ -56,6 +56,7 @@ class EmbeddedUrl(NamedTuple):
 
 def is_url(text: str) -> bool:
     """Return whether ``text`` is meant as a URL, and not as a list of ``host:port`` addresses."""
+    # Text that starts with ``name:port`` is a list of addresses.
     if re.match(r"\s*\w+:[0-9]+($|[\s,;])", text):  # A host may be named "memory" or "dynamo".
         return False
     return "://" in text or bool(re.match(r"\s*(memory|file|dynamos?):", text, re.IGNORECASE))
@@ -87,6 +88,7 @@ def chosen_store(
     given = {name: value for name, value in keywords.items() if value is not None}
     options = {**found.options, **given}
     if isinstance(found, ClusterUrl) and found.requires_tls:
+        # ``DYN_TLS`` may name a CA file. Otherwise, trust the system's authorities.
         options.setdefault("tls", options_from(environment)["tls"] or True)
         if not options["tls"]:
             raise InvalidRequest("dynamos:// always uses TLS: remove tls=false, or write dynamo://")
@@ -129,6 +131,7 @@ def _parse(url: str) -> ClusterUrl | EmbeddedUrl:
     if scheme in ("memory", "file"):
         path, _, query = rest.partition("?")
         if scheme == "file":
+            # ``shared`` lets several processes open the same directory.
             return EmbeddedUrl(_directory(path), {**_node_options(query), "shared": True})
         if path.strip("/"):
             raise InvalidRequest(
@@ -218,6 +221,7 @@ def _node_options(query: str) -> dict[str, Any]:
     from dynamo_py.config import SETTINGS  # Loads slowly, and clients of a cluster do not need it.
     from dynamo_py.config.values import parsed
 
+    # The URL's path is the directory, and a standalone node has no seeds.
     known = {"codec", *SETTINGS} - {"data_dir", "seeds"}
     options: dict[str, Any] = _options(query, known, "codec and the settings of a standalone node")
     for name in sorted(options.keys() - {"codec"}):
@@ -240,6 +244,7 @@ def _options(query: str, known: Collection[str], summary: str) -> dict[str, str]
             raise InvalidRequest(f"unknown option {label}: the options are {summary}")
         if name in options:
             raise InvalidRequest(f"the option {name} appears twice")
+        # An empty value overrides ``DYN_REGION`` or ``DYN_CREDENTIAL``.
         may_be_empty = name in ("region", "credential")
         if not equals or not (value or may_be_empty):
             raise InvalidRequest(f"the option {name} needs a value")
@@ -252,6 +257,7 @@ def _options(query: str, known: Collection[str], summary: str) -> dict[str, str]
 def _decoded(text: str, part: str) -> str:
     # Not errors="strict", because a `UnicodeDecodeError` holds the text.
     decoded = unquote(text, errors="surrogateescape")
+    # Reject a "%" without two hex digits, a NUL, and surrogates, which stand for invalid UTF-8.
     if re.search(r"%(?![0-9A-Fa-f]{2})", text) or re.search(r"[\x00\ud800-\udfff]", decoded):
         raise InvalidRequest(f"{part} is not percent-encoded UTF-8 text: write '%' as %25")
     return decoded

@@ -213,6 +213,7 @@ class AsyncioLinks(OutgoingLinks[_Link]):
         self._open_socket = connect
         self._handshake = handshake
         self._tasks: set[asyncio.Task[None]] = set()
+        # This background task fails overdue requests, and checks links that have gone silent.
         self._start(self._sweep)
 
     def close(self) -> list[asyncio.Task[None]]:

@@ -85,7 +85,11 @@ class Call:
         self._outer = current_call.set(self)
 
     def may_share(self, message: Message) -> bool:
-        """Return whether ``message`` may be sent on a shared link, and its reply awaited there."""
+        """Return whether ``message`` may be sent on a shared link, and its reply awaited there.
+
+        A thread on a shared link blocks until its one reply arrives. That suits only a *simple*
+        call, which has nothing else to wait for meanwhile.
+        """
         is_small_put = type(message) is Put and len(message.value or b"") <= SHARED_VALUE_BYTES_MAX
         if type(message) is not Get and not is_small_put:
             return False
@@ -128,6 +132,7 @@ class Call:
             # `flush` and `read` both return whether the link still waits for a reply.
             if not link.flush():
                 continue
+            # A blocked link has not sent its whole request yet, so no reply can be read.
             is_unanswered = link.is_blocked or link.read()
             if is_unanswered:
                 self.sweep_at = 0.0  # Make `wait` check the timeouts, starting now.
@@ -150,6 +155,7 @@ class Call:
             self.sweep_at = min(times, default=math.inf)
             return
         wait_s = max(0.0, min(wait.until(), self.sweep_at) - now)
+        # A single link with nothing left to send can simply be read, which saves a system call.
         if len(waiting) == 1 and not waiting[0].is_blocked:
             # `read` itself blocks for up to `RECEIVE_S`, so only a shorter wait needs a poll.
             if wait_s >= RECEIVE_S or waiting[0].connection.wait(wait_s):
@@ -239,6 +245,7 @@ class Pool:
         call = current_call.get()
         link = self._borrowed(call, address)
         if link is None:
+            # Prefer a link that other threads already share. Otherwise, borrow one from the pool.
             is_shared = call.may_share(message) and self.monotonic() >= self._unshared_until_s
             shared = self._destination(address).shared if is_shared else None
             if shared is not None and self._ask_shared(shared, message, wait_s, on_reply):
@@ -278,6 +285,7 @@ class Pool:
     def _borrowed(self, call: Call, address: str) -> BlockingLink | None:
         """Return the link to ``address`` that ``call`` has borrowed, unless it is lost."""
         if call.pool is not self:
+            # The process has forked during this call, so its links belong to the parent.
             call.move_to(self)
         link = call.links.get(address)
         if link is None or link.lost is None:
@@ -305,6 +313,7 @@ class Pool:
         # A node sends this error instead of a reply if too many large replies are queued on a link.
         is_dropped = type(reply) is Overloaded and reply.outcome == "unknown"
         is_large = type(reply) is Fetched and len(reply.record or b"") >= LARGE_VALUE_BYTES
+        # Large replies would delay the other threads, so give each thread its own link for a while.
         if is_dropped or is_large:
             self._stop_sharing(UNSHARED_S)
         if shared.is_congested:
@@ -360,6 +369,7 @@ class Pool:
         # In a large cluster, most nodes are never dialed, so only a running dial counts.
         if self._limits is not None and not destination.is_dialing:
             return False
+        # Pending means the very first dial, or another dial to a node that has not failed.
         return destination.is_new or (destination.is_dialing and destination.reason is None)
 
     def close(self) -> None:
@@ -431,6 +441,7 @@ class Pool:
             for other in others.values():
                 other.flush()  # Send the call's other requests before blocking.
             return self._await_dial(address, destination, min(wait_s, self._limits.dial_s))
+        # Block only for a node that is known to be up, or for the client's very first link.
         is_first_link = destination.is_new and not self._sockets
         is_worth_blocking = destination.reason is None or is_first_link
         if is_worth_blocking and not self._has_working_link(others):
@@ -471,6 +482,7 @@ class Pool:
         if link.is_reusable and len(destination.idle) < IDLE_MAX and not self.closing.is_set():
             link.unused_since_s = now = self.monotonic()
             destination.idle.append(link)
+            # In a large cluster, also close the links that have been idle for too long.
             if now >= self._idle_check_at:
                 self._idle_check_at = now + IDLE_CHECK_S
                 self._close_unused_since(now - IDLE_S_MAX)
@@ -498,7 +510,9 @@ class Pool:
     def _limit_links(self) -> None:
         """Make room for another link in a large cluster, and have it closed when it is idle."""
         if self.is_full() and (idle := self._idle_links()):
+            # Close the least recently used idle link.
             self._close_unused_since(min(link.unused_since_s for _, link in idle))
+        # Start the closing thread only with many links, because a thread makes forking risky.
         has_closer = self._idle_closer is not None and self._idle_closer.is_alive()
         if len(self._sockets) >= CLIENT_MESH_NODES_MAX and not has_closer:
             self._idle_closer = in_background(self._close_idle_links)
@@ -551,6 +565,7 @@ class Pool:
         except DynamoError as error:
             destination.failed(error)
             if destination.refusal is not None:
+                # The node was reached, but has rejected the handshake, for example its credential.
                 self._on_refused(address, error)
             self._on_lost(address)
             raise no_connection(address, error.message) from error
@@ -631,6 +646,7 @@ class Pool:
 
     def _check_silent(self, address: str, silent: weakref.ref[BlockingLink]) -> None:
         """Shut down an unresponsive link if its node replies on a new connection, but not on it."""
+        # The reference is weak, so None means that the link has already been discarded.
         link = silent()
         if link is None:
             return

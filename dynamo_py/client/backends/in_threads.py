@@ -50,6 +50,7 @@ class InterruptibleEvent:
 
     def wait(self, timeout_s: float) -> bool:
         """Block until the event is set or ``timeout_s`` has passed. Return whether it is set."""
+        # Hold a new lock, so that the second `acquire` blocks until `set` releases it.
         waiter = threading.Lock()
         waiter.acquire()
         try:
@@ -99,6 +100,7 @@ def first_result(
         while True:
             while (attempt := trying.next()) is not None:
                 run = partial(_run, attempt, ended, is_over, drop)
+                # If no thread can be started, make the attempt in this thread.
                 if not in_background(run):
                     run()
             left_s = max(0.0, ends_s - monotonic())
@@ -128,6 +130,7 @@ def _run(
     except Exception as error:
         ended.put(partial(_raise, error))
     if is_over.is_set():
+        # `first_result` has already returned, so no caller will take this result.
         _drop_late(ended, drop)
 
 

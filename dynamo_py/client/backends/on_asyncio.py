@@ -121,6 +121,7 @@ class AsyncioRequests(RemoteRequests):
             on_refused=self._on_refused,
             on_stale_ring=self._on_stale_ring,
         )
+        # Closing replaces only `_links`. The recorder wraps the links if tracing is on.
         self._links = self._open_links = recorder().links(links)
         self._is_stale = False
         self._refreshing: asyncio.Task[None] | None = None
@@ -134,6 +135,7 @@ class AsyncioRequests(RemoteRequests):
         if reasons := await self._open_links.wait_first(self._given):
             raise self._why_no_node(reasons)
         await self._fetch_first_ring(self.monotonic())
+        # Start the periodic fetches, which notice when the node is back.
         if self._router.has_down:
             self._on_stale_ring()
 
@@ -160,6 +162,7 @@ class AsyncioRequests(RemoteRequests):
     def _check_loop(self) -> None:
         if self._process != process_id():
             raise opened_before_fork()
+        # A closed store skips this check, so that its calls report that it is closed.
         if asyncio.get_running_loop() is not self._loop and self._links is self._open_links:
             raise WrongState(
                 "this store belongs to another event loop: connect again in this one, or use"

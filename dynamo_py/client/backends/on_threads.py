@@ -136,6 +136,7 @@ class ThreadedRequests(RemoteRequests):
             on_refused=self._on_refused,
             on_stale_ring=self._on_stale_ring,
         )
+        # The recorder wraps the pool if tracing is on, and otherwise returns it unchanged.
         return recorder().links(links)
 
     def _restart_after_fork(self) -> None:
@@ -158,6 +159,7 @@ class ThreadedRequests(RemoteRequests):
             self._pool = pool
             if not isinstance(self._links, ClosedLinks):
                 self._links = pool
+            # Route by the parent's ring for now. The first call fetches the current ring.
             if self._ring is not None:
                 self._learn(self._ring)
                 self._has_inherited_ring = True

@@ -86,6 +86,7 @@ class TrioRequests(RemoteRequests):
             node_at=lambda address: None,
             has_node_certificate=lambda connection: True,
         )
+        # Closing replaces only `_links`. The recorder wraps the links if tracing is on.
         self._links = self._open_links = recorder().links(links)
 
     async def run(self) -> None:

@@ -140,10 +140,12 @@ class SharedLink:
     def _read(self, wait_s: float) -> None:
         """Deliver the replies that arrive within ``wait_s``, or `RECEIVE_S` if that is shorter."""
         link, connection = self._link, self._link.connection
+        # Retry sending, in case the socket's buffer was full.
         link.write_more()
         try:
             self._has_reader = True
             try:
+                # Let other threads queue their requests while this thread blocks.
                 self._lock.release()
                 # `receive_raw` blocks for up to `RECEIVE_S`, so a shorter wait polls first.
                 may_receive = wait_s >= RECEIVE_S or connection.wait(wait_s)

@@ -46,7 +46,8 @@ class CursorCodec:
         """Return a cursor, which contains only letters, digits, ``-`` and ``_``."""
         marker = _MARKER
         packed = _encode((self._cluster, self._prefix, position))
-        # A short cursor cannot hold a large bitmap, so it needs no check for compression.
+        # Compress the backlogs only if a bitmap is too large for release 0.4, which cannot read
+        # compressed cursors. A short cursor cannot hold such a bitmap, so it skips that check.
         is_long = len(packed) > _OLD_BITMAP_BYTES_MAX
         if is_long and (backlogs := _compressed(position.backlog, position.next_backlog)):
             rest = position._replace(backlog=Backlog(), next_backlog=Backlog())
@@ -71,6 +72,7 @@ class CursorCodec:
 def _compressed(*backlogs: Backlog) -> bytes:
     """Return the compressed backlogs, or nothing if release 0.4 can read them as they are."""
     for backlog in backlogs:
+        # Collect every bitmap of partitions that the backlog has, to find the largest.
         bitmaps = [backlog.unscanned, backlog.unwitnessed]
         bitmaps += [bitmap for _, bitmap in backlog.partitions + backlog.last_read]
         if max(map(len, bitmaps)) > _OLD_BITMAP_BYTES_MAX:
@@ -95,6 +97,7 @@ def _unpacked(cursor: object) -> tuple[bytes, int, FeedPosition]:
     marker, encoded = text[: len(_MARKER)], text[len(_MARKER) :]
     if marker in (_MARKER, _COMPRESSED_MARKER):
         decode = _decode if marker == _MARKER else _decompressed
+        # Restore the padding that `encode` has stripped.
         padding = "=" * (-len(encoded) % 4)
         with suppress(ValueError, zlib.error, *UNREADABLE):
             data = base64.b64decode(encoded + padding, b"-_", validate=True)

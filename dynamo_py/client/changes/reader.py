@@ -111,6 +111,7 @@ class DecodedPage(NamedTuple):
 
 def decode_page(page: ChangePage, cursors: CursorCodec) -> DecodedPage:
     """Compute the fingerprints and the cursors of a page's changes."""
+    # A change's position is the page's base position with that change's own offset.
     since, until, _, backlog, next_backlog, region = page.base
     changes = []
     end = cursors.encode(page.next)
@@ -264,6 +265,7 @@ class FeedReader:
 
     def _check_progress(self, failure: DynamoError | None, took_s: float) -> None:
         """Raise an error if requests have failed, or partitions were deferred, for too long."""
+        # `_problem` is the nodes' reason for deferring partitions, or empty if there is none.
         if failure is None and not self._problem:
             self._stuck_s = 0.0
             return
@@ -275,10 +277,12 @@ class FeedReader:
 
     def _may_share(self, now_s: float, wait_s: float) -> bool:
         """Return whether to read the next page from a sweep that is shared with other readers."""
+        # After a failure, or with deferred partitions to catch up on, the reader sweeps alone.
         if now_s < self._alone_until_s or self._has_failed or self._position.backlog.partitions:
             return False
         if self._is_in_sweep:
             return self._is_sharing  # A sweep continues in the way that it has started.
+        # Only a reader that has caught up, and that may wait, can join the next shared sweep.
         return self._has_finished_sweep and wait_s > 0
 
     async def _read_shared_page(self, wait_s: float) -> None:
@@ -302,6 +306,7 @@ class FeedReader:
             self._alone_until_s = requests.monotonic() + ALONE_S
             await self._read_own_page(wait_s)
             return
+        # A page from a shared sweep always advances the position.
         self._is_sharing = page.next != self._position
         if self._is_sharing:
             self._accept(page, requests.monotonic())
@@ -324,6 +329,7 @@ class FeedReader:
     async def _wait(self, swept_s: float, wait_s: float) -> None:
         """Wait for up to ``wait_s`` until another sweep is worthwhile."""
         requests, position = self._requests, self._position
+        # Keep the starts of two sweeps about `SWEEP_S` apart. The last one was at ``swept_s``.
         if (early_s := swept_s + SWEEP_S - requests.monotonic()) > 0:
             # The pause is random, and lasts half of its maximum on average.
             await requests.pause(min(wait_s, 2 * early_s))
@@ -350,11 +356,16 @@ class FeedReader:
         self._accept(await self._ask(asked, timeout_s), started_s)
 
     def _accept(self, page: ChangePage, started_s: float) -> None:
-        """Advance past ``page``, and buffer its changes."""
+        """Advance past ``page``, and buffer its changes.
+
+        ``started_s`` is the time of the request. If the page reports a ``problem``, such as an
+        unreadable partition, the reader stops sharing sweeps for `ALONE_S`.
+        """
         if page.problem:
             self._alone_until_s = self._requests.monotonic() + ALONE_S
         if not self._is_in_sweep:  # The first page of a sweep.
             self._swept_s = started_s
+            # The sweep counts as idle until one of its pages has a change (an entry in `offsets`).
             self._is_idle = True
         if not self._position.since:  # A page of a new feed's first sweep.
             # Fix the cursor to this sweep now. Otherwise, a reader that resumes would start afresh,

@@ -29,6 +29,7 @@ useful than "this node rejected the request"."""
 
 def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
     """Return ``message`` marked as a retry of a request that may already have been applied."""
+    # These requests also tell the node ``age_s``, the time since their first attempt.
     if isinstance(message, AGED):
         return repeated(message, attempt, age_s)
     if "attempt" in message.__struct_fields__:
@@ -38,6 +39,7 @@ def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
 
 def no_node_answered(reasons: dict[str, str]) -> NodeUnavailable:
     """Return the error for a client that cannot connect, with the reason for each address."""
+    # A reason may itself start with its address, which should appear only once.
     details = "; ".join(
         f"{address}: {why.removeprefix(address).lstrip()}" for address, why in reasons.items()
     )

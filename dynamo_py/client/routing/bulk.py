@@ -80,6 +80,7 @@ async def overwrite_in_bulk(
             finally:
                 for write, lane in entered:
                     done = outcomes.get(write.number)
+                    # A lane is reusable only if no other attempt of its write can still arrive.
                     is_reusable = isinstance(done, Stored) and not done.is_retried
                     lanes.leave(lane, write.key, is_reusable=is_reusable)
 
@@ -130,6 +131,7 @@ def by_node(
     last_partition, coordinator = -1, ""
     for item in items:
         partition, size_bytes = partition_and_size(item)
+        # One lookup serves a whole run of items from the same partition.
         if partition != last_partition:
             last_partition = partition
             coordinator = requests.coordinator_of(partition)

@@ -41,6 +41,7 @@ class FirstTwoEqual:
                     answer(found)
                     return
             self._copies.append(reply)
+        # A match needs a further reply, and two copies in all. `_left` counts the replies to come.
         may_still_match = self._left and self._left + len(self._copies) >= 2
         if not may_still_match:
             self._answer = None
@@ -60,4 +61,5 @@ def agreed(one: Copy, other: Copy) -> Fetched | None:
         return None
     if one.record is None:  # This replica may have sent only the digest.
         one, other = other, one
-    return Fetched(one.record, one.now_ms, [one.node, other.node], False, 2)  # Two primaries.
+    # The last three arguments: the nodes that replied, "not degraded", and the number of primaries.
+    return Fetched(one.record, one.now_ms, [one.node, other.node], False, 2)

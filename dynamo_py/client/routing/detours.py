@@ -103,6 +103,7 @@ class Detours:
         for address in order:
             if links.is_connected(address) and self._router.is_healthy(address):
                 return [address]
+        # No node of ``order`` qualifies. Rotate through the other linked nodes, to spread the load.
         healthy = list(filter(self._router.is_healthy, links.connected()))
         self._turn += 1
         return [healthy[self._turn % len(healthy)]] if healthy else []

@@ -76,7 +76,11 @@ class Distances(Latencies[str]):
     def end(
         self, name: str, began: float, now: float, *, is_answered: bool, count: int = 1
     ) -> None:
-        """Record the end of requests that were sent at ``began``, and update the node's floor."""
+        """Record the end of requests that were sent at ``began``, and update the node's floor.
+
+        The floor is the node's lowest latency in the current and the previous window of replies.
+        Setting ``trials`` to `TRIALS` marks a node as needing no further trial request.
+        """
         Latencies.end(self, name, began, now, is_answered=is_answered, count=count)
         node = self._floors.get(name) or self._add_floor(name, now)
         node.asked_s = now
@@ -125,6 +129,7 @@ class Distances(Latencies[str]):
         if before_s <= self._lowest_s or floor_s < self._lowest_s:
             self._compare()
             return
+        # A floor from fewer than `TRIALS` replies may still include a cold start.
         is_far = node.answers >= TRIALS and floor_s > _far_above_s(self._lowest_s)
         if is_far != (name in self.far):
             self.far = self.far | {name} if is_far else self.far - {name}
@@ -163,6 +168,7 @@ class Distances(Latencies[str]):
         """Sort nodes by distance. Nodes that are about as near as the nearest keep their order."""
         floors = {name: self.floor_s(name) for name in names}
         bound_s = _far_above_s(min(floors.values(), default=0.0))
+        # All floors below the bound get the same key, so the stable sort keeps their order.
         return sorted(names, key=lambda name: max(floors[name], bound_s))
 
     def slow(self, names: Sequence[str], now: float) -> list[str]:
@@ -186,6 +192,7 @@ class Distances(Latencies[str]):
         ``first`` is the node that would otherwise get the request.
         """
         self.next_trial_s = now + TRIAL_PAUSE_S
+        # Look for a nearer node only once ``first`` has been measured well enough to compare.
         chosen = self._floors.get(first)
         if chosen is None or chosen.answers < WINDOW_ANSWERS:
             return None

@@ -121,7 +121,11 @@ class GetWindow:
                 await woken.wait()
 
     async def _work(self) -> None:
-        """Run `_slide`, and finish the gets that are split off, until all gets have ended."""
+        """Take split-off gets one at a time and finish them, until all gets have ended.
+
+        Several tasks run this. While a task has no such get, it keeps the window moving with
+        `_slide`.
+        """
         await self._slide()
         while self._split_off:
             key, finish = self._split_off.popleft()
@@ -181,6 +185,7 @@ class SentGets:
             self._measure(is_answered=False)
             self._window.split_off(key, partial(self._retry, self._address, get, reply))
             return
+        # Measure only every few replies, which always includes the last one.
         if not self._unanswered % REPLIES_PER_MEASUREMENT:
             self._measure(is_answered=True)
             self._router.answered(self._address)
@@ -188,6 +193,8 @@ class SentGets:
 
     def _measure(self, *, is_answered: bool) -> None:
         """Record the latency of the gets that have ended since the previous measurement."""
+        # `_counted` is the number of gets that the router still takes to be in flight. It is 0
+        # after `skip_measuring`.
         if not self._counted:
             return
         ended = self._counted - self._unanswered

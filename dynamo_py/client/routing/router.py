@@ -6,6 +6,9 @@ same primary, up to `IN_FLIGHT_MAX` requests, and skips far, slow and failed nod
 
 To spread the load, different clients prefer different primaries, unless they share their
 `node_stats`. Bulk writes are already batches, so they rotate through the primaries by partition.
+
+A *direct get* bypasses the coordinator: the client asks two primaries for their *copies* of the
+record, and compares them. It is *hedged* if it asks a third primary too.
 """
 
 from __future__ import annotations
@@ -76,6 +79,7 @@ class Routing:
         )
         zones = {n.node: n.zone for n in ring.nodes if n.zone}
         machines = {n.node: n.machine for n in ring.nodes if n.machine}
+        # The sort key of each address, which gives this client its own order of nodes.
         self._rank = {
             address: address.encode() if salt is None else _salted(address, salt)
             for address in self.addresses
@@ -155,8 +159,11 @@ class Routing:
         return (address for address in primaries if address not in self._down)
 
     def comparable(self, partition: int) -> list[str]:
-        """Return `primaries_up` if any two primaries form a majority, and otherwise an empty
-        list."""
+        """Return the primaries whose records a direct get may compare, or an empty list.
+
+        A direct get accepts two matching records, but a read needs a majority of the primaries. It
+        is therefore possible only if that majority is exactly two, as with N = 2 or 3.
+        """
         found = self._comparable.get(partition)
         if found is None:
             majority = len(self._lists.of_partition(partition).primaries) // 2 + 1
@@ -165,6 +172,7 @@ class Routing:
         return found
 
     def _fallbacks(self, partition: int) -> Iterator[str]:
+        """Yield the addresses of a partition's fallbacks, until `FALLBACKS_MAX` of them are up."""
         up_count = 0
         for address in self._addresses_of(self._lists.fallbacks(partition)):
             yield address
@@ -217,6 +225,7 @@ class Router:
         if routed_by != self._routed_by:  # Otherwise keep the routes that have been computed.
             self.routing = Routing(ring, self._stats.salt, self._given)
             self._routed_by = routed_by
+        # A large ring is costly to send, so it is fetched less often.
         self.refresh_factor = max(1.0, len(ring.nodes) / SMALL_RING_NODES)
         self.digest = ring.digest
         self.link_limits = limits_of_client(len(ring.nodes))
@@ -287,6 +296,7 @@ class Router:
             avoid_until = {a: until for a, until in avoid_until.items() if until > now}
             self._stats.avoid_until = avoid_until
         if partition is None or self.routing is None:
+            # Any node will do, so start each such request at another node.
             self._turn += 1
             if self.routing is None or self.link_limits is None:
                 order = _rotated(self.addresses, self._turn)
@@ -306,6 +316,7 @@ class Router:
 
     def _least_busy_first(self, partition: int, order: list[str], measured: Distances) -> list[str]:
         """Move a primary with room for another request to the front, or else the least busy one."""
+        # The healthy primaries, in the sequence of ``order``. Without any, consider all nodes.
         usable = sorted(self._usable(partition), key=order.index) or order
         # All primaries below the limit rank equally, so `min` chooses the first of them.
         chosen = min(
@@ -366,6 +377,7 @@ class Router:
             is_only_stalled_get = is_hedged and sum(map(gets.in_flight, primaries)) == 1
             if not is_only_stalled_get:
                 return []
+        # Collect the primaries that are expected to reply fast, and have not failed recently.
         quick = []
         for address in primaries:
             if address in gets.far and gets.floor_s(address) >= SLOW_S:

@@ -56,7 +56,11 @@ class ArcWidth:
         self._has_seen_arc = False
 
     def adapt(self, asked: range, advance: Advance) -> None:
-        """Learn from the first page of the arc ``asked``."""
+        """Learn from the first page of the arc ``asked``.
+
+        After a page from what looks like an older node, `_singles_left` counts down the requests
+        for a single partition, until a wider arc is tried again.
+        """
         covered = 1 + advance.further
         self._has_seen_arc |= covered > 1
         if advance.next_start is not None:  # The arc did not fit into one page.

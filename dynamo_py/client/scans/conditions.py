@@ -84,6 +84,7 @@ def find_message(
     fields_count = len(fields_of(field))
     if codec == "cbor":
         _reject_naive_times((value, to))
+    # ``lows`` and ``highs`` hold a bound for each leading field. An exact match has equal ends.
     if to is ANY:
         lows = highs = _bounds(field, value, is_range=False)
     else:
@@ -104,6 +105,7 @@ def find_message(
     if [each.term for each in highs[:common]] < [each.term for each in lows[:common]]:
         call = f"find({field!r}, {to!r}, {value!r})"
         raise InvalidRequest(f"the lesser value comes first, also in reverse: {call}")
+    # None stands for a field whose type no model declares.
     undeclared = [None] * (fields_count - len(declared))
     types = [*declared, *undeclared]
     conditions = _conditions(lows, highs, types)
@@ -124,6 +126,7 @@ def filters_of(where: object, *, codec: str = "", model: object = None) -> list[
 
 def _filter(name: str, value: object, codec: str, model: object) -> FieldFilter:
     """Convert one entry of ``where``. Its value is treated like that of a query of the field."""
+    # A lone surrogate does not survive encoding, so such a name could not be sent.
     if name.encode(errors="replace").decode() != name:
         raise InvalidRequest(f"where: the name {name!r} is not valid Unicode")
     if (value := _plain(value)) is None:
@@ -139,6 +142,7 @@ def _filter(name: str, value: object, codec: str, model: object) -> FieldFilter:
         )
     low, high = (value.low, value.high) if isinstance(value, WrittenValue) else (value, ANY)
     declared = declared_types(model, name)
+    # Only the query's conditions are used, so it needs no bucket.
     query = find_message(b"", name, low, high, reverse=False, codec=codec, declared=declared)
     return FieldFilter(name, query.conditions)
 
@@ -165,6 +169,7 @@ def _bounds(field: str, given: object, *, is_range: bool) -> list[_Bound]:
             f"find: got {len(values)} values, but {field} has {count} {noun};"
             f" a compound index joins up to {FIELDS_MAX} fields with +"
         )
+    # An open field needs no bound. Any other None stands for a missing field.
     if values and (values[-1] is ANY or (is_range and values[-1] is None)):
         del values[-1]
     if values and values[0] is None:
@@ -213,6 +218,8 @@ def _conditions(
         # JSON stores decimals as text, so a number must be read as a decimal to match them.
         if "number" in readings and ("decimal" in readings or declared is Decimal):
             readings = readings - {"number"} | {"decimal"}
+        # Choose how the node interprets the field's texts. "parsed" takes them for times and
+        # numbers if possible, and "literal" leaves them as they are. Both match every type.
         if not readings:
             reading = _order_of(declared, is_first=not conditions)
         elif is_pinned and len(readings) == 1:
@@ -227,14 +234,18 @@ def _conditions(
 def _order_of(declared: object, *, is_first: bool) -> str:
     """Choose how texts are sorted in a field that has no bounds."""
     # "parsed" sorts "9" before "10", whereas "times" leaves such texts in text order. Without a
-    # model, "10" may be a code. Release 0.3 sorts it as text, even in a field named "a+b", so only
-    # the later fields of a compound index can default to numbers.
+    # model, "10" may be a code, and release 0.3 sorts it as text. The first field has to keep that
+    # order. The later fields of a compound index do not exist in release 0.3, so they default to
+    # numbers.
     is_numeric = declared is Decimal or (not is_first and declared is not str)
     return "parsed" if is_numeric else "times"
 
 
 def _range_of(lows: Sequence[_Bound], highs: Sequence[_Bound]) -> tuple[bytes, bytes]:
-    """Return the first field's range for release 0.3. An open end stays within the other's type."""
+    """Return the first field's range of terms, which is all that release 0.3 understands.
+
+    If one end is open, the range extends to the first or last term of the other end's type.
+    """
     low = lows[0].term if lows else b""
     high = highs[0].term if highs else b""
     # The first byte of a term is its type.

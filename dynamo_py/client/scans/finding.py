@@ -84,9 +84,11 @@ class IndexScan(Scanned):
         self._refresh = refresh
         self._not_stored = query.not_stored
         self._is_building = False
+        # A resumed query may have had matches before, so an empty page is no cause for a warning.
         self._has_matches = cursor is not None
         self.warning = ""
         """The reason why the query cannot match any value, once a node has reported it."""
+        # One match beyond the limit shows whether the cursor leads to further matches.
         self._page_keys = PAGE_KEYS_FIRST if limit is None else min(limit + 1, PAGE_KEYS)
         self._start: bytes | None = b""
         """The position at which the next page starts, or None after the last page."""
@@ -102,6 +104,8 @@ class IndexScan(Scanned):
         return self._start is None
 
     def _cursor_after(self, last: bytes) -> str:
+        # The cursor names the keys that the nodes have already returned, but whose resolved values
+        # belong after ``last``. The digest ties the cursor to this query.
         postponed = self._resolved.postponed_at(last) if self._resolved else []
         postponed += self._unread
         if postponed:
@@ -147,6 +151,7 @@ class IndexScan(Scanned):
             Found(key[prefix_length:], record, page.now_ms, position, page.degraded)
             for key, record, position in zip(page.keys, page.records, page.positions, strict=True)
         )
+        # With a resolver in this client, drop and reorder matches by their resolved values.
         if self._resolved is not None:
             self._resolved.forget_until(self._last)
             matches = self._resolved.page(matches, page.next_start)
@@ -157,6 +162,7 @@ class IndexScan(Scanned):
         if self._start and not self._found:
             self._last = self._start
         self._is_degraded |= page.degraded
+        # Pages double in size, unless the values are so large that more would not fit a reply.
         is_large = sum(map(len, page.records)) >= LARGE_PAGE_BYTES
         wanted_keys = len(page.keys) + 1 if is_large else self._page_keys * 2
         self._page_keys = min(PAGE_KEYS, wanted_keys)
@@ -203,6 +209,7 @@ class IndexScan(Scanned):
         try:
             return await ask_for(self._requests, asked, timeout_s=left())
         except ProtocolError:
+            # Release 0.3 rejects ``conditions``, and knows only a plain range of a top-level field.
             suits_old_nodes = is_top_level(asked.field) and _is_known_to_0_3(asked, self._codec)
             # Dropping the conditions can change the order, so do it only before the first page.
             if asked.start or asked.where or not suits_old_nodes:
@@ -226,7 +233,11 @@ class IndexScan(Scanned):
 
 
 def _is_known_to_0_3(asked: Find, codec: str) -> bool:
-    """Return whether the query has conditions, but a top-level field does not need them."""
+    """Return whether the query has conditions, but release 0.3 could answer it without them.
+
+    That release bounds only the first field, and does not interpret JSON texts as times or
+    decimals. CBOR has types for these, so it needs no such interpretation.
+    """
     if not asked.conditions or any(each.low or each.high for each in asked.conditions[1:]):
         return False
     return codec == "cbor" or asked.conditions[0].reading not in ("time", "decimal", "parsed")

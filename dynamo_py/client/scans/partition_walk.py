@@ -122,6 +122,7 @@ class PartitionWalk:
                     has_idle_task = True
                     return
                 arc, start = queues[prefix_index].take()
+                # Number the range as `run` does. An arc is a run of consecutive partitions.
                 range_number = arc.start * len(queues) + prefix_index
                 further = len(arc) - 1
                 keys = WalkedRange(
@@ -134,6 +135,7 @@ class PartitionWalk:
                         raise
                     errors.append(error)
                     return
+                # A step may return just the key at which its partition continues.
                 advance = reached if isinstance(reached, Advance) else Advance(reached)
                 queues[prefix_index].put_back(arc, start, advance)
                 has_requeued_partitions = advance.further < further

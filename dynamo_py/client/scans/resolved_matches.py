@@ -62,6 +62,8 @@ class ResolvedMatches:
             placed = self._placed(found)
             if placed is None:
                 continue
+            # Hold back a key whose resolved value belongs later. If there is no room for that,
+            # return it now, at the node's position.
             if self._is_after(placed.position, found.position) and self._has_room(placed):
                 self._postpone(placed, found.position)
             else:

@@ -114,6 +114,7 @@ def _group_of(first: bytes, *others: bytes) -> bytes:
 
 
 def _no_order(bucket: bytes, key_prefix: bytes) -> InvalidRequest:
+    # The message shows a correct call, with the user's own group or an example.
     group = key_prefix.partition(GROUP_END)[0] or b"ann"
     call = f"scan({_shown(group + GROUP_END)}, reverse=True)"
     if is_sorted(bucket):
@@ -161,6 +162,7 @@ def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple
         return 0, b""  # The scan has not returned any key yet.
     last = asked.bucket + key
     partition = requests.partition_of(last)
+    # A group is read in key order, so its position does not depend on the partitions.
     if partitions == requests.partitions or asked.is_in_group:
         return partition, last
     # The data has moved to a cluster with a different number of partitions. Restart at the
@@ -171,6 +173,7 @@ def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple
 
 def _decoded(cursor: str) -> tuple[int, bytes] | tuple[int, int, bytes]:
     try:
+        # Restore the padding that `cursor_after` has stripped.
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
         return _decode_old(packed) if packed[:1] == _OLD_CURSOR_MARKER else _decode(packed)
     except (TypeError, ValueError, msgspec.MsgspecError):

@@ -71,6 +71,7 @@ class BucketScan(Scanned):
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._range, self._prefix = asked, asked.prefix
         self._is_last_write_wins = is_last_write_wins
+        # One key beyond the limit shows whether the cursor leads to further keys.
         self._page_keys = min(PAGE_KEYS, PAGE_KEYS_FIRST if limit is None else limit + 1)
         self._partition, self._start = 0, b""
         """The partition and key at which the next page starts."""
@@ -108,6 +109,7 @@ class BucketScan(Scanned):
             self._ahead_keys -= len(page.found)
             self._ahead_bytes -= page.size_bytes
             self._found += page.found
+            # Stay in a partition that has more pages. Otherwise, move past the whole arc.
             if page.next_start is not None:
                 self._start = page.next_start
                 break
@@ -165,7 +167,10 @@ class BucketScan(Scanned):
 
     def _adapt_concurrency(self, *, is_crowded: bool) -> None:
         """Choose the next round's concurrency. ``is_crowded`` means that most pages have queued."""
+        # The number of pages of the largest size so far that fit into the prefetch buffer.
         fitting = max(1, AHEAD_BYTES_MAX // max(1, self._largest_bytes))
+        # Halve the limit under load, and otherwise raise it by one. Grow at most fourfold towards
+        # it.
         allowed = max(1, self._concurrency // 2) if is_crowded else self._concurrency_max + 1
         self._concurrency_max = min(CONCURRENT_PARTITIONS_MAX, allowed)
         self._concurrency = min(self._concurrency_max, 4 * self._concurrency, fitting)
@@ -202,9 +207,11 @@ class BucketScan(Scanned):
         records = records_in(page) if message.with_records else [b""] * len(page.keys)
         prefix_length = len(asked.bucket)
         found = [
+            # In a scan, a key is also its own position for the cursor.
             Found(key[prefix_length:], record, page.now_ms, key[prefix_length:], page.degraded)
             for key, record in zip(page.keys, records, strict=True)
         ]
+        # Nodes apply only the bucket's own rule, so hide the keys whose last write is a delete.
         if self._is_last_write_wins and (hidden := _deleted_last(page)):
             found = [each for number, each in enumerate(found) if number not in hidden]
         return _Page(found, sum(map(len, records)), page.next_start, page.further)

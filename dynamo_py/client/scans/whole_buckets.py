@@ -75,6 +75,7 @@ async def count_buckets(
             size.bytes += size_bytes
             walk.progress.keys += keys
         if not page.complete:
+            # No replica of this partition is up and in sync.
             found.uncounted_partitions += 1
         return advance_of(page)
 
@@ -152,6 +153,7 @@ class RecordPages:
                 if not may_improve or self._is_over:
                     records_in(page)  # Rejects the page of a node that is too old.
                     self.is_degraded |= page.degraded
+                    # Once a node has not served the cut, later pages read the current records.
                     self.is_cut &= page.is_cut
                     self._waits_until_s = requests.monotonic() + self._wait_s
                     return page
@@ -250,7 +252,9 @@ async def delete_keys(
             raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
         rest = list(zip(page.keys, page.contexts, strict=True))
         deleted = page.deleted + await delete_each(requests, rest, timeout_s)
-        walk.progress.keys += max(0, deleted - page.expired)
+        walk.progress.keys += max(0, deleted - page.expired)  # Expired keys do not count.
+        # A degraded page may have missed keys. Wait for its replicas, unless some partition has
+        # already timed out, so that the call fails anyway.
         if not page.degraded:
             del waits_until_s[partition]
         elif page.is_damaged:
@@ -269,6 +273,7 @@ async def delete_keys(
 
 
 def _check_all_deleted(damaged: set[int], incomplete: set[int], partitions: int) -> None:
+    """Raise an error if keys may remain in the ``damaged`` or ``incomplete`` partitions."""
     if damaged:
         raise only_replica_damaged(f"partition {min(damaged)}", outcome="unknown")
     if incomplete:
@@ -299,7 +304,9 @@ async def delete_each(
     async def delete_in_turn() -> None:
         nonlocal deleted
         for key, context in remaining:
+            # A strong bucket accepts no explicit quorum, because a majority always decides.
             quorum = wire.Quorum() if is_strong(key) else MAJORITY
+            # The value None deletes. `Writes.put` assigns the write id, and 0 is the attempt.
             put = wire.Put(key, None, context, b"", 0, quorum, requests.ring_digest)
             if if_unchanged and not is_strong(key):  # Strong deletes are conditional anyway.
                 put = msgspec.structs.replace(put, if_unchanged=True)

@@ -108,7 +108,10 @@ def _pairs(text: str) -> list[tuple[str, str]]:
 
 
 def _values(field: str, text: str) -> list[Any]:
-    """Parse one end of a range, and return a value for each leading field of the index."""
+    """Parse one end of a range, and return a value for each leading field of the index.
+
+    Unquoted text becomes a `_Word`, which the caller may still convert to a time.
+    """
     # A text is a number only if the index takes it for a number too. "12e4567890123" is not.
     if isinstance(number := parse_text(text), DecimalText):
         return [number]

@@ -31,6 +31,7 @@ def pause_s_max(conflicts: int, attempt_s: float, left_s: float) -> float:
     ``attempt_s`` is the duration of the last attempt, and ``left_s`` the remaining timeout. Two
     attempts conflict if they overlap, so the pause starts at twice the duration of an attempt.
     """
+    # Limiting the exponent avoids an overflow. The bounds below apply long before that.
     doubled_s = max(attempt_s, PAUSE_S_MIN / 2) * math.pow(2, min(conflicts, 16))
     bound_s = max(PAUSE_S_MAX, attempt_s * ATTEMPTS_PER_PAUSE_MAX)
     return min(doubled_s, bound_s, left_s * TIMEOUT_SHARE_MAX)
@@ -78,5 +79,6 @@ def commit_reserve_s(last_commits_s: tuple[float, float], read_s: float, timeout
     A slow function can use up the timeout before any commit has been measured, so the estimate also
     rests on the read, and is at least `RESERVE_S_MAX`.
     """
+    # `write_reserve_s` multiplies by `WRITE_MARGIN`, so the last term yields `RESERVE_S_MAX`.
     commit_s = max(min(last_commits_s), READS_PER_COMMIT * read_s, RESERVE_S_MAX / WRITE_MARGIN)
     return write_reserve_s((commit_s, commit_s), timeout_s)

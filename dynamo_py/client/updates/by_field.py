@@ -64,6 +64,7 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
     split = members_of if has_one_form else partial(_in_own_form, codec)
     merged = merged_by_field(values, split)
     found = None  # Stays None unless the siblings merge into a value that the codec accepts.
+    # Fewer values than before mean that the siblings were merged into one.
     if len(merged) < len(values):
         data = merged[0].value or b""
         if not has_one_form and codec.mark is not None:
@@ -73,6 +74,7 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
             found = _with_value(fetched(key, reply, bytes), codec.decode(data), codec)
     if found is None:
         found = fetched(key, reply, codec.decode, False, codec.are_same)  # No last-write-wins.
+    # Siblings that remain have no single baseline.
     if len(found.values) > 1:
         return found
     baseline = baseline_of(record, merged, partial(digests_as_read, codec, found.one()))
@@ -145,9 +147,11 @@ async def prepared_put(
     """
     if members_of(data) is None:  # Only a JSON object has fields.
         return data, None
+    # ``before`` is the baseline: the fields as the client has read them.
     _, before = split_context(context)
     if before is None:
         before = await _read_baseline(context, codec, read)
+    # Without a model (which provides ``digests``) or any earlier field, no field is hidden.
     if codec.digests is None or not before.digests:
         return data, recorded(before, codec, value, data)
     if (digests := codec.digests(value)) is None:
@@ -183,6 +187,7 @@ def _without(digests: Digests, ids: set[bytes]) -> Digests:
 
 def _unknown_to(model: object, ids: set[bytes]) -> set[bytes]:
     """Return the ``ids`` of the fields that no instance of ``model`` can have."""
+    # A model may be a union of several types. An "open" type accepts fields of any name.
     kinds = shape_of(model).members()
     if not ids or any(kind.is_open for kind in kinds):
         return set()
@@ -192,6 +197,7 @@ def _unknown_to(model: object, ids: set[bytes]) -> set[bytes]:
 
 def _has_nested_class(model: object) -> bool:
     """Return whether a value can have nested unknown fields, which no context lists."""
+    # Look at the types of the model's fields and items. A type that has fields is a class.
     kinds = shape_of(model).members()
     inner = [shape for kind in kinds for _, shape in kind.fields]
     inner += [shape for kind in kinds for shape in kind.items]
@@ -203,6 +209,7 @@ def _with_stored_fields(codec: Codec, data: bytes, stored: list[bytes], unset: s
     members = members_of(data) or {}
     readable = []
     for each in stored:
+        # This skips a stored value that the model cannot decode.
         if own := _in_own_form(codec, each):
             members |= {name: text for name, text in own.items() if field_id(name) in unset}
             readable.append(each)
@@ -214,13 +221,17 @@ def _with_stored_fields(codec: Codec, data: bytes, stored: list[bytes], unset: s
 def recorded(before: Baseline, codec: Codec, value: Any, data: bytes) -> FieldChange | None:
     """Record the change from ``before`` to ``value``, which is stored as ``data``."""
     digests = digests_as_read(codec, value, data)
+    # If the key is new, fields that merely have the model's default are not changes.
     if digests and not before.digests and codec.model is not None:
         before = before._replace(digests=_defaults(codec, data, digests, {}))
     return change_of(before, digests, data)
 
 
 def replacement(codec: Codec, value: Any, data: bytes) -> FieldChange | None:
-    """Describe a write that has changed every field, and therefore needs no named field."""
+    """Describe a write that replaces the whole value, so that every field counts as changed.
+
+    Readers assume that of a value without a record of its changes, so no record is sent.
+    """
     digests = digests_as_read(codec, value, data)
     times = FieldTimes({}, THIS_WRITE, 0)
     return None if digests is None else FieldChange({}, Baseline(times, digests))

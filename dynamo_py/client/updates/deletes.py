@@ -38,7 +38,10 @@ async def confirm_deletion(
     *,
     timeout_s: float,
 ) -> None:
-    """Wait until the quorum has the state of the routing key that ``found`` shows as deleted."""
+    """Wait until ``quorum`` has the deletion of the routing key ``key``.
+
+    ``found`` is the read that shows the key as deleted, and ``bucket`` has the default quorums.
+    """
     left = Countdown(requests, timeout_s)
     if must_repeat(key, found, quorum, bucket):
         assert found.record is not None
@@ -58,4 +61,5 @@ async def confirm_deletion(
         with suppress(ProtocolError):
             await requests.writes.put(requests.ask, put, timeout_s)
             return
+    # This waits for the other regions if the quorum is "everywhere", and otherwise does nothing.
     await confirm_key(requests, key, quorum.answers, timeout_s=left())

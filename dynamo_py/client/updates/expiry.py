@@ -40,6 +40,7 @@ much time as the call has already taken."""
 
 def expiry_change(key: bytes, ttl_ms: int, quorum: wire.Quorum, ring: int) -> wire.Put:
     """Return the request for `change_expiry`. A ``ttl_ms`` of 0 removes the expiry time."""
+    # `change_expiry` fills in the value and the context if needed, and `Writes.put` the write id.
     return wire.Put(
         key,
         value=b"",
@@ -80,6 +81,7 @@ async def _change_ordinary(
     get = wire.Get(put.key, wire.Quorum(), put.ring)
     found = expected(wire.Fetched, await ask(get, timeout_s=left()), get)
     started_ms = found.now_ms
+    # The context of all reads so far. The change applies to the values that it covers.
     seen = NOTHING_SEEN
     timestamp = 0
     conflicts = 0
@@ -102,6 +104,7 @@ async def _change_ordinary(
         try:
             await writes.put(ask, attempt, left())
         except DynamoError as error:
+            # A conflict brings the key's current state, which saves another read.
             current = strong.found_by(error) if isinstance(error, ConditionFailed) else None
             if current is None:
                 raise with_final_outcome(error, has_earlier_attempt=may_be_applied) from None
@@ -116,6 +119,7 @@ async def _change_ordinary(
 
 def ttl_of(found: Fetched) -> float | None:
     """Return the seconds until the last value expires, or None if there is no such time."""
+    # `chosen` is the outcome of conflict resolution, if any. A TTL of None means "never".
     shown = found.siblings if found.chosen is None else found.chosen
     ttls = [sibling.ttl for sibling in shown]
     if None in ttls:

@@ -117,10 +117,12 @@ class CommitTurn:
         """End overdue turns. Return when to check again, or None if the wait is over."""
         with self._table.lock:
             now_s = self._requests.monotonic()
+            # Check again when the earliest turn ahead ends. `_ends_s` is infinite before a turn.
             check_s = now_s + STALL_S
             for queue in self._queues.values():
                 if (first := queue.first) is not None and first is not self:
                     check_s = min(check_s, first._ends_s)
                     if first._ends_s <= now_s:
                         first.leave()
+            # A transaction has no queues if another one has just ended its turn.
             return None if self.is_taken or not self._queues else check_s

@@ -190,6 +190,7 @@ class Update:
         if not ticket.has_changed or self._deletes_nothing:
             # Report that this update changed no value, although its round has written.
             return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)
+        # Siblings of a value that merges by field need no further write: reads merge them.
         if not merges_siblings or done.siblings_count < 2 or self._field_change:
             return done
         try:
@@ -252,6 +253,7 @@ class Update:
         ticket.changing_since_s = self._requests.monotonic()
         token = _changing.set(ticket)
         try:
+            # The round's first change starts from the stored value, and later ones from the draft.
             if draft is None:
                 found = self._target.fetched(self._target.key, current.read)
                 changed = self._change_stored(found, current.read)
@@ -274,6 +276,7 @@ class Update:
             return
         if self._left() <= backoff.reserve_s(queue.attempt_s):
             raise self._timed_out()
+        # Pause before the read, so that the read is as fresh as possible for the write.
         if current.backs_off and current.read is None:
             pause_s = backoff.pause_s_max(queue.conflicts, queue.attempt_s, self._left())
             await self._requests.pause(pause_s)
@@ -313,6 +316,8 @@ class Update:
         is_confirmed = self._ticket.queue.conflicts and context == self._context_read
         self._context_read = context
         before = unchanged_draft(found, read, checks_expiry=found.exists and not is_confirmed)
+        # The new value keeps the fields of ``replaced`` that the model does not know. The context
+        # has a baseline (hashes of the fields that were read) only if the bucket merges by field.
         replaced = self._replaced(read) if baseline is None else by_field.merged_data(read)
         return self._draft(value, before, replaced, baseline)
 
@@ -361,10 +366,16 @@ class Update:
     def _draft(
         self, value: Any, before: Draft, replaced: Sequence[bytes], baseline: Baseline | None
     ) -> Draft:
-        """Return the draft that stores ``value``. Without a new TTL, it keeps the expiry time."""
+        """Return the draft that stores ``value``. Without a new TTL, it keeps the expiry time.
+
+        ``before`` supplies the context and the expiry time. ``replaced`` holds the stored values
+        whose unknown fields are kept. ``baseline`` holds the fields as they were read, and is None
+        unless the bucket merges by field.
+        """
         if value is DELETE:
             return Draft(data=None, ttl_ms=0, context=before.context)
         data = self._target.encoded(value, replaced)
+        # Decode the value again, so that the caller gets it as a read would return it.
         self._value = self._decoded(data)
         change = None
         if baseline is not None:
@@ -382,6 +393,7 @@ class Update:
         """Write the round's draft, and report the result to the queue."""
         queue = self._ticket.queue
         key = self._target.key
+        # After a conflict, only the updates that have arrived by now may use the rejection's state.
         arrivals = queue.arrivals
         draft = queue.start_write()
         if draft is None:
@@ -390,6 +402,8 @@ class Update:
             done = await self._put(draft, is_change=True)
         except ConditionFailed as error:
             if error.outcome == "unknown":
+                # A retry was rejected, but an earlier attempt may have been applied. Running the
+                # functions again could apply their changes twice.
                 queue.failed(partial(_may_be_changed, key), is_applied_maybe=True)
             else:
                 queue.conflicted(strong.found_by(error), arrivals)
@@ -499,6 +513,7 @@ def unchanged_draft(found: Fetched, read: wire.Fetched, *, checks_expiry: bool =
     The TTL is the longest remaining TTL of the visible values, or 0 if any of them never expires.
     """
     left_ms = ttl_ms(ttl_of(found))
+    # With this, a node notices an `expire` that follows the read, and keeps its expiry time.
     expiry_seen = expiry_timestamp_in(read) if found.exists else None
     expires_ms = read.now_ms + left_ms if left_ms else None
     return Draft(None, left_ms, plain_context(found), expiry_seen, expires_ms, checks_expiry)

@@ -215,8 +215,10 @@ class KeyQueue:
         """Choose the waiting updates that may join the round that ``first`` has started."""
         current = self.round
         left_s = first.left()
+        # Invite only updates with a similar timeout, because the shortest one limits the write.
         low_s, high_s = left_s / TIMEOUT_RATIO_MAX, left_s * TIMEOUT_RATIO_MAX
         suitable = (t for t in self._waiting if not t.is_solitary and low_s <= t.left() <= high_s)
+        # Reversed, so that `pop` returns the update that has waited longest.
         current.invited = list(islice(suitable, self._members_max - 1))[::-1]
         current.invited_s = self._table.monotonic()
         current.closes_s = current.invited_s + min(GATHER_S_MAX, left_s * GATHER_SHARE_MAX)
@@ -255,6 +257,7 @@ class KeyQueue:
             current = self.round
             assert current.sent_s is not None, "the write was started"
             now_s = self._table.monotonic()
+            # This is minus infinity for a round that has invited no other update.
             collecting_s = current.sent_s - current.invited_s
             writing_s = now_s - current.sent_s
             if collecting_s > writing_s:
@@ -291,6 +294,7 @@ class KeyQueue:
     def expire(self, ticket: Ticket) -> bool:
         """Remove a timed-out update and return True, unless it is running or being written."""
         with self._table.lock:
+            # An update whose change is in a write in flight stays, to learn the outcome.
             is_sent = self.round.sent_s is not None and ticket in self.round.members
             if ticket.step is not NextStep.WAIT or (is_sent and ticket.has_changed):
                 return False
@@ -299,6 +303,7 @@ class KeyQueue:
 
     def leave(self, ticket: Ticket) -> None:
         """Remove an update in any state. Safe to call more than once."""
+        # After a fork, the queue and its lock belong to the parent process.
         if self.is_inherited:
             return
         with self._table.lock:
@@ -309,6 +314,7 @@ class KeyQueue:
             self._waiting.pop(ticket, None)
             if ticket in self.round.members:
                 self.round.members.remove(ticket)
+                # The draft must not be stored with the change of an update that has left.
                 self.round.is_void |= ticket.has_changed
             if ticket is not self._turn:
                 return
@@ -349,6 +355,7 @@ class KeyQueue:
 
     def _pass_turn(self) -> None:
         """Give the turn to the next update, or close the queue if none is left."""
+        # A void round's draft must not be stored, so its members start again in a new round.
         if self.round.is_void:
             if self.round.members:
                 self._shrink_rounds()  # Otherwise frequent cancellations could void every round.
@@ -378,6 +385,7 @@ class KeyQueue:
                 del self._waiting[ticket]
                 self._give_turn(ticket, NextStep.CHANGE)
                 return
+        # The member with the least time left writes, so that no member outlasts its timeout.
         writer = min((t for t in current.members if t.has_changed), key=lambda t: t.left())
         self._give_turn(writer, NextStep.WRITE)
 
@@ -420,8 +428,10 @@ class UpdateQueues:
             return None
         with self._table().lock:
             current = queue.round
+            # A round that was sent is void only if a member with a change has left it.
             if not current.is_void or current.sent_s is None:
                 return None
+        # The write has ended once the round has been replaced, or has no members left.
         return lambda: not (queue.round is current and current.members)
 
     def adopt(self, ticket: Ticket) -> None:
