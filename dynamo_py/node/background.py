@@ -115,6 +115,7 @@ class Background:
         """Construct the parts that fill new replicas and delete old ones."""
         context = self.context
         copies = self._copies
+        # A replica's Paxos proposals and its change log are handed over along with its records.
         self._handover = handover = ProposalHandover(proposals, peers, self._view)
         log = copies.change_log
         self._departing_logs = departing = DepartingLogs(context, self.anti_entropy, log)
@@ -256,7 +257,12 @@ class Background:
         peers: Peers,
         progress: OwnProgress,
     ) -> None:
-        """Construct the parts that keep this node from bringing purged values back."""
+        """Construct the parts that keep this node from bringing purged values back.
+
+        The neighbourhood service tracks which partitions each member may have records of. Rollback
+        detection finds out whether the data directory is an older copy of itself. Its *remote
+        check* asks the other regions.
+        """
         copies = self._copies
         membership = self._membership
 
@@ -280,6 +286,7 @@ class Background:
             LocalData(copies, proposals, progress, self.receiver.partitions, is_trusted),
             target_owners=self.target_ring.latest,
             is_starting=lambda: in_sync_replicas.is_suspended,
+            # Unlike `passed.is_set()`, this is false if the check was never needed.
             is_cleared=lambda: self.rollback_detection.remote_check.passed.event.is_set(),
             wall_ms=self.context.clock.wall_ms,
         )
@@ -319,8 +326,10 @@ class Background:
         return self._is_empty() and not could_wait
 
     def _may_leave(self) -> bool:
+        """Return whether this leaving node has handed over everything, and may stop."""
         if not self.neighbourhoods.may_leave():
             return False
+        # `coverage` lists the partitions whose change logs this node still keeps.
         return self._is_empty() and not self._copies.change_log.coverage
 
     def _on_replaced(self, partition: int) -> None:
@@ -393,6 +402,7 @@ class Background:
 
     def blocked_transfers(self) -> list[Reason]:
         """Return each reason that is blocking transfers. The one with the most tokens is last."""
+        # `blocked` maps each waiting token to its obstacle. Count the tokens of each obstacle.
         waits = Counter(self.sender.blocked().values())
         return [
             sentences.tokens_blocked(tokens, obstacle.text, obstacle.down)
@@ -400,7 +410,11 @@ class Background:
         ]
 
     def commit_failed(self) -> None:
-        """Handle a failed commit, which may have lost records of replicas already confirmed."""
+        """Handle a failed commit, which may have lost the latest writes to the store.
+
+        This node may have confirmed to other nodes that it has received their replicas. Those
+        confirmations no longer hold, and neither do other results that relied on the lost writes.
+        """
         self.receiver.discard_confirmations()
         self.former_logs.notify()
         self.cleanup.recheck_all()
@@ -420,6 +434,7 @@ class Background:
         self.turn_arbiter.on_view(view)
         self.bootstrap.notify()
         self.regrouping.notify()
+        # Deleting an old replica waits for its new primaries, one of which may have come back.
         if view.up != self._up:
             self._up = view.up
             self.cleanup.notify()

@@ -95,6 +95,7 @@ class Connections:
         self._view: ClusterView | None = None
 
     def _outgoing_links(self, me: bytes) -> Links:
+        """Construct the pool of the links that this node opens to other nodes."""
         owner = LinkOwner(
             self.environment.clock.monotonic,
             self.timestamps,
@@ -120,6 +121,7 @@ class Connections:
         self.handshakes.join(membership, self.links, second_cluster)
         state = membership.state
         me = membership.view.me
+        # If the others refuse this node for good, it has been removed. Record that here too.
         self.removal.on_final_refusal.subscribe(lambda: state.merge([], [state.removal_of(me)]))
 
     async def run(self) -> None:
@@ -147,7 +149,9 @@ class Connections:
     ) -> None:
         """Accept connections on the port for ``role``, if that port is configured.
 
-        ``handle`` is called with the requests that are received.
+        ``handle`` is called with the requests that are received. If the port is already being
+        served, ``handle`` replaces its handler for new links. Under overload, ``refusal`` selects
+        the requests to reject without decoding them.
         """
         handle = recorder().handler(handle)
         listening = self.ports.listening.get(role)
@@ -167,6 +171,7 @@ class Connections:
                 log_in = self.access_control.log_in
         else:
             connections_max = CONNECTIONS_MAX
+            # This sets how long the TLS handshakes of other nodes may wait for their turn.
             mark_as_peer_port(listening)
         checks = HandshakeChecks(
             check_connection=self.security.check,
@@ -212,9 +217,14 @@ class Connections:
     # --- closing connections ----------------------------------------------------------------------
 
     def on_view(self, view: ClusterView) -> None:
-        """Close the connections of nodes and users that the new view shows as removed."""
+        """Adapt the connections to a new view of the cluster.
+
+        This closes those of removed nodes and users, of nodes that are down in other regions, and
+        of releases that are too old for the cluster.
+        """
         before = self._view
         self._view = view
+        # Links from other regions are allowed to stall for longer.
         self.incoming_links.set_far(view.nodes.keys() - view.local_nodes)
         if before is not None and view.remote:
             self._close_dead_remote_links(before, view)
@@ -245,6 +255,7 @@ class Connections:
         That is the case once the cluster spreads replicas over zones, has regions, or has changed
         N. Such nodes may have connected just before that switch.
         """
+        # The map of regions has entries only once a region was added or N was changed.
         has_new_rule = view.members.spreads_over_zones or view.regions.entries
         if has_new_rule and view.members_known_to_lack(LEVEL_WITH_ZONE_SPREAD):
             nodes = view.nodes.values()

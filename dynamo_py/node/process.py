@@ -73,6 +73,7 @@ def run(config: NodeConfig) -> None:
     `NodeRemoved`, if the node cannot start or keep running.
     """
     with StopSignals() as signals:
+        # Raise the limit on open files, and let the allocator return large blocks to the system.
         allow_all_files()
         release_large_blocks()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -86,6 +87,7 @@ def run(config: NodeConfig) -> None:
         try:
             _run_with_restarts(config, environment, signals)
         except (MemoryError, RuntimeError) as error:
+            # Only a shortage of memory or threads has an explanation. Anything else is a bug.
             if (reason := explanation(error)) is None:
                 raise
             raise WrongState(f"the node had to stop: {reason}; then start it again") from error
@@ -197,6 +199,7 @@ async def _run_until_signal(node: Node, signals: StopSignals) -> None:
                 # Switch only now. The kernel thread that syncs files inherits this thread's policy
                 # when it starts, and it should not have to wait for a core.
                 _use_batch_scheduling()
+                # While trio is idle, let the event loop poll the sockets itself, which is cheaper.
                 event_loop().delay_idle_trio(NODE_TRIO_DELAY_S)
                 waiting.start_soon(_set_once_finished, node, stopped)
                 waiting.start_soon(_log_once_ready, node)
@@ -277,6 +280,7 @@ async def _enforce_memory_limit(node: Node, limits: MemoryLimits) -> None:
             log.info("new requests are taken again")
             node.set_memory_shortage("")
         is_short = bool(reason)
+        # For as long as the shortage lasts, free memory once per `SHORTAGE_RELEASE_S`.
         if is_short and trio.current_time() >= released_at_s + SHORTAGE_RELEASE_S:
             released_at_s = trio.current_time()
             node.set_memory_shortage(reason)

@@ -63,8 +63,9 @@ def _nth_config(first: NodeConfig, number: int) -> NodeConfig:
         data_dir=_directory(first, number),
         machine=first.machine or first.name,
         seeds=first.seeds or (_local_peer_address(first),),
-        # Only the first node on each machine takes part in founding the cluster. The others need
-        # `expect` only to know that a seed stands for several nodes.
+        # `expect` is the number of nodes that found the cluster. Only the first node on each
+        # machine takes part in that. The others keep the setting only if it exceeds the number of
+        # seeds, because it then tells them that one seed's name stands for several nodes.
         expect=first.expect if first.expect > len(first.seeds) else 0,
         **addresses,
     )
@@ -108,11 +109,13 @@ def _local_peer_address(first: NodeConfig) -> str:
         )
     if host not in WILDCARDS:
         return f"{host}:{port}"
+    # The node listens on all interfaces, so use the loopback address of the same IP version.
     return f"[::1]:{port}" if ":" in host else f"127.0.0.1:{port}"
 
 
 def _refuse_collisions(configs: Iterable[NodeConfig]) -> None:
     """Raise `InvalidRequest` if two listeners would use the same port on the same host."""
+    # The description, host and port of each listener so far.
     taken: list[tuple[str, str, str]] = []
     for config in configs:
         for setting in ("listen", "peer_listen", "http_listen"):
@@ -120,6 +123,7 @@ def _refuse_collisions(configs: Iterable[NodeConfig]) -> None:
             if port in ("", "0"):
                 continue
             for other, other_host, other_port in taken:
+                # A wildcard such as 0.0.0.0 overlaps with every host.
                 is_same_host = host == other_host or not {host, other_host}.isdisjoint(WILDCARDS)
                 if port == other_port and is_same_host:
                     raise InvalidRequest(

@@ -142,6 +142,7 @@ class _Processes:
         self._is_stopping = True
         for each in self._all:
             if each.pid is None:
+                # It is waiting for a restart. Cancel that, and forget its earlier failure.
                 each.due_s = math.inf
                 each.status = 0
             else:

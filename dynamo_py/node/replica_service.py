@@ -84,6 +84,7 @@ class ReplicaService:
 def _tombstone_requests(
     local: LocalParts, member: MemberParts, background: Background
 ) -> TombstoneRequests:
+    """Construct the handlers for this node's part in other nodes' purges of tombstones."""
     copies = local.copies
     return TombstoneRequests(
         copies.replica,

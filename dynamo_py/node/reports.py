@@ -70,6 +70,8 @@ class NodeReports:
         replicas = self._in_sync_replicas
         if not (down := view.nodes.keys() - view.up):
             return []
+        # Map each kind of work to the nodes that it needs. A bootstrap needs its sources, and an
+        # old replica is deleted only once its new primaries have confirmed their copies.
         sources = {node for each in replicas.incomplete() for node in replicas.sources(each)}
         awaited = {"copying": sources}
         receivers = self._background.cleanup.awaited()
@@ -98,8 +100,9 @@ class NodeReports:
         """Return the partitions whose replicas here are bootstrapping, or distrusted for damage."""
         replicas = self._in_sync_replicas
         damage = self._background.scrubber.damage
-        if replicas.is_suspended:  # The stats say that the node is starting, which covers all.
+        if replicas.is_suspended:  # The stats say that the node is starting, so no replica counts.
             return []
+        # Without damage, only the replicas that are bootstrapping are out of sync.
         if not (damage.parts or damage.is_all_distrusted):
             return replicas.incomplete()
         return [each for each in replicas.held() if not replicas.is_voting(each)]

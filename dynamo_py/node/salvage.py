@@ -10,6 +10,8 @@ If any row is lost, the rest of the store must not rely on it:
 
 A damaged ``node.json`` is derived from the cluster state.
 ``node.json`` is written last, so no node starts on the result of an interrupted run.
+
+An *identity* is the content of ``node.json``: the ids of the node and its cluster, and the format.
 """
 
 from __future__ import annotations
@@ -135,6 +137,7 @@ def salvage(
     rows = _copy_store(store, new_store, on_progress, copies_unlisted)
     with closing(open_tables(new_store, threading.Lock())[0]) as tables:
         state = tables.get(Space.META, 0, KEY)
+        # A missing cluster state is no loss if the identity shows that the node had no cluster.
         is_new_cluster = state is None and (identity is None or bool(identity.cluster_id))
         identity = replace(identity or _UNKNOWN, format=_format_for(engine, identity, state))
         if state is not None:
@@ -149,7 +152,8 @@ def salvage(
         if not result.is_complete:
             trees_reset = RowChange(Space.META, TREES, HEAD, None)
             tables.apply([*INDEX_RESET, DUE_RESET, LOG_RESET, ROSTER_RESET, trees_reset])
-        tables.sync(tables.sequence or int(not result.is_complete))  # 0 means a new store.
+        # A commit count of 0 marks a new store, so a store with losses must have at least 1.
+        tables.sync(tables.sequence or int(not result.is_complete))
     for path in damaged.iterdir():
         if path.is_file() and not path.name.startswith(_NOT_COPIED):
             _copy_file(path, new / path.name)
@@ -233,6 +237,7 @@ def _format_for(engine: str, identity: NodeIdentity | None, state: bytes | None)
     if may_have_entries or (identity is not None and identity.has_transactions):
         return format_with_transactions(engine)
     if identity is None or identity.engine != engine:
+        # The old format is unknown, so assume that records may have named fields.
         return format_with_fields(engine)
     return identity.format
 
@@ -255,7 +260,11 @@ def _identity_in(state: Table, stated: NodeIdentity, tables: SortedTables) -> No
 
 
 def _check_directories(store: Path, new: Path) -> NodeIdentity | None:
-    """Return the identity beside ``store``, or None if it is lost."""
+    """Return the identity beside ``store``, or None if it is lost.
+
+    Raises `WrongState` unless ``store`` is in a data directory that is not in use, and ``new`` is
+    outside of it and empty.
+    """
     damaged = store.parent
     identity = None
     with suppress(DamagedStore):
@@ -267,6 +276,7 @@ def _check_directories(store: Path, new: Path) -> NodeIdentity | None:
         raise WrongState(f"{damaged} is in use by process {holder}: stop that process first")
     if new.resolve().is_relative_to(damaged.resolve()):
         raise WrongState(f"{new} is inside {damaged}: choose a directory elsewhere")
+    # A freshly formatted file system already has the directory lost+found.
     if new.is_dir() and {path.name for path in new.iterdir()} - {"lost+found"}:
         raise WrongState(f"{new} is not empty: choose a new directory")
     return identity
@@ -305,4 +315,5 @@ def _partition_count(tables: SortedTables, default: int) -> int:
             counts = fitting
         if len(counts) == 1:
             break
+    # If the records allow several counts, prefer the default, and otherwise the largest.
     return default if default in counts else counts[-1]

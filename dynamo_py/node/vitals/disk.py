@@ -49,6 +49,7 @@ class DiskMeter:
             commits = 0 if store.why_hung else RECENT_COMMITS
             for _ in range(commits):
                 took_s = await self._timed_commit()
+                # A report may be requested during the probe. Let it show a slow commit at once.
                 self._long_commit_s = took_s if took_s >= LONG_COMMIT_S else 0.0
             self._long_commit_s = 0.0  # The median is up to date now.
 
@@ -94,6 +95,7 @@ def steady_fall(samples: Sequence[tuple[float, int]]) -> float:
     """
     if len(samples) <= TREND_PERIODS or samples[-1][0] - samples[0][0] < TREND_S_MIN:
         return 0.0
+    # Pick evenly spaced samples, from the first to the last, as the bounds of the periods.
     ends = [samples[(len(samples) - 1) * i // TREND_PERIODS] for i in range(TREND_PERIODS + 1)]
     rates = (
         (before - after) / max(1.0, end_s - start_s)

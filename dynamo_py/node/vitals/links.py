@@ -68,6 +68,7 @@ class LinkMeter:
         before = self._samples
         self._samples = {}
         for _, link in self._open_links():
+            # A new link starts from a sample of zeros, so that all of its packets count.
             samples = before.get(link) or deque([PathStats()], maxlen=SAMPLES_MAX)
             samples.append(link.connection.path_stats())
             self._samples[link] = samples
@@ -100,6 +101,7 @@ class LinkMeter:
         ]
         candidates = {seen.node for seen in others}
         pings = PINGS_MAX // max(1, len(others))
+        # In a large cluster, send a few pings to a few members. The rest count as skipped.
         if is_large(members):
             others = self._choose_among(others)
             pings = PINGS_MIN
@@ -111,6 +113,8 @@ class LinkMeter:
         async with trio.open_nursery() as nursery:
             for seen in others:
                 nursery.start_soon(ping, seen)
+        # Infinity means no answer. For such a member, remember how much it has sent so far, so that
+        # `unreachable` notices if it sends anything later.
         self._round_trips_s = {node: took_s for node, took_s in found.items() if took_s < math.inf}
         self._silent = {s.node: self._heard(s) for s in others if found[s.node] == math.inf}
         self._skipped = candidates - found.keys()
@@ -181,6 +185,7 @@ class LinkMeter:
             recent = self._recent(link)
             took_ms = round(self._round_trips_s.get(seen.node, 0) * 1000)
             loss = round(recent.lost / max(1, recent.packets), 2)
+            # Rank by loss, and then by latency. A link to another region is expected to be slow.
             local_ms = took_ms if seen.node in local else 0
             rank = (loss, local_ms)
             ranked.append((rank, LinkVitals(seen.name, took_ms, recent.packets, recent.lost)))

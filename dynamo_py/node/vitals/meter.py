@@ -97,6 +97,7 @@ class VitalsMeter:
         view = self._membership.view
         background = self._background
         tokens = len(view.ring.tokens_of(view.me)) if background.sender.tokens_left else 0
+        # A leaving node without tokens makes progress by deleting its records and hints.
         rows = None
         if self._is_handing_over():
             stored = self._store.stats()
@@ -128,9 +129,10 @@ class VitalsMeter:
         """Return this node's vitals, and start a probe if the request wants a newer one."""
         now_s = self._clock.monotonic()
         age_s = now_s - self._probed_s
-        if age_s >= PROBE_AGE_S_MAX:
+        if age_s >= PROBE_AGE_S_MAX:  # The latest probe is too old to report.
             self._links.forget_probe()
             self._lag_s = 0.0
+        # `probe_age_ms` is the age from which the caller wants a new probe, or None for no probe.
         is_due = asked.probe_age_ms is not None and age_s * 1000 >= asked.probe_age_ms
         if is_due and not self._is_probing:
             self._is_probing = True

@@ -181,6 +181,7 @@ class AccessControl:
         may send the remaining requests, and that they need no auditing.
         """
         scopes = self._allowed.get((user, type(messages[0])), ())
+        # Only a request about a single key can be decided from the cached scopes.
         if not isinstance(messages[0], OF_ONE_KEY):
             return range(len(messages))
         return [at for at, message in enumerate(messages) if not message.key.startswith(scopes)]
@@ -209,8 +210,10 @@ class AccessControl:
         if self._isolated_since_s is None:
             # An isolated node caches nothing, so that `check` notices when `trust_s` runs out.
             self._allowed[user, type(message)] = allowed
+        # This long poll may wait for a long time, so its right is checked again at the reply.
         if type(message) is FollowChanges:
             return partial(self._answer_if_allowed, user, remote, message, on_reply)
+        # A scan is audited only if it is a bulk delete.
         if isinstance(message, _NOT_AUDITED) or (isinstance(message, Scan) and not message.deletes):
             return on_reply
         return partial(self._answer, user, remote, message, on_reply)
@@ -244,7 +247,7 @@ class AccessControl:
             )
             if self._is_required() or changes_security:
                 raise PermissionDenied(NEEDS_CREDENTIAL)
-            return ()
+            return ()  # Allowed, but with no scopes to cache, so the next request is checked too.
         if user == OWNER:
             return ADMIN_OF_ALL
         if self._isolated_since_s is not None and (reason := self.why_closed):

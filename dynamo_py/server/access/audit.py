@@ -105,9 +105,10 @@ class AuditLog:
             # Ignore the details, so that a client cannot flood the log by varying its requests.
             kind: tuple[object, ...] = (user, _host(remote), details["action"])
             self._add_unless_repeated(self._refusals, outcome, kind, fields)
-        elif is_admin and not isinstance(message, Scan):
+        elif is_admin and not isinstance(message, Scan):  # A bulk delete is one scan per page.
             self._add(fields, is_shared=isinstance(message, SHARED))
         else:
+            # Only the same change, by the same user from the same host, counts as a repeat.
             kind = (_host(remote), *(str(_truncated(each)) for each in details.values()))
             self._add_unless_repeated(
                 self._changes, user, kind, fields, is_shared=isinstance(message, SHARED)
@@ -208,6 +209,7 @@ class AuditLog:
         dropped = self._dropped
         self._dropped = 0
         if lines and (path := self._path) is not None:
+            # If the buffer has overflowed, a first line says how many lines are missing.
             gap: Fields = {"action": "audit", "outcome": "dropped", "times": dropped}
             data = b"".join([self._line(gap), *lines] if dropped else lines)
             try:
@@ -292,7 +294,8 @@ def _audit_fields(message: Message) -> Iterator[tuple[str, object]]:
         case SetBucket():
             yield "action", "bucket set"
             yield "bucket", message.bucket
-            # The first field is the bucket's name. A property that is None stays unchanged.
+            # The first field is the bucket's name, and `keeps_indexes` is an option of the request,
+            # not a property. A property that is None stays unchanged.
             names = [name for name in message.__struct_fields__[1:] if name != "keeps_indexes"]
             yield "properties", [name for name in names if getattr(message, name) is not None]
         case RaiseTokens():

@@ -42,8 +42,8 @@ OWNER = "admin.token"
 
 SCRYPT = (14, 8, 5)
 """The scrypt parameters log2(n), r and p for new passwords, which take 16 MiB and about 0.25 s.
-Among the equally strong choices in the OWASP Password Storage Cheat Sheet, this choice needs the
-least memory."""
+This is one of the equally strong choices in the OWASP Password Storage Cheat Sheet, chosen because
+it needs little memory."""
 SCRYPT_BYTES_MAX = 64 * 1024 * 1024
 NICENESS = 5
 """The nice value of the threads that check passwords. It gives them a quarter of a busy core. With
@@ -80,6 +80,7 @@ def host_of(remote: str) -> str:
     if ":" not in host:
         return host
     try:
+        # Drop a zone suffix such as %eth0.
         address = IPv6Address(host.partition("%")[0])
     except ValueError:
         return host
@@ -105,6 +106,7 @@ class FailedLogins:
             since_s, count = self._failures.pop(key, (now_s, 0))
             is_over = now_s - since_s >= FAILURES_PERIOD_S
             self._failures[key] = (now_s, 1) if is_over else (since_s, count + 1)
+        # Evict the entries that were updated longest ago, which come first.
         while len(self._failures) > FAILURES_KEPT_MAX:
             del self._failures[next(iter(self._failures))]
 
@@ -178,13 +180,14 @@ class Authentication:
         logins.
         """
         if credential.startswith(TOKEN_PREFIX):
+            # A wrong token names no user, so failures are counted under this reserved name.
             user = "token"
             found = self._of_token(credential.removeprefix(TOKEN_PREFIX))
         else:
             # One character more than the limit keeps an overlong name from matching a user.
             user = credential.partition(":")[0][: NAME_CHARACTERS_MAX + 1]
             found = self._of_known_password(user, credential)
-        if found is None:
+        if found is None:  # It is a wrong token, or a password that has not been verified yet.
             host = host_of(remote)
             self._refuse_if_many(host, user, credential)
             if not credential.startswith(TOKEN_PREFIX):
@@ -347,6 +350,7 @@ def _format_hash(cost: tuple[int, int, int], salt: bytes, digest: bytes) -> str:
 
 def is_password_hash(text: str) -> bool:
     """Return whether ``text`` has the form of a result of `hashed_password`."""
+    # The form is log2(n):r:p:salt:digest, with the last two in base64.
     base64 = "(?:[A-Za-z0-9+/]{4}){0,64}(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"
     return re.fullmatch(f"(?:[1-9][0-9]?:){{3}}{base64}:{base64}", text) is not None
 

@@ -35,12 +35,12 @@ class Turns:
             await turn.wait()
             yield
         finally:
-            if turn.is_set():
+            if turn.is_set():  # The task was given a slot, so pass it on.
                 self._free += 1
                 self._working[host] -= 1
                 self._working += Counter()  # Removes hosts whose count is zero.
                 self._start_next()
-            else:
+            else:  # The task was cancelled while it waited.
                 self._waiting[host].remove(turn)
                 if not self._waiting[host]:
                     del self._waiting[host]

@@ -47,6 +47,7 @@ DRAIN_S = 9.0
 """Timeout for a drain request that is forwarded to another node. That node first has all other
 members probed."""
 NOBODY = -1
+"""Stands in a `Ring` for the owner of a token if that owner is not in the list of nodes."""
 
 
 class Administration:
@@ -110,6 +111,8 @@ class Administration:
             # The handler restricts the change to the buckets that this user administers.
             within = ADMIN_OF_ALL if control is None else control.administers(user)
             if isinstance(message, SetBucket):
+                # This handler also needs the time that is left, to reply before the client gives
+                # up.
                 return await handler(message, within, deadline - self._monotonic())
             return await handler(message, within)
         if isinstance(message, TakeCut | RenewCut | ReleaseCut):

@@ -65,7 +65,7 @@ def silent_among(view: ClusterView, found: Collection[bytes]) -> list[str]:
 def joined(kind: type[M], reports: Sequence[M], silent: list[str]) -> M:
     """Merge several reports into one, by summing numbers and by concatenating and sorting lists.
 
-    The last field of the result is set to ``silent``.
+    Every such report ends with a field for the members that did not reply. It is set to ``silent``.
     """
     values = []
     for name in kind.__struct_fields__:

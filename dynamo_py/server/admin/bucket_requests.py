@@ -1,4 +1,7 @@
-"""Handles client requests that read or change bucket properties. Any node can change them."""
+"""Handles client requests that read or change bucket properties. Any node can change them.
+
+The *map* holds one versioned *entry* for each bucket. An entry of version 0 has never been stored.
+"""
 
 from __future__ import annotations
 
@@ -58,12 +61,15 @@ class BucketRequests:
         is how long the client waits. Raises `InvalidRequest` or `WrongState` if the change is not
         allowed, and `StorageError` if it cannot be stored.
         """
-        # The reply must arrive in time even if a member is silent, because the change is stored.
+        # Each wait below gets only a fraction of the timeout. The client must get its reply even if
+        # a member is silent, because the change is stored.
         reply_at_s = trio.current_time() + timeout_s / 2
         membership = self._membership
         if change.index_change and (membership.is_gossip_direct or not membership.is_converged):
-            # On an outdated map, the change could seem to be unnecessary. Direct gossip cannot rule
-            # that out, because it shows no digests just after a start or a network split.
+            # On an outdated map, the change could seem to be unnecessary. Gossip normally shows
+            # On an outdated map, the change could seem to be unnecessary. Direct gossip, which
+            # reaches only a few partners, cannot rule that out, because it shows no digests just
+            # after a start or a network split.
             await membership.catch_up(timeout_s / 4)
         self._check_releases(change)
         await membership.purge_deleted()  # Purging old entries may free space for this one.
@@ -75,7 +81,7 @@ class BucketRequests:
             known = self._state.buckets
             view = membership.view
             now_ms = self._wall_ms()
-            is_compared = known is compared
+            is_compared = known is compared  # Otherwise `agreement` is about an older map.
             entry = known.changed(
                 change,
                 replicas=smallest_count(view),
@@ -92,7 +98,7 @@ class BucketRequests:
             elif change.index_change and agreement.is_converged and is_compared:
                 # Nothing has changed, and the members that are up already have the entry.
                 return Buckets([public_entry(entry)])
-        if entry.version:  # Even if nothing has changed, because this may be a retry.
+        if entry.version:  # Spread even an unchanged entry, because this may be a retry.
             view = membership.view
             has_indexes = change.index_change or change.indexed is not None
             with trio.move_on_at(reply_at_s):
@@ -109,13 +115,15 @@ class BucketRequests:
         # add or remove one index (`index_change`).
         added = set(change.indexed.split(",") if change.indexed else ())
         if_unknown: Literal["allow_if_down", "reject"] = "reject"
-        if one_index and one_index.exists:
+        if one_index and one_index.exists:  # The index is being added, not removed.
             added.add(one_index.name)
             # A member that has been down since this node started must not stop an application.
             if_unknown = "allow_if_down"
         added.difference_update(self._state.buckets.properties_of(change.bucket).indexes)
         # Release 0.3 would answer queries on such an index with an empty result.
         is_nested = not all(map(is_top_level, added))
+        # Each row has a feature that the change may use, the protocol level that all members need
+        # for it, and its name in the error.
         for is_asked, level, what in (
             (change.http, LEVEL_WITH_FIELDS, "these properties"),
             (change.resolver == BY_FIELD, LEVEL_WITH_FIELD_MERGE, "these properties"),

@@ -22,6 +22,7 @@ from dynamo_py.wire.peer.membership import NodeFacts
 from dynamo_py.wire.reasons import released, sentences
 
 UNKNOWN = -1
+"""Stands in the status for each figure of a member that has sent no stats."""
 
 Stats = Mapping[bytes, NodeFacts | None]
 
@@ -168,6 +169,7 @@ def _blocking_all_purges(view: ClusterView) -> list[str]:
         lists_all = decode_mask(listing.partitions).bit_count() == view.ring.partitions
         return lists_all and len(view.nodes_in(seen.region)) > NEIGHBOURS_MIN
 
+    # A region of up to `NEIGHBOURS_MIN` members counts as small.
     if not view.members.has_neighbourhoods and len(view.local_nodes) <= NEIGHBOURS_MIN:
         return []
     return sorted(n.name for n in view.nodes.values() if n.node not in view.up and is_everywhere(n))
@@ -179,6 +181,7 @@ def _node_waits(
     """Yield each problem or unfinished change on one node."""
     yield from map(sentences.other, _health_waits(view, seen, found, ahead_ms))
     if found is not None and seen.state in ("up", DRAINED):
+        # The reasons why the node cannot hand tokens over. Older releases send only text.
         yield from released.blocked_tokens_of(found)
     yield from map(sentences.other, _membership_waits(view, seen, found))
 
@@ -213,6 +216,10 @@ def _health_waits(
 
 
 def _membership_waits(view: ClusterView, seen: NodeView, found: NodeFacts | None) -> Iterator[str]:
+    """Yield a phrase if the member is still leaving, or still waits for its first token.
+
+    A member of weight 0 never gets a token. Neither does a *spare*, whose share is too small.
+    """
     tokens = len(view.placement_of(seen.node).ring.tokens_of(seen.node))
     if seen.membership == LEAVING:
         left = counted(tokens, "token", "tokens") if tokens else "copies or hints"
@@ -233,7 +240,7 @@ def _tombstone_waits(stats: Stats) -> list[Reason]:
     """Return each reason that blocks tombstone collection, with the number of keys."""
     keys: Counter[str] = Counter()
     for found in filter(None, stats.values()):
-        for count, reason in found.forgetting:
+        for count, reason in found.forgetting:  # The keys that cannot be purged yet, by reason.
             keys[reason] += count
     return [sentences.tombstones_blocked(count, reason) for reason, count in sorted(keys.items())]
 

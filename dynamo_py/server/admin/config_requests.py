@@ -107,6 +107,7 @@ class RunningConfig:
             **{name: written(value) for name, value in values.items() if not is_secret(name)},
         )
         self._apply(changed)
+        # Record this command as the new origin. `keep` tells the user how to make a change last.
         given |= dict.fromkeys(values, _CONFIG_SET)
         self._config = with_values(changed, {"given": given})
         rows = [
@@ -165,7 +166,9 @@ class RunningConfig:
             return f"start the node with {origin} {_plain(value)}"
         if origin and "/" not in origin:
             return f"set {origin}={_plain(value)}"
-        if not given.get("data_dir"):  # A program has started the node.
+        # A program has started the node, because the command line would have given `data_dir` an
+        # origin.
+        if not given.get("data_dir"):
             return f"pass {name.partition('.')[0]} to open_node"
         # Prefer the setting's own file, and then a file from which any other setting came.
         file = origin or next((path for path in given.values() if "/" in path), None)
@@ -215,6 +218,7 @@ class ConfigRequests:
         if not view.is_up(node.node):
             raise NodeUnavailable(f"{message.node} is {node.state}", outcome="not_applied")
         changes = message.changes if isinstance(message, SetConfig) else None
+        # An empty name makes the receiver answer for itself.
         forwarded = GetConfig("") if changes is None else SetConfig("", changes)
         reply = await self._links.ask(node.peer_address, forwarded, wait_s=ANSWER_S, node=node.node)
         if not isinstance(reply, Config):

@@ -111,6 +111,7 @@ class Draining:
         stats = await self._stats(view)
         if reason := why_needed(view, stats, []):
             return reason
+        # Probe only the members that have just answered, so that no silent member is awaited.
         answering = replace(view, up=frozenset(node for node, found in stats.items() if found))
         vitals = await probed(
             lambda asked: self._vitals(answering, GetVitals(asked.probe_age_ms, is_regional=True)),
@@ -156,9 +157,11 @@ def why_needed(
         if node != view.me and (why := _why_unavailable(view.nodes[node], stats.get(node)))
     }
     remaining = view.local_nodes.keys() - unavailable.keys() - {view.me}
+    # Also rule out the nodes in which the probes have found a fault.
     unfit = unfit_nodes(vitals, {view.name_of(node) for node in remaining})
     unavailable |= {node: why for node in remaining if (why := unfit.get(view.name_of(node), ""))}
     remaining -= unavailable.keys()
+    # Only the partitions of which this node is a primary are affected by the drain.
     lists = [each.primaries for each in view.placement.preference_lists]
     own_lists = [primaries for primaries in lists if view.me in primaries]
     if not own_lists:
@@ -195,6 +198,7 @@ def _unmet_quorum(entry: BucketEntry, replicas: int, owners_left: int, primaries
 
     Returns "" if all quorums could be met.
     """
+    # Translate the symbolic quorums into numbers of nodes in this region.
     numbers = {ALL: replicas, MAJORITY: replicas // 2 + 1, EVERYWHERE: replicas // 2 + 1}
     for name in ("r", "w", "dw", "pr", "pw"):
         value = getattr(entry.properties, name)

@@ -47,6 +47,7 @@ async def explain(
         except DynamoError as error:
             answer = error
         holdings[node] = _holding(view, partition, node, answer, now_ms)
+        # For a strong key, also collect the node's record, and whether it has a pending write.
         if is_strong(key) and isinstance(answer, ReplicaRecord):
             if answer.record is not None:
                 strong_records.append(decode_record(answer.record))
@@ -57,6 +58,7 @@ async def explain(
     await fan_out(ask_one, list(view.local_nodes))
     # List each node once: first the primaries, then the fallbacks, and then the others.
     order = dict.fromkeys([*primaries, *fallbacks, *view.local_nodes])
+    # The records of a strong key are numbered in the order in which Paxos has chosen them.
     newest = max(strong_records, key=lambda record: record.vector.number, default=Record())
     coordinator = ""
     if is_strong(key):
@@ -138,6 +140,7 @@ def _holding(
         state,
         answer=held,
         complete=answer.complete,
+        # A dot identifies the write that has created a sibling.
         dots=[f"{s.dot.boot:016x}.{s.dot.life}:{s.dot.counter}" for s in record.siblings],
         siblings=len(record.siblings),
         tombstone=bool(record.siblings) and not any(s.is_value_at(now_ms) for s in record.siblings),

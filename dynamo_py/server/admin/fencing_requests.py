@@ -80,10 +80,12 @@ class FencingRequests:
 
     async def _bound(self, asked: GetTokenBound) -> TokenBound:
         highest = await self._ask_all_partitions(0)
-        # A promise can exceed any ballot whose tokens fit into a message.
+        # The last token of the highest ballot is one below the first token of the next ballot.
+        # Limit it to 64 bits, because a promise can exceed any ballot whose tokens fit a message.
         return TokenBound(min((highest + 1) << COUNT_BITS, 2**64) - 1)
 
     async def _raise(self, asked: RaiseTokens) -> Done:
+        """Make all future fencing tokens greater than ``asked.above``."""
         bits = asked.above.bit_length()
         if bits > FORCED_BITS_MAX:
             raise InvalidRequest(
@@ -96,13 +98,14 @@ class FencingRequests:
                 " lowered, and JavaScript rounds numbers above 2^53: check the value, and force"
                 " the change if it is right"
             )
+        # Every token of the next ballot is greater than all tokens of this ballot.
         await self._ask_all_partitions(ballot_of(asked.above) + 1)
         return Done()
 
     async def _ask_all_partitions(self, ballot: int) -> int:
         """Make every partition promise at least ``ballot``, and return the highest promise."""
         view = self._view()
-        if view.members_known_to_lack(LEVEL_WITH_STRONG):
+        if view.members_known_to_lack(LEVEL_WITH_STRONG):  # Then the next line raises the error.
             view.require_support(LEVEL_WITH_STRONG, "fencing tokens", if_unknown="reject")
         promised: dict[int, _Promises] = {}
         roll_call = RollCall(self._peers, self._view)
@@ -166,6 +169,7 @@ class FencingRequests:
                     # Ignore a node that knows of a later move of the home than this node does.
                     if isinstance(reply, ArcPromises) and reply.home.term <= term:
                         own = placement.bitmaps[node] & bitmap_of(range(first, asked.stop))
+                        # `lacking` has the partitions for which the node's answer does not count.
                         counted[node] |= own & ~decode_bitmap(reply.lacking)
                         highest = max(highest, reply.highest)
 

@@ -44,6 +44,7 @@ class KeyCounting:
         view.check_open()
         if asked.partition >= view.ring.partitions:
             raise InvalidRequest(f"there is no partition {asked.partition}")
+        # End the arc at the last partition, and fix one time by which all nodes judge expiry.
         further = min(asked.further, view.ring.partitions - asked.partition - 1)
         asked = msgspec.structs.replace(asked, now_ms=self._wall_ms(), further=further)
         is_arc = further and not view.members_known_to_lack(LEVEL_WITH_ARCS)
@@ -74,6 +75,7 @@ class KeyCounting:
         stop = asked.partition + 1 + asked.further
         uncounted = bitmap_of(range(first, stop))
         replies: list[ShareCounts] = []
+        # Prefer the primaries of the first partition, nearest first, and then all other owners.
         nodes = [*view.route(first).nearest_first, *view.ring.nodes]
         # For each node, a bitmap of the partitions for which it has not been asked yet.
         usable = dict.fromkeys(_in_order(view, nodes), uncounted)
@@ -121,5 +123,6 @@ def _added_up(replies: list[ShareCounts], arc: range) -> KeyCounts:
             if partition in arc:
                 _, keys_before, bytes_before = totals.get(bucket, (bucket, 0, 0))
                 totals[bucket] = BucketKeys(bucket, keys_before + keys, bytes_before + size_bytes)
+    # The next page resumes at the earliest key at which any node has stopped.
     next_start = min((each.next_start for each in replies if each.next_start), default=None)
     return KeyCounts(list(totals.values()), next_start, further=len(arc) - 1)

@@ -58,6 +58,7 @@ def _in_region(
     counts = Counter[bool]()
     involved: defaultdict[bool, set[bytes]] = defaultdict(set)
     for partition, missing in absent.items():
+        # If half of the primaries are absent, the rest are no majority.
         if 2 * len(missing) >= len(placement.preference_list(partition).primaries):
             is_blocked = any(down_for[node] for node in missing)
             counts[is_blocked] += 1
@@ -66,6 +67,7 @@ def _in_region(
         yield LostMajority(
             view.regions[region].name,
             counts[is_blocked],
+            # The members that have to come back, and then the live primaries that are not in sync.
             sorted({name for node in involved[is_blocked] for name in down_for[node]}),
             sorted(nodes[node].name for node in involved[is_blocked] if stats.get(node)),
         )

@@ -179,9 +179,9 @@ class MemberRequests:
         except DynamoError as error:
             raise (after_earlier_step(error) if is_change else error) from None
         waits = []  # The reasons why the change of N cannot proceed yet.
-        if is_changing(region):
+        if is_changing(region):  # An earlier request has already started a change.
             waits = list(obstacles(view, region, stats))
-        elif asked.replicas != region.current.replicas:
+        elif asked.replicas != region.current.replicas:  # A new change needs every node.
             nodes = view.nodes_in(region.id).values()
             waits = sorted(f"{seen.name} is down" for seen in nodes if seen.node not in stats)
         space = [ReplicaSpace(node.name, node.bytes, node.bytes_after) for node in plan.nodes]
@@ -193,6 +193,7 @@ class MemberRequests:
         sources = [n.node for n in self._membership.state_sources() if n.region == view.region]
         tables = await ask_members(self._peers, view, sources, GetTable())
         for table in tables.values():
+            # The sender's certificate is not checked here, so do not take over its users.
             self._membership.receive_table(table, is_authenticated=False)
 
     # --- changes ------------------------------------------------------------------------------
@@ -205,7 +206,7 @@ class MemberRequests:
         # automatically. Neither is removing a removed node, because the operator may have missed
         # the first reply.
         is_gone = change.state == REMOVED and members.named(change.node) is None
-        may_be_done = asked.attempt or asked.kind == JOIN or is_gone
+        may_be_done = asked.attempt or asked.kind == JOIN or is_gone  # `attempt` > 0 is a retry.
         if may_be_done and changes.is_done(members, change, is_staged=asked.is_staged):
             return self._changed([])
         if change.state == MEMBER and members.named(change.node) is None:
@@ -223,8 +224,10 @@ class MemberRequests:
         return await self._decide(entries)
 
     async def _commit(self, asked: CommitChanges) -> Changed:
+        """Commit all staged changes, unless they are unsafe."""
         members = self._membership.state.members
         entries = changes.commit(members.present)
+        # On a retry, nothing may be staged because the first attempt has committed it.
         if not entries and not asked.attempt:
             raise WrongState("nothing is staged: join, leave, remove and replace take --stage")
         await self._refuse_unsafe(members, members.merged(entries), is_forced=asked.force)
@@ -290,6 +293,8 @@ class MemberRequests:
                     " `dyn-cli region remove --force` if the whole region is lost"
                 )
             if not self._is_majority_up(region):
+                # With most members down, those that are up may have the last replicas. They cannot
+                # be removed, even by force.
                 changes.refuse_survivors(region_before, region_after, view.is_up)
             if not is_forced:
                 changes.refuse_unsafe(
@@ -319,6 +324,7 @@ class MemberRequests:
         placement = view.placement_in(region)
         removed = list(filter(after.is_removed, nodes))
         is_large = self._membership.is_large
+        # In a large cluster, the members are asked for their stats only before a removal.
         stats = await self._stats(region) if removed or not is_large else {}
         incomplete = {node: facts.incomplete for node, facts in stats.items()}
         if is_large:
@@ -348,6 +354,7 @@ class MemberRequests:
             for each in members.regions.present
             if each.id in staged or not staged
         }
+        # Leave out the regions with nothing to do. If that is all of them, show this region.
         affected = [plan for plan in plans.values() if staged or plan.moves or plan.copies]
         return replace(
             combined(affected or [plans[view.region]]),
@@ -382,9 +389,11 @@ class MemberRequests:
     ) -> tuple[bytes, ...]:
         """Return the token owners that the claim algorithm would choose for these ``members``."""
         claimants = changes.claimants(members)
+        # No member could take a token, so the tokens stay where they are.
         if not any(claimant.weight for claimant in claimants.values()):
             return owners
         present = changes.owners_for_claim(owners, members)
+        # Predict with the variant of the algorithm that the members' releases will use.
         is_upgraded = not self._membership.view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
         # Use a thread, because the claim can take several tenths of a second if few layouts are
         # valid.
@@ -394,7 +403,7 @@ class MemberRequests:
     async def _problem(self, members: MemberMap, after: MemberMap) -> str:
         """Return the reason why a commit would be rejected now, or "" if it would succeed."""
         try:
-            # `after is members` means that nothing is staged.
+            # `after is members` means that nothing is staged, so no data loss has to be ruled out.
             await self._refuse_unsafe(members, after, is_forced=after is members)
         except WrongState as error:
             return error.message
@@ -412,6 +421,7 @@ class MemberRequests:
                 found = await ask_members(self._peers, view, filter(view.is_up, nodes), GetSizes())
                 silent = sorted(seen.name for seen in nodes.values() if seen.node not in found)
                 for each in chain.from_iterable(answer.sizes for answer in found.values()):
+                    # Several replicas report each partition. Take the largest.
                     sizes[each.partition] = max(sizes.get(each.partition, 0), each.bytes)
                 # A node omits the sizes that it is still computing, so ask until all are known.
                 if len(sizes) == view.ring.partitions or not found:

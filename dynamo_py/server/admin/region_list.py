@@ -63,6 +63,7 @@ def _other_region(
     """
     replicas = lowest_count(view, entry)
     nodes = view.nodes_in(entry.id).keys()
+    # A region that is still being filled serves no clients, so it has no writes to deliver.
     if entry.state == FILLING:
         return OtherRegion(entry.name, replicas, 0, is_reachable=True, has_reported=True)
     is_reachable = view.is_reachable(entry.id)
@@ -71,7 +72,9 @@ def _other_region(
     else:
         # Its nodes cannot report, so estimate the lag from the opposite direction.
         lags_ms = [each.lags_ms.get(entry.id, 0) for each in reports.values()]
-    # The other primaries take over a failed node's backlog, but only a majority has every write.
+    # The lag is reliable if all of the region's live nodes have reported, and if they are a
+    # majority of each partition. Other primaries take over a failed node's backlog, but only a
+    # majority is sure to have every write.
     has_reported = nodes & view.up <= reports.keys() and all(
         len(reports.keys() & each.primaries) >= majority(len(each.primaries))
         for each in view.placement_in(entry.id).preference_lists
@@ -112,8 +115,10 @@ def _region(
     silent = view.up - reports.keys() - view.nodes_in(entry.id).keys()
     if names := ", ".join(sorted(map(view.name_of, silent & view.nodes.keys()))):
         reasons.append(f"the lag may be higher, because of missing reports from {names}")
+    # Any node's obstacle will do. `max` picks one that is not empty, if there is one.
     blocked = max((report.blocked.get(entry.id, "") for report in reports.values()), default="")
     obstacle = f": {blocked}" if blocked else ""
+    # The home is the region that decides strong buckets, and `next_home` is where it moves to.
     if entry.id == view.regions.next_home and entry.id != view.regions.deciding:
         reasons.append(f"region {entry.name} is becoming the home{obstacle}")
     if not view.regions.is_open(entry.id):

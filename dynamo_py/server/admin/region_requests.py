@@ -115,6 +115,7 @@ class RegionRequests:
                 f"the home cannot move, because {why}: start them, or run `dyn-cli region remove"
                 " --force` if that region is lost"
             )
+        # Only record the wish, under a new term. The nodes carry out the move in the background.
         wanted = HomeState(wanted=regions.home_state.next_term(entry.id))
         await self._membership.state.decide(regions=regions.with_home(wanted))
         verb = "stays" if entry.id == regions.deciding else "is becoming"
@@ -139,12 +140,15 @@ class RegionRequests:
         start = (joins[0].node,) * state.partitions
         among = claimants(MemberMap(members))
         owners = await self._offload(partial(ring.claim, start, among, replicas))
+        # The members must not have changed during the waits above. Nor may any partition still need
+        # to move in order to spread its replicas over zones.
         if state.members is not view.members or state.placement.unspread_partitions:
             text = "the members are changing: run `dyn-cli cluster wait`, and try again"
             raise with_cause(WrongState(text), Cause.MEMBERS_CHANGING)
         # All regions must use the same rule for spreading replicas over zones. The check above has
         # shown that switching to the newer rule now moves no replica.
         await state.spread_over_zones()
+        # The new region's ownership table starts with term 0 and version 1 for every token.
         tokens = [TableEntry(token, 0, 1, owner) for token, owner in enumerate(owners)]
         await state.decide(tokens, members, regions=[entry], region=entry.id)
         for join in joins:
@@ -201,7 +205,7 @@ class RegionRequests:
                 f"{name} takes part in a move of the home region: run `dyn-cli cluster wait --for"
                 " regions` first, or use --force if the region is lost"
             )
-        if entry.state == LEAVING:
+        if entry.state == LEAVING:  # The removal has already started.
             return []
         nodes = view.nodes_in(entry.id).values()
         if down := sorted(seen.name for seen in nodes if seen.node not in view.up):
@@ -215,6 +219,7 @@ class RegionRequests:
                 " that region with --force if it is lost"
             )
         await state.decide(
+            # A region that was still being filled lacks data, so its removal cannot be cancelled.
             regions=[entry._replace(state=LEAVING, is_partial=entry.state == FILLING)]
         )
         return [f"region {name} rejects clients, and leaves once the other regions have its data"]
@@ -249,6 +254,7 @@ def _reopened(remaining: list[RegionEntry]) -> list[RegionEntry]:
     if any(each.state == ACTIVE for each in remaining):
         return []
     leaving = [each for each in remaining if each.state == LEAVING and not each.is_partial]
+    # In a merge, ``leaving`` would win over ``active``, unless `reopened` is higher.
     return [each._replace(state=ACTIVE, reopened=each.reopened + 1) for each in leaving]
 
 
@@ -264,6 +270,7 @@ def _check_repeated(entry: RegionEntry, asked: AddRegion) -> None:
 
 
 def _check_replicas(view: ClusterView, replicas: int) -> None:
+    """Raise an error unless a new region with this N suits the quorums of all buckets."""
     if replicas > REPLICAS_MAX:
         raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {replicas}")
     view.buckets.check_replicas(replicas)

@@ -118,6 +118,7 @@ class RestoredUsers:
     def _restore_user(self, saved: AccessEntry) -> None:
         """Add a user, or decide whether the cluster's user of that name is the same user."""
         name = saved.user
+        # This lookup ignores the version, and also finds the tombstone of a removed user.
         existing = self._known.stored(
             AccessEntry(name, user_version=0, kind=USER, scope=b"", version=0)
         )
@@ -145,6 +146,7 @@ class RestoredUsers:
         user = self._users.get(name) or self._known.user(name)
         if user is None:
             return  # The outcome for the user already gives the reason.
+        # Attach the entry to this cluster's user, whose version may differ from the backup's.
         new = saved._replace(user_version=user.version, version=self._version)
         # `stored` also finds a revoked entry, for which `holds` is false.
         if (existing := self._known.stored(new)) is not None:
@@ -156,6 +158,8 @@ class RestoredUsers:
             self._skip(saved, self._blocked_reason)
         elif name not in self._users:
             self._skip(saved, "this cluster has its own user of this name")
+        # The scope of a role is the name of the user whose rights it gives. The scope of a token is
+        # its hash.
         elif kind == ROLE and saved.scope.decode(errors="replace") not in self._users:
             self._skip(saved, "the role is not restored, or is another one of this name")
         elif kind == TOKEN and saved.scope in self._tokens:
@@ -201,6 +205,7 @@ class RestoredUsers:
 
 def _current_entries(saved: Iterable[AccessEntry]) -> list[AccessEntry]:
     """Return the latest version of each entry in the backup, except for revoked entries."""
+    # `NOBODY` is the empty map of users. Merging into it keeps only the latest versions.
     backup = NOBODY.merged(entry for entry in saved if entry.kind != RESTORED)
     names = {entry.user for entry in backup.entries if entry.kind == USER}
     # Keep entries whose user is missing, so that the report lists them.
@@ -210,6 +215,7 @@ def _current_entries(saved: Iterable[AccessEntry]) -> list[AccessEntry]:
 def _why_invalid(entry: AccessEntry) -> str:
     """Return the reason why a backup's entry is malformed, or "" if it is valid."""
     kind = entry.kind
+    # A password has no scope, and the scope of a token is its hash.
     scope = entry.scope
     if kind == USER:
         try:

@@ -83,6 +83,7 @@ class UserRequests:
         control = self._control()
         membership = self._membership
         async with self._lock:
+            # Compare this node's users with the other members', to rule out a missed removal.
             agreement = await membership.agreement()
             known = control.users.now
             restored = RestoredUsers(known, saved, source)
@@ -173,6 +174,7 @@ class UserRequests:
             return False
         if message.password:
             return await control.authentication.has_password(name, message.password)
+        # A token is sent as its hash, which is stored as the scope of its entry.
         tokens = [each.scope.hex() for each in known.given(name, TOKEN)]
         # An add without any credential leaves nothing to compare.
         return message.token.lower() in tokens if message.token else True
@@ -190,10 +192,10 @@ def _entries(
         return _grant(known, message, within)
     name = message.user
     if message.kind == REMOVE:
-        if message.token:
+        if message.token:  # Revoke only this token, and keep the user.
             return [known.withdrawn(name, TOKEN, _token(known, name, message.token))]
         if message.attempt and not known.is_user(name):
-            return []
+            return []  # This is a retry, and an earlier attempt has removed the user.
         return _removal(known, name)
     if message.kind not in (ADD, CHANGE):
         raise InvalidRequest(f"{message.kind!r}: use {ADD}, {CHANGE} or {REMOVE}")

@@ -8,6 +8,9 @@ siblings are always recorded.
 
 The reported latencies and keys cover the last few seconds: the current time window and the previous
 window.
+
+A *group* is a set of related keys that a sorted bucket stores together, in one partition.
+`PAST_STEP_S` is the length of one interval in the history of request counts.
 """
 
 from __future__ import annotations
@@ -266,11 +269,14 @@ class ActivityMeter:
     def report(self, node: str, in_flight: int) -> Activity:
         """Return the statistics of this node, whose name is ``node``.
 
-        This also starts or extends the measuring of requests, for `WATCHED_S`.
+        This also starts or extends the measuring of requests, for `WATCHED_S`. Afterwards, a new
+        window starts if the current one is old enough.
         """
         now_s = self._monotonic()
         self._end_expired_watch()
-        if not self.tracks_clients:  # The window of a sample has no clients, so start a new one.
+        # Any current window is from the periodic sample, and has no figures by client. Clearing
+        # `is_watched` makes `_watch` start a new window.
+        if not self.tracks_clients:
             self.is_watched = False
             self.tracks_clients = True
         self._watch(WATCHED_S)

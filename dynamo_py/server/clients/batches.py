@@ -104,6 +104,7 @@ class ClientBatches:
                 # If the event loop cannot call it in its begin phase, a task does.
                 if not self._phases().begin_later(begin):
                     self._tasks.call_soon(begin)
+            # The limit may have dropped since the batch was opened. It then takes one last job.
             room = max(1, size_max - len(batch.jobs))
             added = jobs[:room]
             jobs = jobs[room:]
@@ -121,7 +122,8 @@ class ClientBatches:
         now_s = self._monotonic()
         deadlines = [job.deadline for job in jobs]
         left_s = min(deadlines) - now_s
-        # Check each job only if the longest wait with the earliest deadline would be rejected.
+        # Usually no job is late. Test the worst case first, the longest wait with the earliest
+        # deadline, and check the jobs one by one only if that would be rejected.
         if left_s <= 0 or after_queue_wait(now_s - jobs[0].started_s, left_s, is_local=False):
             jobs = [job for job in jobs if not self._reject_if_late(job, ticket, now_s)]
             deadlines = [job.deadline for job in jobs]
@@ -154,6 +156,7 @@ class ClientBatches:
             group = [job for job, each in zip(jobs, requests, strict=True) if each.key in keys]
             timer = self._tasks.limit_wait(group)
             resume = partial(self._resume, group, ticket, timer)
+            # Puts to one key must stay in order. A false result means that no wait is needed.
             if prefetch.defer(resume, addresses, keeps_order=isinstance(requests[0], Put)):
                 deferred |= keys
             else:
@@ -190,6 +193,7 @@ class ClientBatches:
         try:
             unbatched = self._coordinator.begin(requests, answer, wait_s=wait_s)
         except Exception as error:
+            # This is a bug. The jobs that have no answer yet get a generic error.
             answer(list(unanswered), [refusal() for _ in unanswered])
             self._on_unexpected(error)
             return

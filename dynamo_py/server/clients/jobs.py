@@ -122,6 +122,7 @@ class OpenJobs:
         for job in jobs:
             if job.quota_bytes:
                 self._upload_quota.free(job.quota_bytes)
+                # Only large values hold quota. Record them all for the list of largest values.
                 if isinstance(job.message, Put):
                     self._activity.record_size(job.message.key, len(job.message.value or b""))
         if self._idle is not None and not self.count:

@@ -101,6 +101,7 @@ class LockRequests:
         if claim.waited_s is None:  # A renewal, or a client of release 0.3.
             return 0
         ahead = self._queues.poll(key, claim.id, waited_s=claim.waited_s, now_s=self._monotonic())
+        # A client that tries only once learns its position, but keeps no place in the queue.
         if not claim.will_retry:
             self._queues.remove(key, claim.id)
         return ahead

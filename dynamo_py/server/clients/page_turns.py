@@ -151,7 +151,7 @@ class PageTurns:
             self._start_task(self._use_spare_time)
         try:
             await self._wait(turn, max(0.0, deadline - self._monotonic()))
-        except BaseException:
+        except BaseException:  # Leave the queue, or pass on a turn that has just been granted.
             if not turn.is_set():
                 self._queue.remove(path)
                 self.waiting -= 1
@@ -212,8 +212,10 @@ class PageTurns:
         self._started_s = {turn: at_s for turn, at_s in self._started_s.items() if at_s > oldest_s}
         turns_max = TURNS_MAX
         if self._must_yield(now_s):
+            # Rule 2: use few turns, plus some more if the replicas are far away.
             turns_max = min(TURNS_MAX, TURNS_MIN + int(self._delay_s / DELAY_PER_TURN_S))
         self._start(turns_max - len(self._started_s), now_s)
+        # Check again later, because turns must expire even if no page ends.
         if self.waiting and not self._has_timer:
             self._has_timer = True
             self._timers.set(STALL_S, self._on_timer)

@@ -57,7 +57,11 @@ class ArcReader:
         self._snapshots = snapshots
 
     def pages(self, view: ClusterView, asked: GetArc, read: Callable[[GetPage], Page]) -> ArcPages:
-        """Return the pages of the arc's first partitions. ``read`` reads one partition."""
+        """Return the pages of the arc's first partitions. ``read`` reads one partition.
+
+        The reply's ``stop`` is the first partition that it does not cover. Empty pages are omitted.
+        A page is ``complete`` if its replica is in sync and undamaged.
+        """
         get = asked.first
         stop = asked.stop
         placement = view.placement
@@ -86,7 +90,7 @@ class ArcReader:
 
     def _unfit_and_proposed(self, get: GetPage) -> tuple[int, int]:
         """Return the partitions that do not count for a quorum, and those with proposals."""
-        if get.cut:
+        if get.cut:  # Use the state from the time of the snapshot. Without one, all are unfit.
             counted, proposed = self._snapshots.survey(get) if self._snapshots else (0, 0)
             return ~counted, proposed
         unfit = ~self._in_sync_replicas.voting_bitmap()
@@ -118,6 +122,7 @@ class ArcReader:
             try:
                 page = read(replace(get, partition=partition))
             except (Damaged, DamagedStore):
+                # An incomplete page makes this partition unfit, and the others are still read.
                 page = Page([], None, [], complete=False)
             rows_left -= len(page.rows) + len(page.undecided)
             bytes_left -= sum([len(record) for _, record in page.rows + page.proposed])

@@ -60,6 +60,7 @@ class DeferredRequests:
         write would not be registered as in flight, so a purge of tombstones could overtake it.
         """
         needs = needs_of(asked, self._log)
+        # The steps of a purge are the exception, because they must follow the waiting writes.
         if needs.order in _WRITES and not isinstance(asked, _PurgeRequest):
             handler(asked, reply)
         else:
@@ -69,7 +70,7 @@ class DeferredRequests:
         self, handler: NodeHandler, asked: Message, reply: OnReply, needs: ReadNeeds, size: int
     ) -> None:
         call = partial(handler, asked, reply)
-        if isinstance(asked, GetEntries | GetArc):
+        if isinstance(asked, GetEntries | GetArc):  # Their reads are not known in advance.
             call = partial(self._attempt, handler, asked, reply, set(), ATTEMPTS_MAX)
         self._run_when_ready(call, reply, needs, size)
 
@@ -126,6 +127,7 @@ class DeferredRequests:
                 reply(refusal())
                 self._on_unexpected(error)
 
+        # Choose the waiting requests that this one must follow. `RequestOrder` has the rules.
         is_paxos = order is RequestOrder.PAXOS
         after: Collection[LoadWaiter]
         if order in (RequestOrder.GET, RequestOrder.MERGE):
@@ -135,7 +137,7 @@ class DeferredRequests:
         else:
             after = self._writes
         waiter = self.prefetch.defer(resume, records, pages, after=after, keeps_order=is_paxos)
-        if waiter is None:
+        if waiter is None:  # There is nothing to wait for.
             call()
             return
         self._size_bytes += size_bytes

@@ -76,6 +76,7 @@ class ExchangeRequests:
         for partition, placement_digest in asked.asked:
             tree = self._trees.tree(partition) if is_current(partition, placement_digest) else None
             found.append(None if tree is None else tree.root())
+        # The reply refers to these partitions by their positions in the request.
         bootstrapping = [
             i for i, (partition, _) in enumerate(asked.asked) if self._is_bootstrapping(partition)
         ]
@@ -89,6 +90,7 @@ class ExchangeRequests:
         """Return the hashes of some tree nodes' children, or none if the tree is not built."""
         level = asked.level
         indices = asked.indices
+        # Leaves have no children, and level n of the tree has FANOUT**n nodes.
         if level >= LEAF_LEVEL or len(indices) > FANOUT or any(i >= FANOUT**level for i in indices):
             raise InvalidRequest(f"no such nodes in a hash tree: {indices} on level {level}")
         tree = self._trees.tree(asked.partition)

@@ -82,6 +82,7 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
         case OfferRecords():
             return ReadNeeds(RequestOrder.GET, [(put.partition, put.key) for put in asked.puts])
         case Chosen():
+            # Each row starts with its partition and its key, here and in `RegionPuts`.
             return ReadNeeds(RequestOrder.PAXOS, [each[:2] for each in asked.records])
         case HandOff():
             return ReadNeeds(RequestOrder.MERGE, [(asked.partition, asked.key)])
@@ -127,6 +128,7 @@ def _listed_pages(asked: ListChanges, log: EntryStore) -> Iterator[PageRead]:
     offset = asked.offset
     unscanned = set(asked.unscanned)
     rows = min(asked.limit, PAGE_KEYS_MAX)
+    # Each item is a partition, its placement digest (not used here), and its time `since`.
     listed: Iterable[tuple[int, int, int]] = asked.partitions
     if (arc := asked.arc) and not arc.is_unscanned:
         # The request names a range of partitions. Only those with new changes will be read.
@@ -140,4 +142,5 @@ def _listed_pages(asked: ListChanges, log: EntryStore) -> Iterator[PageRead]:
             # The listing reaches later partitions only if partitions are small.
             rows = max(SCANNED_ROWS, rows // 2)
         else:
+            # In the resumed partition, all changes up to `offset.floor` have been returned.
             yield from log.pages_after(partition, max(since, offset.floor) if is_resumed else since)

@@ -112,6 +112,8 @@ class ReplicaFrames:
         """
         # This must happen when the request arrives. Its handler may run later, and waits only for
         # the records that have arrived before the request.
+        # `processes` has each node's current process, in the order of the nodes in `sequences`. It
+        # is empty in a cluster without neighbourhoods.
         named = zip(asked.sequences, asked.processes, strict=False)
         if processes := {node: process_name(number) for (node, _), number in named}:
             self._incoming_links.close_other_processes(processes)
@@ -128,9 +130,11 @@ class ReplicaFrames:
 
         ``is_single`` means that the sender expects the reply to an unbatched get or put.
         """
+        # No client waits for a repair. All puts of a batch are alike, so the first one decides.
         is_waited_for = isinstance(message, ReplicaGets) or (
             isinstance(message, ReplicaPuts) and not any(put.is_repair for put in message.puts[:1])
         )
+        # Count the latency from when the frame should have arrived, to include any delay.
         arrived_s = self._monotonic() - frame.delay_ms / 1000 if is_waited_for else None
         reply: OnReply = partial(self._reply, link, frame, arrived_s)
         if is_single:
@@ -190,6 +194,7 @@ def _as_single(answer: Message | DynamoError) -> Message | DynamoError:
     """Convert the reply to a batch of one into the reply to an unbatched get or put."""
     match answer:
         case ReplicaAcks():
+            # `non_voting` lists the puts whose replicas are not in sync.
             return ReplicaAck(answer.durable, not answer.non_voting)
         case ReplicaRecords(records=[record]):
             return Damaged("this node's copy is damaged") if record is None else record

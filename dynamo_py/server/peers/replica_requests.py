@@ -174,6 +174,7 @@ class ReplicaRequests:
     # --- gets and puts ----------------------------------------------------------------------------
 
     def _gets(self, asked: ReplicaGets, reply: OnReply) -> None:
+        """Read the records, unless the placement differs or a Paxos ballot is refused."""
         gets = asked.gets
         ballots = self._ballots
         refused: Message | None = self._placement_mismatch(gets)
@@ -203,6 +204,7 @@ class ReplicaRequests:
                     records.append(None)
                     continue
                 targets = list(hinted_for)
+            # `address[0]` is the partition. `targets` are the nodes for which the record is a hint.
             records.append(ReplicaRecord(record, address[0] in voting, targets))
             if record is not None:
                 size_bytes += len(record)
@@ -293,6 +295,7 @@ class ReplicaRequests:
         undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
         rows = list(page.rows)
         damaged = list(page.damaged_keys)
+        # Tell the coordinator if this replica may have lost records through damage.
         has_loss = get.partition in self._replica.unreliable
         return Page(
             rows,
@@ -318,7 +321,7 @@ class ReplicaRequests:
         directly. A partition is left out if it has an oversized record that was not read.
         """
         assert self._index is not None
-        proposed = self._proposed(with_prefix(asked.bucket), None)
+        proposed = self._proposed(with_prefix(asked.bucket), None)  # In all partitions.
         view = self._view()
         try:
             oversized = self._index.oversized(
@@ -331,6 +334,7 @@ class ReplicaRequests:
         except (Damaged, DamagedStore):
             page = None  # The coordinator then asks other nodes, or scans the records.
         parts = self._index.parts
+        # The index is complete for the partitions below this number.
         built = parts.built(part_id_of(asked))
         if page is None or not oversized.is_complete:  # The reply is valid for no partition.
             reply(Entries([], None, built, voting=[], progress=parts.progress))
@@ -340,13 +344,15 @@ class ReplicaRequests:
         def is_counted(partition: int) -> bool:
             return partition not in unsearched and self._in_sync_replicas.is_voting(partition)
 
-        # None is short for all partitions of which the sender knows this node to be a primary.
+        # List the partitions for which the reply counts. Usually these are all partitions of which
+        # the sender knows this node to be a primary, and None is short for that.
         voting: list[tuple[int, int]] | None = None
         fit = self._in_sync_replicas.voting_bitmap() & ~bitmap_of(unsearched)
         unfit = view.placement.bitmap(view.me) & ~fit
         if asked.placement != view.placement.whole_digest or unfit:
             held = filter(is_counted, self._in_sync_replicas.held())
             voting = [(partition, view.placement.digest(partition)) for partition in held]
+        # In the usual case, attach the first records, so that the sender need not fetch them.
         wanted = page.entries[: asked.records_max] if voting is None else ()
         records = self._records_of_entries(view, asked.bucket, wanted)
         reply(Entries(page.entries, page.end, built, voting, parts.progress, shapes, records))
@@ -368,6 +374,7 @@ class ReplicaRequests:
         for (_, key), record in found.items():
             size_bytes += len(record or b"")
             if record and size_bytes <= ENTRY_RECORDS_BYTES_MAX:
+                # The reply omits the bucket's prefix from the keys.
                 records[key[len(bucket) :]] = record
         return records
 
@@ -403,7 +410,8 @@ class ReplicaRequests:
         assert self._ballots is not None
 
         def is_source(partition: int, digest: int) -> bool:
-            # Every bootstrap starts with this request, and waits if it gets no ballot.
+            # Every bootstrap starts with this request, and waits if it gets no ballot. So withhold
+            # it while the partition's writes may exist only in a damaged store that was set aside.
             is_quarantined = partition in self._in_sync_replicas.quarantined
             return self._is_current(partition, digest) and not is_quarantined
 

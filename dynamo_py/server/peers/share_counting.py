@@ -59,6 +59,8 @@ class ShareCounter:
 
     def count(self, share: int) -> ShareCounts:
         """Return the counts of the first partitions in ``share``."""
+        # Exploring marks buckets as absent from partitions, which is unsafe while a snapshot is
+        # held. It also needs room in the occupancy for more buckets.
         may_explore = self._may_clear_bits and not self._occupancy.is_full
         # The search for names needs explored partitions. Otherwise, or after damage, count keys.
         if self._asked.names_only and (may_explore or not share & self._occupancy.untracked):
@@ -82,6 +84,7 @@ class ShareCounter:
                 with suppress(DamagedStore):
                     page = count_keys(replica, asked, has_one_winner=self._has_one_winner)
             if page is None or page.next_start is not None:
+                # End the reply before this partition, which has not been counted in full.
                 return ShareCounts(counts, partition)
             counts += ((partition, *each) for each in page.counts)
         return ShareCounts(counts, self._stop)
@@ -139,6 +142,7 @@ class ShareCounter:
         Returns None if `WORK_MAX` is used up before the answer is known.
         """
         start = self._asked.start
+        # The first row is usually live, so read more rows at a time only if it is not.
         rows = 1
         now_ms = self._asked.now_ms
         prefix = bucket + SEPARATOR
@@ -165,5 +169,5 @@ class ShareCounter:
             raise Damaged(f"partition {partition} has a damaged record")
         self._work += 1 + sum(1 + len(record) // WORK_BYTES for _, record in page.rows)
         if self._replica.prefetch.loads_pages:  # The event loop is waiting for the disk.
-            self._work += WORK_MAX // SEEKS_MAX
+            self._work += WORK_MAX // SEEKS_MAX  # This ends the page within `SEEKS_MAX` scans.
         return page
