@@ -86,9 +86,11 @@ def last_of_lanes(attempts: Iterable[bytes], other_ids: Iterable[bytes]) -> list
     ``other_ids`` are the ids of other known writes. A client continues a lane only after a write
     that needed a single attempt, so only the last write of each lane has to be remembered.
     """
-    # Later items overwrite earlier ones, which leaves the highest write id of each lane.
+    # In both dicts, later items overwrite earlier ones. That leaves the newest attempt of each
+    # write, and the highest write id of each lane.
     by_id = {attempt[TIMESTAMP_BYTES:]: attempt for attempt in sorted(attempts)}
     last = {write_id[:LANE_BYTES]: write_id for write_id in sorted((*by_id, *other_ids))}
+    # A lane whose last write is only in ``other_ids`` has no attempt to return.
     return [by_id[write_id] for write_id in last.values() if write_id in by_id]
 
 
@@ -105,6 +107,7 @@ def is_continued(attempt: bytes, memory: Iterable[bytes], write_id: bytes) -> bo
 def without_earlier_of_lane(entries: tuple[bytes, ...], write_id: bytes) -> tuple[bytes, ...]:
     """Return ``entries`` without the attempt that precedes ``write_id`` in the same lane."""
     lane, joined = write_id[:LANE_BYTES], b"".join(entries)
+    # Find the lane's prefix, and step back over the timestamp to the start of that attempt.
     at = joined.find(lane) - TIMESTAMP_BYTES  # Much faster than checking each entry.
     attempt = joined[at : at + _LANE_ATTEMPT_BYTES] if at >= 0 else b""
     # The search may have matched other bytes by chance, so confirm that this is an entry.

@@ -70,6 +70,7 @@ _contexts = msgspec.msgpack.Decoder(Context)
 
 def encode_record(record: Record) -> bytes:
     """Encode a record. Equal records always produce the same bytes."""
+    # One pass chooses the format (2, or 3 for named fields), and looks for a large value.
     format_number = FORMAT
     large_sibling = None
     for sibling in record.siblings:
@@ -96,6 +97,7 @@ def _with_value(record: Record, sibling: Sibling, value: Any) -> Record:
 def decode_record(data: bytes) -> Record:
     """Decode a record. Raises `ProtocolError` unless ``data`` is exactly one valid record."""
     number = data[:1]
+    # Formats 1 and 2 share a decoder, because format 1 only lacks the last field, ``superseded``.
     if number != FORMAT:
         if number == WITH_FIELDS:
             return _decode_with_fields(data)

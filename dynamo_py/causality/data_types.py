@@ -147,9 +147,11 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         if not (change.dropped or change.removed or change.added or change.values or change.flags):
             return self  # The change only adds to counters.
         members = dict(self.members)
+        # A dropped set keeps only the members that were added after ``until``.
         if change.dropped:
             for name in [name for name in members if _is_dropped(name, change)]:
                 members[name] = {m: time for m, time in members[name].items() if time > until}
+        # Adding a member again replaces its entry, so the old entry goes whatever its time.
         for name in members.keys() & {*change.removed, *change.added}:
             removed, added = set(change.removed.get(name, ())), set(change.added.get(name, ()))
             if not members[name].keys().isdisjoint(removed | added):
@@ -178,6 +180,7 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         """Return this part after its own actor has applied ``change`` at the time ``now``."""
         amounts = {}
         for name, amount in change.amounts.items():
+            # A counter's entry is (time, the total that this actor has added so far).
             total = amount + self.amounts.get(name, (0, 0))[1]
             if abs(total) > AMOUNT_MAX:
                 raise WrongState(f"a counter's value lies between -{AMOUNT_MAX} and {AMOUNT_MAX}")
@@ -229,6 +232,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         for name in change.names:
             if PATH_SEPARATOR in name:
                 _check_path(name)
+        # Removals apply to the parts of all actors, but new entries go only into the actor's own.
         parts = {
             each: part.without(change, self._seen_until(each, change.seen))
             for each, part in self.parts.items()
@@ -243,8 +247,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         if seen is None:
             return self.parts[actor].seen
         if actor < 0 and actor not in seen:
-            # A negative id is a part into which `folded` has combined other parts. The client read
-            # the state before that, so use its latest time among the vanished parts.
+            # A negative id marks the part into which `folded` has combined all earlier parts. The
+            # client read the state before that, so use the latest time that it saw for any of them.
             return max((time for each, time in seen.items() if each not in self.parts), default=0)
         return seen.get(actor, 0)
 
@@ -278,9 +282,11 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
             for name, (time, is_set) in part.flags.items():
                 other_time, is_other_set = flags.get(name, (0, False))
                 flags[name] = (max(time, other_time), is_set or is_other_set)
+        # If a counter's total is too large for a single part, the parts have to stay separate.
         if any(abs(amount) > AMOUNT_MAX for _, amount in amounts.values()):
             return self
         seen = max(part.seen for part in self.parts.values())
+        # Halving makes the negative id fit into a signed 64-bit integer.
         combined_actor = -(actor >> 1) - 1
         return TypeState({combined_actor: ActorEntries(seen, amounts, members, values, flags)})
 
@@ -335,6 +341,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
             for name, times in part.members.items():
                 kept = merged.members(name)
                 members[name] = {member: time for member, time in times.items() if member in kept}
+            # A counter adds up the actors' totals, so another actor's entry cannot keep this one.
             amounts = merged.parts[actor].amounts
             return ActorEntries(
                 part.seen,
@@ -381,6 +388,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
     def value(self, name: str) -> bytes:
         """Return the value of an existing register. Among concurrent values, the latest wins."""
+        # Each item is (time, actor, value), so the highest actor wins if the times are equal.
         assigned = (
             (part.values[name][0], actor, part.values[name][1])
             for actor, part in self.parts.items()

@@ -57,7 +57,8 @@ class FieldChange(NamedTuple):
     def context_after(self, context: bytes) -> bytes:
         """Add the written version to the ``context`` that the write has returned."""
         seen = decode_context(context).seen
-        # The newest attempt belongs to this write, whose changes date from its first attempt.
+        # ``seen`` lists write attempts, each a timestamp followed by a write id. The newest belongs
+        # to this write. If the write was retried, its changes date from its first attempt.
         write_id = seen[-1][TIMESTAMP_BYTES:] if seen else b""
         attempts = [each for each in seen if each[TIMESTAMP_BYTES:] == write_id]
         times = self.result.times.written_at(min(map(timestamp_of, attempts), default=0))
@@ -90,6 +91,8 @@ def digests_of(
     """Hash the fields of a JSON object, ignoring its formatting. Return None for other data.
 
     Set ``as_floats`` for a writer that reads fractions as floats, so that rounding is not a change.
+
+    ``normalize`` converts the parsed object before its fields are hashed.
     """
     try:
         parse = _parse_rounded if as_floats else _parse_exactly
@@ -116,8 +119,10 @@ def baseline_of(
     ``merged`` is that result for the values of ``record``. ``digests`` hashes a value's fields.
     """
     if not merged:  # The fields of a deleted or expired value count as removed.
+        # Date their removal just after the record's latest write.
         return Baseline(all_changed_at(later(0, record.timestamp())), {})
     value = merged[0].value or b""
+    # Values that could not be merged, a CRDT, and data other than an object have no fields.
     if len(merged) > 1 or data_type_of(merged[0]) or (members := members_of(value)) is None:
         return None
     found = digests(value)
@@ -142,6 +147,7 @@ def baseline_covered_by(
             "the key has a different version, and this context does not show which fields"
             " you have edited: read the key again, and repeat the edit"
         )
+    # Only JSON objects have fields, so leave out CRDTs and all other values.
     plain = (each for each in values if not data_type_of(each))
     objects = [each for each in plain if members_of(each.value or b"") is not None]
     if (baseline := baseline_of(record, merged_by_field(objects), digests)) is None:

@@ -52,6 +52,7 @@ def members_of(data: bytes) -> Members | None:
         except msgspec.ValidationError:
             return None
         except msgspec.DecodeError:
+            # msgspec rejects NaN and Infinity, so try again with Python's own parser.
             members = _nonstandard_members(data.decode())
     except (*UNREADABLE, ValueError):
         return None
@@ -82,7 +83,7 @@ def object_of(members: Members, mark: bytes = b"") -> bytes:
 
 
 def mark_of(data: bytes) -> bytes:
-    """Return the whitespace with which a typed bucket has marked the form of ``data``, if any."""
+    """Return the whitespace that says which library of a typed bucket encoded ``data``, if any."""
     return data[-3:-1] if data[-3:-1] in (b" \t", b"\t ") else b""
 
 
@@ -93,6 +94,8 @@ def merged_by_field(
 
     The result has the identity of the newest value, and expires with the last value. Returns
     ``values`` unchanged unless all of them are JSON objects.
+
+    ``split`` parses a value into its fields, or returns None if the value is no object.
     """
     if len(values) < 2 or any(map(data_type_of, values)):
         return tuple(values)
@@ -109,9 +112,11 @@ def merged_by_field(
     # Restored siblings share one timestamp, and the stable sort then keeps their order.
     last_untimed = sorted(untimed, key=lambda each: each[1].latest)[-1:]
     members, times = _joined(last_untimed + timed)
-    # Keep the newest of the white-space marks with which typed buckets tag their values.
+    # A typed bucket marks a value with whitespace to say which library has encoded it. Keep the
+    # newest such mark.
     marks = (mark_of(each.value or b"") for each in reversed(values))
     value = object_of(members, next(filter(None, marks), b""))
+    # For each named field, such as the content type, the newest sibling that has it wins.
     fields = {name: content for each in values for name, content in each.value_fields.items()}
     fields[TIMES_FIELD] = encode_times(times, value, set(map(field_id, members)))
     expiries_ms = [each.expires_ms for each in values]
@@ -122,6 +127,7 @@ def merged_by_field(
 
 def _joined(versions: Sequence[tuple[Members, FieldTimes]]) -> tuple[Members, FieldTimes]:
     """Merge the fields of several versions. A field whose latest change removed it is omitted."""
+    # First find the latest time of each field, then take its text from a version with that time.
     all_times = [times for _, times in versions]
     ids = {each for times in all_times for each in times.by_id}
     by_id = {each: max([times.of(each) for times in all_times]) for each in ids}

@@ -64,11 +64,13 @@ class FieldTimes(NamedTuple):
 
     def after_change(self, changed: set[bytes], present: set[bytes]) -> FieldTimes:
         """Return the times after a write that has ``changed`` fields and stores ``present``."""
+        # A present field that has no time of its own starts with the default time, `absent`.
         by_id = {**dict.fromkeys(present, self.absent), **self.by_id}
         by_id |= dict.fromkeys(changed, THIS_WRITE)
         if len(changed - present) > REMOVED_FIELDS_MAX:
-            # Some of these times will raise `absent`, which applies to all unknown fields. Use the
-            # lowest possible times, so that fields added concurrently are not removed.
+            # Too many fields are removed to list them all, so some of their times will raise
+            # `absent`, which applies to all unknown fields. Date each removal just after the
+            # field's last change, so that fields which others add concurrently are not removed too.
             by_id |= {each: later(0, self.of(each)) for each in changed - present}
         # Only the most recently removed fields keep their own time. The others share `absent`.
         removed = sorted((by_id[each], each) for each in by_id.keys() - present)
@@ -148,9 +150,11 @@ def times_of(sibling: Sibling, present: Iterable[bytes]) -> FieldTimes:
     except UNREADABLE:
         # This includes a sibling without valid times, whose content is empty.
         return all_changed_at(sibling.original_timestamp, present)
+    # Present fields have the usual time, unless their id is listed with another time.
     by_id = dict.fromkeys(present, listing.usual)
     for time, ids in listing.listed:
         for start in range(0, len(ids), HASH_BYTES):
             by_id[ids[start : start + HASH_BYTES]] = time
+    # The changes that are dated `THIS_WRITE` get the coordinator's timestamp, or the sibling's.
     timestamp = date_in(content) or sibling.original_timestamp
     return FieldTimes(by_id, listing.absent, listing.latest).written_at(timestamp)

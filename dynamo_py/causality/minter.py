@@ -7,6 +7,9 @@ was dropped, or a commit failed). This ensures that a replica that has lost a wr
 its version vector to have seen that write.
 
 Nothing here is stored on disk. Evicting an actor is always safe, so memory use is bounded.
+
+An actor is a pair of numbers. ``boot`` is random and identifies the process, and ``life`` counts
+the actors that the process has created.
 """
 
 from __future__ import annotations
@@ -70,8 +73,10 @@ class Minter:
         first = self._lives + 1
         self._lives += len(keys)
         dots = [Dot(self._boot, life, 1) for life in range(first, self._lives + 1)]
+        # As in `mint`, a full recent generation replaces the earlier one, which is evicted.
         if len(self._recent) + len(keys) > self._remembered_min:
             self._earlier, self._recent = self._recent, {}
+        # No key may be in both generations.
         if self._earlier:
             for key in keys:
                 self._earlier.pop(key, None)

@@ -276,12 +276,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if context.vector == self.vector and self._is_simple_overwrite(self.siblings, context.seen):
             # The usual case: a client overwrites the single value that it has read.
             return self.overwritten(write, context.seen)
+        # A retry must not supersede its own earlier attempt.
         context = context.before(write.write_id)
         vector = self.vector.merge(context.vector).with_dot(write.dot)
         covered_ids = self._covered_ids(context)
         gone = [s for s in self.siblings if s.write_id in covered_ids]
         kept = [s for s in self.siblings if s.write_id not in covered_ids]
         siblings = tuple(sorted((*kept, write), key=_by_dot))
+        # The write supersedes nothing, so the lists of attempts stay as they are.
         if not (gone or context.seen or self.retired):
             return Record(vector, siblings, self.retired, self.superseded)
         attempts = {*self.superseded, *context.seen}
@@ -295,13 +297,15 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         """
         vector = self.vector.with_dot(write.dot)
         retired, before = self.retired, self.superseded
-        # A full memory evicts an attempt, which is normally its oldest.
+        # ``superseded`` has a limited length. If it is full, the new attempt evicts another one,
+        # which is normally the oldest.
         oldest = before[0] if len(before) == ATTEMPTS_MAX else b""
-        # Take the general path if the oldest attempt has stayed, or if the lanes are at their
-        # limit.
+        # Take the general path if a different attempt was evicted, or if ``retired`` is so long
+        # that it may have to drop a lane.
         if oldest == memory[0] or len(retired) >= LANES_MAX:
             return _build_record(vector, (write,), set(before), list(self.siblings), old=retired)
-        # Usually, only two lanes change: the lane of the write and the lane of the evicted attempt.
+        # ``retired`` keeps the last write of each lane (a client's sequence of writes). So drop the
+        # write that this one follows, and add the evicted attempt if it is the last of its lane.
         if retired:
             retired = without_earlier_of_lane(retired, write.write_id)
         if has_lane(oldest) and not is_continued(oldest, memory, write.write_id):
@@ -316,6 +320,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def _covered_ids(self, context: Context) -> set[bytes]:
         """Return the ids of the writes of which ``context`` covers at least one attempt."""
         covered = {s.write_id for s in self.siblings if context.vector.covers(s.dot)}
+        # The client may have seen a remaining sibling's write as another attempt, with another dot.
         if len(covered) < len(self.siblings):
             covered |= write_ids_of(context.seen)
         return covered
@@ -353,7 +358,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         theirs_kept, theirs_gone = other._split_by(self)
         vector = self.vector.merge(other.vector)
         retired = (*self.retired, *other.retired)
-        # The usual case: the other record has overwritten the only value, and no lane is evicted.
+        # The usual case: the other record has overwritten the only value, and already has the
+        # result. That holds only if no attempt of a lane has to move into ``retired``.
         if (
             not (retired or kept or theirs_gone)
             and self._is_simple_overwrite(gone, other.superseded)
@@ -365,7 +371,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         gone += theirs_gone
         attempts = {*self.superseded, *other.superseded}
         if kept and (gone or attempts or retired):
-            # Superseding one attempt of a write supersedes its other attempts too.
+            # Superseding one attempt of a write supersedes its other attempts too. ``retired`` is
+            # listed twice, because it has both whole attempts and plain write ids.
             gone_ids = {*write_ids_of((*attempts, *retired)), *retired, *(s.write_id for s in gone)}
             gone += [s for s in kept if s.write_id in gone_ids]
             kept = [s for s in kept if s.write_id not in gone_ids]
@@ -376,10 +383,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return _build_record(vector, siblings, attempts, gone, old=retired, final=final)
 
     def _is_simple_overwrite(self, gone: Sequence[Sibling], memory: tuple[bytes, ...]) -> bool:
-        """Return whether superseding just one sibling, ``gone``, gives the attempts in ``memory``.
+        """Return whether ``gone`` is one sibling, and ``memory`` only adds its attempt.
 
-        This is a quick test for the usual case, in which a client that has seen the whole record
-        overwrites one value. There is then no need to search for other attempts.
+        ``memory`` is compared with ``superseded``. This is a quick test for the usual case, in
+        which a client that has seen the whole record overwrites one value that no retry has stored.
+        There is then no need to search for other attempts.
         """
         return (
             len(gone) == 1
@@ -532,6 +540,7 @@ def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:
     Otherwise, the edits of the first sibling to expire would vanish from an object that lives on.
     """
     names = {name for s in by_age if type(s) is SiblingWithFields for name, _ in s.fields}
+    # Field times show that the values are merged by field. CRDTs have their own expiry rules.
     if TIMES_FIELD not in names or TYPE_FIELD in names:
         return by_age
     groups: list[list[Sibling]] = []
@@ -565,13 +574,15 @@ def _with_latest_expiry(
     def applies(change: Sibling) -> bool:
         if change.write_id == sibling.write_id:
             return True
+        # A change to another write applies only if this sibling has a stamp, and an older one.
         # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
         # would never accept another expiry time for such a write, so replicas would not converge.
         if not NO_STAMP < sibling.expiry_stamp < change.expiry_stamp:
             return False
         if _had_expired_beside(sibling, change, kept):
             return False
-        # An operation that was made after the new expiry time must not be lost.
+        # Only versions of the same type of CRDT share an expiry time. It must not have passed when
+        # this version was written, because the operation that wrote the version would be lost.
         is_in_time = change.is_value_at(written_ms)
         return is_in_time and bool(data_type) and change.value_fields.get(TYPE_FIELD) == data_type
 
@@ -582,9 +593,11 @@ def _with_latest_expiry(
 
 
 def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Sibling]) -> bool:
-    """Return whether ``sibling`` had expired when ``change`` extended another remaining version.
+    """Return whether ``sibling`` had expired when an `expire` changed another version in ``kept``.
 
-    If no such version remains, ``sibling`` has replaced it and must take over its expiry time.
+    ``change`` is the sibling with the stamp of that `expire`. If the result is True, ``sibling``
+    keeps its own expiry time, so that its expired contents do not come back. If ``kept`` has no
+    such other version, ``sibling`` has replaced it and must take over its expiry time.
     """
     stamp = change.expiry_stamp
     changed_ms = milliseconds(stamp.timestamp)
@@ -630,8 +643,10 @@ def _build_record(
     # ``retired`` holds plain write ids, and whole attempts for the last write of each lane.
     ids = [each for each in old if not has_lane(each)]
     ids += repeated_in(attempts)
+    # If a retry has stored a sibling, an earlier attempt may still exist on another node.
     ids += [s.write_id for s in gone if s.retried]
-    # The candidates are the earlier lanes, and the attempts that have just been evicted.
+    # The last write of a lane is either in ``old``, or an attempt that has just been evicted from
+    # ``memory``. It needs no entry if the record knows a later write of the same lane.
     lanes = [each for each in (*old, *attempts.difference(memory)) if has_lane(each)]
     if lanes:
         known = (*write_ids_of(memory), *(s.write_id for s in siblings))

@@ -118,7 +118,8 @@ class VersionVector(
     def with_dot(self, dot: Dot) -> VersionVector:
         """Return this set with ``dot`` added."""
         if not self.cloud:
-            # The usual case: the dot directly follows its actor's entry, or starts a new entry.
+            # The usual case: the dot directly follows its actor's entry, or starts a new entry. The
+            # version number of a strong key (`ORDERED`) may skip counters without leaving a gap.
             boot, life, counter = dot
             entries = self.entries
             for entry in entries:
@@ -170,6 +171,8 @@ def _canonical(counters: Mapping[tuple[int, int], int], loose: Iterable[Dot]) ->
     for dot in sorted(set(loose)):
         boot, life, counter = dot
         reached = highest.get((boot, life), 0)
+        # The version number of a strong key (`ORDERED`) covers all lower numbers, even skipped
+        # ones.
         if counter == reached + 1 or (boot == ORDERED and counter > reached):
             highest[boot, life] = counter
         elif counter > reached:

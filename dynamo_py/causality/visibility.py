@@ -64,6 +64,7 @@ def current_state(record: Record, data_type: str, now_ms: int) -> TypeState:
     versions = _versions(record, data_type)
     alive = [each for each in live_values(record, now_ms) if data_type_of(each) == data_type]
     state = merged_state(alive, data_type) if alive else merged_state(versions, data_type).emptied()
+    # Record when the last expired version has ended, so that rule 3 can apply on other nodes.
     write_ids = {each.write_id for each in alive}
     expired = [each.expires_ms for each in versions if each.write_id not in write_ids]
     return state.after_expiry(max(expired)) if expired else state
@@ -93,6 +94,7 @@ def _without_expired_versions(
         return 0 < sibling.expires_ms <= expired_ms
 
     alive = [each for each in values if not is_known_to_have_expired(each)]
+    # If no version has expired, rule 2 has nothing to do.
     if states.keys() <= {each.dot for each in alive}:
         return values
     # Rule 2: the merge of all versions shows which entries the expired versions have removed.

@@ -143,6 +143,7 @@ class Checkpoints:
     async def run(self) -> None:
         """Run checkpoints until cancelled. Cancellation waits for a running step to finish."""
         while True:
+            # Wait until the log has rows, and then until it is large or they have waited a minute.
             await self._is_due.wait()
             with trio.move_on_after(CHECKPOINT_AFTER_S):
                 await self._is_urgent.wait()
@@ -162,6 +163,8 @@ class Checkpoints:
             took_s = trio.current_time() - started
             self._resize_step(took_s)
             self._move_target()
+            # Setting `_resume` ends the pause below. There is no pause while the log is at its
+            # target.
             self._resume = trio.Event()
             if self._engine.log_bytes >= self._target_bytes:
                 self._resume.set()
@@ -176,6 +179,8 @@ class Checkpoints:
     def _resize_step(self, took_s: float) -> None:
         """Choose the size of the next step, given the duration of the last step."""
         log_bytes = self._engine.log_bytes
+        # Steps grow if the checkpoint is behind, or if they are quick. Slow steps shrink only while
+        # the log is below its target, because smaller steps would fall further behind.
         if log_bytes >= URGENT_LOG_BYTES:
             self._step_rows = STEP_ROWS_MAX
         elif log_bytes > self._target_bytes + BEHIND_BYTES_MAX or took_s < STEP_S / 2:
@@ -184,7 +189,12 @@ class Checkpoints:
             self._step_rows = max(STEP_ROWS_MIN, self._step_rows // 2)
 
     def _move_target(self) -> None:
-        """Lower the target by half of the space below it, or raise it after a burst of writes."""
+        """Adjust the log size below which the checkpoint pauses between its steps.
+
+        If the log is smaller than this target, the target falls halfway to it. After a burst of
+        writes, the target rises to stay within `BEHIND_BYTES_MAX` of the log. It always stays
+        between `CHECKPOINT_LOG_BYTES` and `URGENT_LOG_BYTES`.
+        """
         log_bytes = self._engine.log_bytes
         lowered = min(self._target_bytes, (self._target_bytes + log_bytes) // 2)
         target_bytes = max(CHECKPOINT_LOG_BYTES, lowered, log_bytes - BEHIND_BYTES_MAX)

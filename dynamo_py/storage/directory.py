@@ -175,6 +175,7 @@ class DataDirectory:
             identity = read_identity(directory, files)
             if identity is None:
                 identity = NodeIdentity(
+                    # Start with the engine's plain format, which the most releases can read.
                     format=_FORMATS[engine][0],
                     node_id=f"{random.getrandbits(128):032x}",
                     cluster_id=None,
@@ -300,6 +301,7 @@ class DataDirectory:
             self._finish_move(name.removesuffix(_MOVING))
 
     def _finish_move(self, aside: str) -> None:
+        """Rename the store's remaining files to start with ``aside``, and then its main file."""
         self._rename_existing(_left_behind(self._names(), aside))
         self._rename_existing({aside + _MOVING: aside})  # Last, because it needs its logs.
 
@@ -371,6 +373,8 @@ def link_moving_store(moving: Path, directory: Path) -> Path:
     files have been renamed. ``moving`` is its main file.
     """
     names, aside = SYSTEM_FILES.names(moving.parent), moving.name.removesuffix(_MOVING)
+    # Map current names to final names: for the files that have been renamed, for those that have
+    # not, and for the main file.
     moved = {name: name for name in names if name.startswith(aside)}
     for name, final in (moved | _left_behind(names, aside) | {moving.name: aside}).items():
         (directory / final).symlink_to(moving.with_name(name).absolute())
@@ -486,6 +490,7 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
     except FileNotFoundError:
         return None
     except OSError as error:
+        # A bad sector counts as damage, unlike other errors such as a missing permission.
         if error.errno == errno.EIO:
             raise _damaged_identity(directory, error.strerror) from error
         raise StorageError(f"{file} cannot be read ({error.strerror})") from error
@@ -496,6 +501,8 @@ def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity 
                 f"{file} has format {version}, and this release reads formats up to"
                 f" {max(_ENGINES)}: start the node with the release that last used it"
             )
+        # The format number names the engine. If another engine's store is here, the number is
+        # wrong.
         stores = _stores_in(directory, files)
         if stores and STORE_NAMES[_ENGINES[version]] not in stores:
             raise _damaged_identity(directory, f"its format does not fit {stores[0]}")

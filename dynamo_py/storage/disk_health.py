@@ -165,6 +165,7 @@ class DiskHealth:
 
     async def probe(self, offload: Offload) -> None:
         """Test whether the disk accepts writes again. No other write may run concurrently."""
+        # Require room for four test writes, so that writes are not soon rejected again.
         if (
             isinstance(self.refusal, DiskFull)
             and self._engine.disk_space(4 * PROBE_BYTES) is not DiskSpace.ALL
@@ -213,6 +214,7 @@ def _write_and_remove(engine: Engine, data_batch: int) -> None:
     """
 
     def apply(change: RowChange) -> None:
+        # The first number is the one that this batch will get.
         numbers = _PROBED_NUMBERS.pack(engine.sequence + 1, data_batch)
         engine.apply([change, RowChange(*_PROBED, numbers)])
 

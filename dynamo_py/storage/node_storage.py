@@ -207,7 +207,8 @@ def open_storage(
         files=files,
     ) as directory:
         directory.resume_setting_aside()
-        # A node that can replace its store while it runs first asks the others, which is safer.
+        # Open a damaged store anyway if the node can replace it while running. That is safer than
+        # starting empty, because the node can first push its writes to the other nodes.
         opens_malformed = can_restart and _has_peers(directory, config)
         open_store = partial(
             open_engine, directory.database_path, config.durability, opens_malformed
@@ -215,8 +216,8 @@ def open_storage(
         try:
             engine = open_store()
         except DamagedStore as error:
-            # The node may start empty only if other nodes can refill it. Stored peers count only
-            # while no earlier store has been kept.
+            # The node may start empty only if other nodes can refill it. Without seeds, it replaces
+            # its store only once, until the operator removes the store that was set aside.
             may_replace = opens_malformed and not directory.kept_store()
             other_seeds = set(config.seeds) - {config.peer_listen}
             if not (may_replace or other_seeds):

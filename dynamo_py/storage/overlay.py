@@ -33,6 +33,7 @@ def overlaid(page: RowPage, newer: Newer, within: KeyRange) -> RowPage:
     """
     if not newer.rows:
         return page
+    # An end of None means that this source covers the whole range.
     ends = [end for end in (page.next_start, newer.end) if end is not None]
     earliest = max if within.is_reversed else min
     end = earliest(ends, default=None)
@@ -51,6 +52,7 @@ def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
     ``page`` is the first page of the range ``within``, and its damaged keys in that range count as
     rows. ``next_start`` is adjusted so that the next page continues after the last kept key.
     """
+    # The usual case: the page is already within both limits.
     is_short = len(page.rows) <= limit and not page.damaged_keys
     if is_short and sum(map(len, map(itemgetter(1), page.rows))) < SCAN_BYTES_MAX:
         return page

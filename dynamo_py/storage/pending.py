@@ -113,6 +113,7 @@ class PendingChanges:
             batch = PendingBatch()
             batches.append(batch)
             self.counts.queued += 1
+        # Record the position of the batch that gets these rows.
         self.counts.submitted = self.counts.queued
         size_bytes = len(changes) * CHANGE_OVERHEAD_BYTES
         kept = batch.changes

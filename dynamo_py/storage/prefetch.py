@@ -128,8 +128,10 @@ class Prefetcher:
 
     def note_read(self, *, is_page: bool) -> None:
         """Start prefetching if the event loop's latest read has reached the disk."""
+        # The count of blocks changes whenever this thread has read from the disk.
         if self._reads is not None and (blocks := self._reads.blocks_read()) != self._blocks:
             self._blocks, self.is_active = blocks, True
+            # Prefetching stays on until this many reads in a row have been served from memory.
             if is_page:
                 self._pages_left = WARM_PAGES
             else:
@@ -161,6 +163,7 @@ class Prefetcher:
         If there is nothing to wait for, return None and do not run ``call``. With ``keeps_order``,
         later calls for any of these records run after this call. ``call`` must not raise.
         """
+        # A record that an earlier waiter has claimed is not read again. Follow that waiter instead.
         claims = self.claims
         claimants = [claims[each] for each in records if each in claims]
         earlier = dict.fromkeys([*after, *claimants])
@@ -172,9 +175,11 @@ class Prefetcher:
             if other in self._waiters:
                 other.followers.append(waiter)
                 waiter.awaited += 1
+        # Spread the cold records over the threads, of which at most `READS_MAX` run at a time.
         keys_per_thread = min(FETCHED_KEYS_MAX, max(THREAD_KEYS, len(cold) // READS_MAX))
         for first in range(0, len(cold), keys_per_thread):
             self._start(waiter, cold[first : first + keys_per_thread], None)
+        # Load pages only while recent scans have reached the disk.
         if self._pages_left:
             for page in pages:
                 self._start(waiter, (), page)
@@ -234,6 +239,8 @@ class Prefetcher:
         """Interrupt the current `attempt` unless these rows are in memory."""
         assert self.loaded is not None
         records = [each for each in self.cold_among(records) if each not in self.loaded]
+        # `_pages_left` is above 0 only while recent scans have reached the disk. Otherwise, all
+        # pages are assumed to be in memory.
         pages = [each for each in pages if self._pages_left and each not in self.loaded]
         if records or pages:
             self.loaded.update(records, pages)
@@ -259,6 +266,7 @@ class Prefetcher:
     ) -> None:
         """Cache the result of a thread's read, and call the waiters that are now ready."""
         fill(read.found)
+        # A read without records has loaded one page.
         self.count += len(read.records) or 1
         # A read that reached the disk restarts the countdown to the end of prefetching.
         if read.page is None:

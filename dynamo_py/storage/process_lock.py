@@ -60,6 +60,7 @@ def lock(path: Path) -> Callable[[], None]:
     except BaseException:
         os.close(descriptor)
         raise
+    # Without a mapping, the descriptor must hold the lock, and the fork hook has to know it.
     if mapped is None:
         _descriptors.add(descriptor)
     else:

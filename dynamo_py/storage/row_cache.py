@@ -80,6 +80,8 @@ class RowCache:
         A row that is not cached is not added until it is read. Otherwise, a bulk load would evict
         all the rows that are being read.
         """
+        # A thread that is reading one of these records may have found the old value. Ending the
+        # reservation keeps that value out of the cache.
         if self.reserved:
             self.reserved.difference_update([(each.partition, each.key) for each in changes])
         partitions, records = self._partitions, Space.RECORDS

@@ -67,6 +67,7 @@ class VisibleRows(ABC):
                 # End any `Prefetcher.attempt`, so that it cannot interrupt the damage handling.
                 self.prefetch.loaded = None
                 raise Damaged(error.message) from None
+            # If this read has reached the disk, later requests load their rows in threads first.
             self.prefetch.note_read(is_page=False)
             if value is not None:
                 self._cache.put(partition, key, value)

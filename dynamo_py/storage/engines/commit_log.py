@@ -252,8 +252,9 @@ def _next_record(content: bytes, at: int, after: int) -> _Record | None:
         _, length = _NUMBERS.unpack_from(content, at)
         if record := record_at(at + _HEAD_BYTES + length):
             return record
-    # Search for a plausible batch number: any three low bytes, followed by one of at most two
-    # possible values for the five high bytes.
+    # Otherwise, search for a plausible batch number. It has eight bytes, little-endian, and is at
+    # most 2**24 above ``after``. So any three low bytes are followed by one of at most two values
+    # for the five high bytes. The pattern skips eight zeros, which are no number.
     highs = {(number >> 24).to_bytes(5, "little") for number in (after, after + _LOST_BATCHES_MAX)}
     numbers = re.compile(rb"(?s)(?!\0{8})(?=...(?:%s))" % b"|".join(map(re.escape, sorted(highs))))
     for found in numbers.finditer(content, at + 1, end + _NUMBERS.size):
@@ -326,7 +327,7 @@ class CommitLog:
                 for batch in segment.batches(after):
                     if batch.sequence <= after:
                         continue  # This batch is already in the tables.
-                    # ``after`` follows the yielded batches, so this finds a gap in the numbers.
+                    # ``after`` is always the last yielded number, so a higher one means a gap.
                     if batch.sequence > after + 1:
                         if after + 1 in first_sequences:
                             break  # An earlier recovery stopped here, and reused the numbers.
@@ -335,6 +336,7 @@ class CommitLog:
                                 f"{self._store} is lost, or was emptied: it has no batch, and its"
                                 f" log goes on at {batch.sequence}"
                             )
+                        # For the report, find the file that should have had the lost batches.
                         is_in_this_segment = batch.follows_damage or not needed
                         damaged = segment if is_in_this_segment else needed[-1]
                         self._report_lost(damaged.path, after, batch.sequence - 1)
@@ -343,6 +345,7 @@ class CommitLog:
                     if segment not in needed:
                         needed.append(segment)
                     yield batch
+            # The log ends before a batch that is known to have been on disk.
             if after < closed_at:
                 self._report_lost(needed[-1].path if needed else self._path("*"), after, closed_at)
             self._prepare_appending(needed)
@@ -547,6 +550,8 @@ def _encode_in_parts(changes: Sequence[RowChange]) -> list[bytes]:
     """
     if max([len(change.value or b"") for change in changes], default=0) < LARGE_VALUE_BYTES:
         return [_encode(changes)]
+    # Build the MessagePack array by hand. Each large value becomes a buffer of its own, and all the
+    # bytes between two large values are joined into one buffer.
     parts: list[bytes] = []
     since_last_large = [_ARRAY.pack(0xDD, len(changes))]
     for change in changes:

@@ -123,7 +123,10 @@ class LoggedEngine:
             opened.pop_all()
 
     def _recover(self) -> None:
-        """Read the batches that an earlier process has left in the log into the full memtable."""
+        """Read the batches that an earlier process has left in the log into the full memtable.
+
+        If the log has lost batches, its ``complete_until`` is the last batch before the first loss.
+        """
         for batch in self._log.recover(self._sequence, self._tables.closed_at):
             self._make_visible(batch.changes, self._hint_growth(batch.changes))
             # If the last of these markers is a start, that run still needs its receipt.
@@ -135,6 +138,7 @@ class LoggedEngine:
         self._set_full()
         if self._log.complete_until is not None:
             self._recover_from_loss()
+        # Killed processes have left many segments. Empty them now, so that they do not pile up.
         elif self._log.is_scattered:
             with suppress(StorageError):  # If the disk is full, a later start does it.
                 self._move_all()
@@ -293,6 +297,7 @@ class LoggedEngine:
         with self._visibility_lock:
             for space, counted in COUNTED_ROWS.items():
                 rows = self._recent.count(space) + self._full.count(space)
+                # Take one in every ``step`` rows, which gives about ``counted`` rows.
                 step = max(1, math.ceil(rows / counted))
                 newer = self._recent.sample(space, step)
                 older = self._full.sample(space, step)
@@ -331,8 +336,10 @@ class LoggedEngine:
             others = [*others, *(change for change in run if change.key in logged)]
             run = [change for change in run if change.key not in logged]
         with self._checkpoint_lock:
+            # ``others`` go through the log, in the batch that marks the start of the run.
             self._begin_run(others)
             if run:
+                # A scrub that is halfway through this partition must count these changes too.
                 with self.scrub.following(run):
                     self._tables.apply(run)
 
@@ -352,6 +359,8 @@ class LoggedEngine:
         """Return the key up to which a range has about ``limit`` rows, or None if it has fewer."""
         assert isinstance(self._tables, SqliteTables)
         with self._visibility_lock:
+            # The tables and each memtable may have rows in the range. Use the earliest of their
+            # ends.
             last = self._tables.end_of_erasure(space, partition, keys, limit)
             for newer in (self._full, self._recent):
                 newer_rows = newer.next_rows(space, partition, keys.until(last), limit)
@@ -380,6 +389,7 @@ class LoggedEngine:
             for newer in (self._full, self._recent):
                 logged.update(newer.next_rows(*part, erasure.keys, sys.maxsize).rows)
             moved = self._full.moved_within(*part, erasure.keys)
+        # A row whose latest change is a removal (None) cannot come back.
         keys = [key for key, value in logged.items() if value is not None]
         # Rows that a running checkpoint has moved have left the memtable, but a restart would
         # replay them from the log. Only their range is known, so list it from the tables.
@@ -436,6 +446,7 @@ class LoggedEngine:
             self._write_lock.release()
             on_end(failure)
 
+        # The lock stays held until `end` runs, which may be after this method has returned.
         self._write_lock.acquire()
         try:
             unsynced, hint_growth = self._append(batch)
@@ -444,6 +455,7 @@ class LoggedEngine:
         except BaseException:
             self._write_lock.release()
             raise
+        # The log has returned no file to sync, because the durability setting does not require it.
         if unsynced is None:
             end(None)
 
@@ -499,6 +511,7 @@ class LoggedEngine:
             if self._is_compacting and self._log.size_bytes < COMPACTING_LOG_BYTES_MAX:
                 self._compact(rows)
                 return self._is_compacting
+            # An empty full memtable means that no checkpoint is under way, so start one if needed.
             if not self._full.batches:
                 if not self._recent.batches:
                     return False
@@ -525,9 +538,11 @@ class LoggedEngine:
 
     def _move_step(self) -> None:
         """Move the rows of `_step` from the full memtable into the tables."""
+        # A scrub that has already passed some of these rows must count their changes.
         with self.scrub.following(self._step):
             self._tables.apply(self._step)
         self._moved_rows += len(self._step)
+        # Drop the rows in small groups, because scans have to wait for the lock.
         for first in range(0, len(self._step), DROPPED_ROWS):
             with self._visibility_lock:
                 self._full.drop_moved(self._step[first : first + DROPPED_ROWS])

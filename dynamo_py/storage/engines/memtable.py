@@ -117,6 +117,7 @@ class Memtable:
             return NOTHING_NEWER
         in_order = self._in_order.get(address)
         if in_order is None:
+            # Sorting a few rows each time is cheaper than keeping a sorted list of their keys.
             if len(rows) <= UNINDEXED_ROWS_MAX and len(rows) < limit:
                 few = sorted(rows, reverse=keys.is_reversed)
                 return Newer({key: rows[key] for key in few if key in keys})
@@ -188,6 +189,7 @@ class Memtable:
         for address, changes in groupby(moved, attrgetter("space", "partition")):
             rows, in_order = self._rows[address], self._in_order.get(address)
             keys = [change.key for change in changes]
+            # Rows are moved in key order, so the range of moved keys grows only at its end.
             first_moved = self._moved[address][0] if address in self._moved else keys[0]
             self._moved[address] = first_moved, keys[-1]
             for key in keys:

@@ -85,6 +85,7 @@ def _corrected(reader: sqlite3.Connection, sums: Sequence[Row]) -> list[Row]:
         return []
     # A partition whose first four columns are unchanged keeps the result of its last scrub.
     unchanged = {row[:4]: row for row in sums}
+    # Every row of a corrected partition must pass its checksum, which covers the partition number.
     for number, partition, rows, _ in set(counted) - unchanged.keys():
         space = Space(number)
         found = reader.execute(ROWS_AFTER[space], (partition, b""))

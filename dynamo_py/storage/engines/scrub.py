@@ -204,6 +204,7 @@ class TableScrub:
         try:
             with self._reading() as reader:
                 for part in parts:
+                    # `_left` is the step's budget in rows, and starting a part costs some of it.
                     self._left -= PART_ROWS
                     verdict = self._whole(reader) if part == WHOLE else self._continue(reader, part)
                     if verdict is not None:
@@ -257,6 +258,7 @@ class TableScrub:
             scan.rows += 1
             scan.checksums += stored_sum
             if not is_intact_row(space, row):
+                # A damaged row does no harm if the commit log has a newer version.
                 if not self._tables.is_replaced((space, part.partition, key)):
                     scan.bad_rows += 1
                 if type(value) is bytes:
@@ -266,6 +268,7 @@ class TableScrub:
                         with suppress(StorageError):
                             self._tables.execute([(adding(1), (*part, 0, 1))])
                         return self._misplaced(part)
+                    # Add up the checksum errors, so that `_compare` can rule out missing rows.
                     scan.excess += stored_sum - checksum(space, part.partition, key, value)
                 continue
             scan.last_key = key
@@ -281,11 +284,13 @@ class TableScrub:
         row, and a search that it has misled then ends between two intact rows.
         """
         self._surplus.pop(part, None)
-        # A malformed index or change log stays in use, because its unreadable pages raise errors.
+        # `MALFORMED` would require a new store. `Space.META` holds indexes and the change log,
+        # which can be rebuilt in place, and whose unreadable pages raise errors.
         return Integrity.DIFFERS if part.space == Space.META else Integrity.MALFORMED
 
     def _compare(self, reader: sqlite3.Connection, scan: ScrubPosition) -> Integrity:
         """Return the verdict about a part that has been read, by comparing it with its sums."""
+        # ``| 0`` forces a damaged column into a valid number.
         query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"
         rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
         self._surplus.pop(scan.part, None)
@@ -299,6 +304,7 @@ class TableScrub:
         # With bad rows, a different sum proves nothing, because their checksums may be damaged.
         if scan.rows == rows and (scan.checksums == checksums or scan.bad_rows):
             return Integrity.BAD_ROWS if scan.bad_rows else Integrity.INTACT
+        # Keep the difference, with which `accept` can later correct the sums.
         self._surplus[scan.part] = scan.rows - rows, scan.checksums - checksums
         return Integrity.DIFFERS
 

@@ -267,7 +267,9 @@ def _triggers(space: Space, table: str) -> Iterator[str]:
         ("store_placed", f"{PREWRITTEN_OFFSET + space}", 1, placed_row_bytes, _STORE),
         ("remove", f"{space} AND NEW.value IS NULL", 0, 0, _REMOVE),
     ):
+        # After `_STORE_LARGE`, the row gets the id of the large value that was just inserted.
         value = "NEW.value" if steps is _STORE else "last_insert_rowid()"
+        # Update the sums and the totals first, while the old row is still there to subtract.
         body = (COUNT_CHANGE + _TOTALS + steps).format(
             table=table, space=space, rows=rows, bytes=bytes_, value=value
         )
@@ -339,6 +341,7 @@ class SqliteTables:
             for space, table in TABLES.items():
                 for trigger in _triggers(space, table):
                     self._writer.execute(trigger)
+            # Commits are still synced here, so this one puts all of the above on disk.
             self._write_mark(None)
             # The file and its log may be new, so their directory entries must be synced too.
             sync_directory(self._path.parent)
@@ -381,11 +384,14 @@ class SqliteTables:
         row = self._reader.row(_SELECT[space], (partition, key), has_value=True)
         if row is not None:
             return _checked_value(space, partition, key, row)
+        # Only misses of records are verified, and not for a write, because every put of a new key
+        # would pay for it.
         if is_for_write or space is not Space.RECORDS:
             return None
         # Verify the miss if no other replica would correct it, or if damage is known here.
         if self.is_only_replica or partition in self.suspect_partitions:
             verified = self._verified  # A concurrent checkpoint replaces this set.
+            # Skip the check for a recently verified miss, unless any damage is known.
             is_known = (partition, key) in verified and not self.suspect_partitions
             if not is_known and self._damaged_at(space, partition, key):
                 raise Damaged(f"a damaged row of records may have had this key: {key!r:.80}")
@@ -401,6 +407,7 @@ class SqliteTables:
         if the row has lost its partition or has no key, because no write can replace such a row.
         """
         is_suspect = space is Space.RECORDS and partition in self.suspect_partitions
+        # Reading a large neighbour is slow, so do that only in a partition with known damage.
         size_max = math.inf if is_suspect else NEIGHBOUR_BYTES_MAX
         # Early releases of Python 3.12 warn about numbered parameters, so each side gets its own.
         rows = self._reader.rows(_NEIGHBOURS[space], (size_max, partition, key) * 2)
@@ -415,7 +422,8 @@ class SqliteTables:
                 value, space, its_partition, its_key, stored_sum
             ):
                 continue
-            # The row may belong to the searched partition, or to one that differs in a single bit.
+            # The checksum covers the partition number. If the row is intact under the searched
+            # number, or under its own with one bit flipped, only that number is damaged.
             origins = (partition, *(its_partition ^ (1 << bit) for bit in range(PARTITION_BITS)))
             if any(_is_intact(value, space, each, its_key, stored_sum) for each in origins):
                 raise marked_damage(self._path, "a row is in the wrong partition")
@@ -435,6 +443,7 @@ class SqliteTables:
         # Omit the partitions with known damage. The caller then uses `get`, which verifies misses.
         if suspects := self.suspect_partitions:
             addresses = [each for each in addresses if each[0] not in suspects]
+        # A miss needs no check if another replica would correct it, or if the read is for a write.
         trusts_misses = is_for_write or not self.is_only_replica
         if len(addresses) == 1:  # The query for a single row is cheaper.
             try:
@@ -458,6 +467,7 @@ class SqliteTables:
                     size_bytes += len(value)
                 else:
                     found.pop(address, None)
+        # Omit each miss that is next to a damaged row, so that the caller's `get` reports it.
         if not trusts_misses and None in found.values():
             for address in [each for each, value in found.items() if value is None]:
                 if self._damaged_at(space, *address):
@@ -517,14 +527,17 @@ class SqliteTables:
         # Damaged keys that the page may not list, although they can have misled the search.
         stray_keys = [key for key in page.damaged_keys if key not in remaining]
         if page.damaged_keys:
+            # Read the page again, with a slower query that a damaged key cannot mislead.
             page = self._scan_with_damage(space, partition, remaining, remaining, limit)
         elif _starts_before(page, remaining):
             # SQLite trusts its search for the start of a range. An intact row before that start
             # therefore means that the B-tree is damaged, for example by an outdated page.
             raise DamagedStore(f"{self._path} is damaged: its rows are out of order")
+        # The scan seems to have ended, but a damaged key may have stopped it early.
         if page.next_start is None:
             page, misplaced_keys = self._past_false_end(space, partition, remaining, limit, page)
             stray_keys += misplaced_keys
+        # No other replica would supply skipped rows, so also verify the rows around the page.
         if self.is_only_replica and not (stray_keys or page.damaged_keys):
             stray_keys = self._damaged_at_ends(space, partition, remaining, page)
         if not stray_keys:
@@ -538,6 +551,8 @@ class SqliteTables:
 
         SQLite stops at the first key beyond the range, even if damage has put it there.
         """
+        # Look beyond the end of the range. If the range has no end, no key can have stopped the
+        # scan.
         searched = _without_end(remaining)
         if searched == remaining:
             return page, []
@@ -545,6 +560,7 @@ class SqliteTables:
         misplaced = self._misplaced_key(space, partition, rest)
         if misplaced is None:
             return page, []
+        # The key that stopped the scan is out of order, so search past it for more rows in range.
         longer = self._scan_with_damage(space, partition, searched, remaining, limit)
         if len(longer.rows) > len(page.rows):
             return longer, [misplaced]
@@ -601,6 +617,7 @@ class SqliteTables:
         page = _checked_page(space, partition, stored, is_cut=_is_full(stored, limit))
         # Resuming from such a key would skip or repeat rows, so the page grows past it.
         while page.next_start in page.damaged_keys:
+            # Read one more row. The last column of a row is the size of its value.
             total_max = sum(row[-1] for row in stored) + 1
             longer = self._reader.rows_up_to(query, (*bounds, len(stored) + 1), total_max=total_max)
             # The damaged key is a safe place to resume if it sorts between its two neighbours.
@@ -624,6 +641,7 @@ class SqliteTables:
         if frozenset(found) != self._occupied.get(space):
             # The list has changed. Check that no row lies between two of the listed partitions.
             query = f"SELECT 1 FROM {TABLES[space]} WHERE partition > ? AND partition < ? LIMIT 1"
+            # The two outer numbers are below and above all partitions.
             neighbours = pairwise([-(2**32), *sorted(found), 2**32])
             gaps = [(low, high) for low, high in neighbours if high > low + 1]
             if any(self._reader.each_row((query, gap) for gap in gaps)):
@@ -707,6 +725,7 @@ class SqliteTables:
         """
         assert 1 <= len(changes) <= CHANGES_PER_STATEMENT_MAX
         longest = max([len(change.value) for change in changes if change.value], default=0)
+        # The first large value upgrades the file to the format that stores such values separately.
         if self.allows_large_table and not self._has_large_table and longest > INLINE_BYTES_MAX:
             with self._transaction():
                 begin_large_table(self._writer)
@@ -761,7 +780,8 @@ class SqliteTables:
         removed: list[object] = []
         space = changes[0].space
         size_bytes = 0
-        # One row per partition, because two could exceed the number of variables in a statement.
+        # The change of each partition's row count and checksums, starting with the rows that go.
+        # Old and new rows share one entry, because two could exceed SQLite's limit on variables.
         sums = {each.partition: (-each.rows, -each.checksums) for each in replaced}
         for partition, its_changes in groupby(changes, _partition_of):
             first, checksums = len(stored), 0
@@ -790,6 +810,7 @@ class SqliteTables:
                 " DO UPDATE SET value = excluded.value, checksum = excluded.checksum",
                 stored,
             )
+        # Inserting into this view deletes the rows (see `_triggers`), if there are any to delete.
         if removed and old_rows:
             rows = _marks(len(removed) // 2, 2)
             self._writer.execute(f"INSERT INTO removed_{TABLES[space]} VALUES {rows}", removed)
@@ -806,7 +827,8 @@ class SqliteTables:
         for partition, its_addresses in groupby(addresses, itemgetter(0)):
             keys = [key for _, key in its_addresses]
             ranges += [partition, keys[0], keys[-1]]
-        # A bulk load writes into empty key ranges, and so do new entries of the due index.
+        # First check cheaply whether all key ranges are empty. That is common in a bulk load, and
+        # for new entries of the due index, which lists keys by the time of their next cleanup.
         if len(ranges) <= 3 * RANGES_MAX:
             query = " UNION ALL ".join([_ANY_BETWEEN[space]] * (len(ranges) // 3))
             if self._writer.execute(query + " LIMIT 1", ranges).fetchone() is None:
@@ -850,6 +872,7 @@ class SqliteTables:
         The value is written in chunks instead of being passed as a parameter, because the sqlite3
         module blocks all other threads while it copies a parameter (20 ms for 16 MiB).
         """
+        # Insert zeros of the right length, and then overwrite them.
         into = f"INSERT INTO {LARGE_TABLE} (value) VALUES (zeroblob(?))"
         value_id = self._writer.execute(into, (len(value),)).lastrowid
         assert value_id is not None, "a row was inserted"

@@ -124,6 +124,7 @@ def _check_header(path: Path) -> None:
             header = file.read(100)
     except OSError:
         return  # The file does not exist yet, or SQLite will report the same error.
+    # A complete header has 100 bytes. SQLite itself decides what a shorter file is.
     if len(header) < 100:
         return
     # SQLite's file format defines only the versions 1 and 2, and the schema formats up to 4.
@@ -175,6 +176,7 @@ def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> N
     (journal_mode,) = writer.execute("PRAGMA journal_mode = WAL").fetchone()
     if journal_mode != "wal":
         raise StorageError(f"{path} cannot be opened with a write-ahead log on this file system")
+    # The engine checkpoints SQLite's log itself, so that it controls when the disk is busy.
     writer.execute("PRAGMA wal_autocheckpoint = 0")
     writer.execute(f"PRAGMA journal_size_limit = {LOG_FILE_BYTES}")
     writer.execute("PRAGMA fullfsync = ON")  # For macOS: see `durable_files.sync_file`.
@@ -232,6 +234,7 @@ def _is_new(writer: sqlite3.Connection, path: Path) -> bool:
         return True
     is_ours = tables >= set(TABLES.values())
     has_our_id = application_id == APPLICATION_ID
+    # A small unknown version may come from a newer release, but a large one must be damage.
     is_plausible_version = 0 <= version < 256
     # A file with only our id or only our tables is more likely damaged than foreign.
     if has_our_id != is_ours or (is_ours and not is_plausible_version):
@@ -326,6 +329,7 @@ def translated_in_use(error: sqlite3.Error | MemoryError, path: Path) -> Storage
 
 def _is_damage(error: sqlite3.Error) -> bool:
     """Return whether a SQLite error means that the file is corrupt."""
+    # The higher bits of an extended error code only add detail.
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code == sqlite3.SQLITE_ERROR:  # A damaged schema can be valid SQL with other names.
         return any(
@@ -340,6 +344,7 @@ def _allow_shrinking(writer: sqlite3.Connection) -> None:
     A file can shrink only if it was created with ``auto_vacuum``, or completely rewritten with it.
     """
     (auto_vacuum,) = writer.execute("PRAGMA auto_vacuum").fetchone()
+    # The condition skips the `BATCHES` row, which holds no size.
     (used_bytes,) = writer.execute("SELECT sum(bytes) FROM totals WHERE space > 0").fetchone()
     if auto_vacuum == 0 and used_bytes is not None and used_bytes <= REWRITTEN_BYTES_MAX:
         writer.execute("PRAGMA auto_vacuum = INCREMENTAL")

@@ -127,6 +127,7 @@ class ReaderPool:
                     raise StorageError("too few file descriptors are free to prefetch") from None
                 connection = open_reader(self._path)
             connection.execute(f"PRAGMA cache_size = {-CACHE_KIB}")
+        # This lock only signals the end of the read: `wait_for_reads` waits to acquire it.
         running = threading.Lock()
         with running:
             self._running.add(running)

@@ -61,6 +61,7 @@ class SnapshotReader:
                 found: Row | None = self._cursor.execute(statement, parameters).fetchone()
                 if has_value and found is not None and type(found[0]) is int:
                     found = (self._large(found[0]), *found[1:])
+                # During a checkpoint, end the snapshot at once, because it would block SQLite.
                 if not self._may_keep:
                     self._end()
             except (sqlite3.Error, MemoryError) as error:
@@ -75,6 +76,7 @@ class SnapshotReader:
                 if not self._is_current:
                     self._renew()
                 found = self._cursor.execute(statement, parameters).fetchall()
+                # During a checkpoint, end the snapshot at once, because it would block SQLite.
                 if not self._may_keep:
                     self._end()
             except (sqlite3.Error, MemoryError) as error:
@@ -87,6 +89,7 @@ class SnapshotReader:
         found = self._cursor.execute(_LARGE, (value_id,)).fetchone()
         if found is None:
             return None
+        # The query returns NULL in place of a very large value.
         if found[0] is not None:
             return found[0]
         # Read it as a blob, because a query would copy the value two more times.
@@ -144,6 +147,7 @@ class SnapshotReader:
                 if not self._is_current:
                     self._renew()
                 yield
+                # During a checkpoint, end the snapshot at once, because it would block SQLite.
                 if not self._may_keep:
                     self._end()
             except (sqlite3.Error, MemoryError) as error:

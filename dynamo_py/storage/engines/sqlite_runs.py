@@ -56,9 +56,11 @@ def apply_range(writer: sqlite3.Connection, changes: Sequence[RowChange]) -> boo
     that fit into their rows.
     """
     space, partition = changes[0].space, changes[0].partition
+    # All changes must be in one partition, with strictly ascending keys.
     keys = [each.key for each in changes if each.partition == partition and each.space is space]
     if len(keys) < len(changes) or not all(map(lt, keys, keys[1:])):
         return False
+    # They must be only removals (None), or only new values.
     values = [each.value for each in changes if each.value is not None]
     if not values:
         return _remove_all(writer, space, partition, keys)
@@ -97,6 +99,7 @@ def _remove_all(
         "SELECT CAST(group_concat(length(key), ',') || group_concat(key, '') AS BLOB),"
         f" max(typeof(value) != 'blob'), -sum({STORED_CHECKSUM}),"
         f" -sum(length(key) + length(value)) FROM (SELECT * {within} LIMIT ?)",
+        # One more row than expected is enough to show that the range has other keys.
         (*bounds, len(keys) + 1),
     ).fetchone()
     # Build the same value from ``keys``, so that one comparison checks all of them.
@@ -117,12 +120,14 @@ def last_erased(
     """
     within = _ERASED.format(table=TABLES[rest.space])
     keys = rest.keys
+    # Read the key at the limit and the key after it, in case one of the two is damaged.
     found = reader.rows(
         f"SELECT CAST(key AS BLOB) {within} ORDER BY key LIMIT 2 OFFSET ?",
         (rest.partition, keys.low, keys.high, limit - 1),
     )
     # A damaged key may be out of order, and must neither stall the erasure nor make it huge.
     last: bytes | None = min((key for (key,) in found if key and key in keys), default=None)
+    # Add up the large values up to that key. A row's value is an integer if it refers to one.
     large = reader.rows_up_to(
         f"SELECT CAST(key AS BLOB), coalesce({_SIZE}, 0) {within}"
         " AND (typeof(value) = 'integer' OR length(value) > ?) ORDER BY key",
@@ -186,6 +191,7 @@ def _insert(
     cells[0::3] = map(bytearray, keys)
     cells[1::3] = map(bytearray, values)
     cells[2::3] = checksums
+    # Each row has three parameters. Use the largest statement that the remaining rows fill.
     for rows in INSERTED_ROWS:
         while len(cells) >= 3 * rows:
             writer.execute(_inserting(space, rows), [partition, *cells[: 3 * rows]])

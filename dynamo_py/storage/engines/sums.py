@@ -86,11 +86,13 @@ def prepare_sums(writer: sqlite3.Connection) -> None:
         _correct_batch_number(writer)
     else:
         _compute_sums(writer)
-    # Of the two copies of the last batch at a run or a shutdown, keep the lower.
+    # Both tables store the number of the last batch at a run or a shutdown, ``totals`` in its
+    # column ``bytes``. Keep the lower copy, because damage that raised one would report a loss.
     closed = f"(SELECT checksums | 0 FROM sums WHERE {_LOST})"
     writer.execute(
         f"UPDATE totals SET bytes = {closed} WHERE space = {BATCHES} AND bytes > {closed}"
     )
+    # Reset the count of earlier releases' writes, because the sums are now up to date.
     writer.execute(CLAIM_WRITES)
     writer.execute("COMMIT")
 

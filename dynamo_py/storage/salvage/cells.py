@@ -60,10 +60,12 @@ class Cell(NamedTuple):
 def rows_of(file: PageFile, number: int) -> Iterator[tuple[Cell, list[Column]]]:
     """Yield each cell of a page that can be decoded, with its columns. They may be garbage."""
     page = _with_whole_list(file.read(number))
-    # The page's type may be damaged too. One bit distinguishes a leaf from an interior page.
+    # The first byte is the page's type, which may be damaged too: one bit distinguishes a leaf from
+    # an interior page. So try each layout that the page may really have.
     for kind in _LAYOUTS.get(page[0], (INDEX_LEAF, INDEX_INTERIOR, TABLE_LEAF)):
         is_interior = kind == INDEX_INTERIOR
         offsets = cell_offsets(page, is_interior=is_interior)
+        # A cell of an interior page starts with the number of its child page.
         child_bytes = _PAGE_NUMBER_BYTES if is_interior else 0
         cells = [Cell(number, at + child_bytes, has_row_id=kind == TABLE_LEAF) for at in offsets]
         rows = [(cell, columns) for cell in cells if (columns := read_row(file, page, cell))]
@@ -124,6 +126,7 @@ def has_broken_list(page: bytes, cells: set[Cell]) -> bool:
     """Return whether a page may have more rows than the ``cells`` that `rows_of` has found."""
     if page[0] not in _LAYOUTS:
         return True
+    # Records are only on index pages, because their table has no row ids.
     is_index_page = page[0] in (INDEX_LEAF, INDEX_INTERIOR)
     return is_index_page and len(cells) != int.from_bytes(page[CELL_COUNT])
 
@@ -159,6 +162,7 @@ def read_row(file: PageFile, page: bytes, cell: Cell) -> list[Column]:
 def _varint(data: bytes, at: int) -> tuple[int, int]:
     """Return the variable-length integer at an offset, and the offset that follows it."""
     value = 0
+    # Each byte adds seven bits, and its highest bit is set if another byte follows.
     for count, byte in enumerate(data[at : at + 8], 1):
         value = value << 7 | byte & 0x7F
         if byte < 0x80:
@@ -200,6 +204,7 @@ def _payload(file: PageFile, page: bytes, at: int, size_bytes: int, *, has_row_i
 def _columns(payload: bytes) -> list[Column]:
     """Decode a row, which is a header with the type of each column, followed by their contents."""
     header_bytes, at = _varint(payload, 0)
+    # ``at`` moves through the types in the header, and ``start`` through the contents.
     start = header_bytes
     columns: list[Column] = []
     while at < header_bytes and len(columns) < COLUMNS_MAX:
@@ -211,6 +216,7 @@ def _columns(payload: bytes) -> list[Column]:
             end = start + _INTEGER_BYTES[kind]
             columns.append(int.from_bytes(payload[start:end], signed=True))
         elif kind >= _FIRST_BLOB:
+            # The type is 12 + 2 * size for a blob, and one more for a text.
             end = start + (kind - _FIRST_BLOB) // 2
             columns.append(payload[start:end])
         else:

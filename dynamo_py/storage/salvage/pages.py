@@ -45,6 +45,7 @@ def read_sectors(file: int, at: int, size_bytes: int) -> bytes:
         # A read that meets a bad sector may also return the bytes before it, without an error.
         if len(content := os.pread(file, size_bytes, at)) == size_bytes:
             return content
+    # Read each sector separately, so that a bad sector costs only its own bytes.
     end = at + size_bytes
     bounds = [at, *range(at - at % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES), end]
     return b"".join(_read_sector(file, start, stop - start) for start, stop in pairwise(bounds))
@@ -97,9 +98,11 @@ class PageFile:
         header = read_sectors(file, 0, _WAL_HEADER.size)
         magic, _, page_bytes, _, salt, *stored_sums = _WAL_HEADER.unpack(header)
         order = ">" if magic & 1 else "<"  # The lowest bit selects the checksums' byte order.
+        # The header's last 8 bytes are the checksum of the rest. Ignore a log with a bad header.
         sums = _log_checksum(order, header[:-8], [0, 0])
         if (magic & ~1, page_bytes, stored_sums) != (_WAL_MAGIC, self.page_bytes, sums):
             return
+        # A frame is a header followed by the new content of one page.
         frame_bytes = _FRAME_HEADER.size + page_bytes
         uncommitted: dict[int, tuple[int, int]] = {}
         for at in range(_WAL_HEADER.size, os.fstat(file).st_size, frame_bytes):
@@ -192,6 +195,8 @@ def _map_pages(file: PageFile) -> dict[int, None]:
     # The map would start on page 2. The header or that page may be damaged, so either sign of a map
     # is enough.
     first = file.read(2)
+    # The header announces a map by naming a largest root page. The first entry of a map describes a
+    # root, whose parent is page 0.
     is_announced = any(file.read(1)[_LARGEST_ROOT]) and first[0] not in (INDEX_INTERIOR, INDEX_LEAF)
     looks_like_map = first.startswith(bytes([_ROOT, 0, 0, 0, 0]))
     if not (is_announced or looks_like_map):
@@ -209,6 +214,7 @@ def _listed_free(file: PageFile) -> set[int]:
     trunk = int.from_bytes(file.read(1)[_FIRST_TRUNK])
     while 1 < trunk <= file.count and trunk not in free:
         following, count, *leaves = (number for (number,) in iter_unpack(">I", file.read(trunk)))
+        # A count that does not fit into the page means that this trunk is damaged.
         if count > len(leaves):
             break
         free.update(number for number in (trunk, *leaves[:count]) if number <= file.count)

@@ -34,6 +34,7 @@ def copy_rocksdb_rows(
         doubts = _copy_tables(source, tables, total, on_progress, copies_unlisted=copies_unlisted)
         copied = {space: RowCount(*tables.total(space)) for space in Space}
         differs = head is None or sums is None or _contents(sums) != _contents(tables.sums)
+        # These are the last batch in the tables, and the last batch known to have been on disk.
         stored, closed_at = (head.sequence, head.closed_at) if head else (None, 0)
         sequence, batches, lost = replay_log(damaged, new, tables.apply, stored, closed_at)
         tables.sync(sequence)
@@ -78,6 +79,7 @@ def _clone(store: Path, parent: Path, stack: ExitStack) -> Path:
             file.open("rb").close()  # A rebuild would take a lack of permission for damage.
             (clone / file.name).symlink_to(file.absolute())
         elif file.suffix == ".log" or file.name.startswith(("CURRENT", "MANIFEST")):
+            # These are RocksDB's write-ahead logs and its list of files, which a rebuild changes.
             copy_readable(file, clone / file.name)
     with suppress(FileNotFoundError):
         copy_readable(synced_path(store), synced_path(clone))

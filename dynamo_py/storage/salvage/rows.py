@@ -121,6 +121,7 @@ class _Copier:
         """Run all steps."""
         self._copy_pages(on_progress)
         self._copy_large()
+        # Search only if rows may be missing, which is assumed if there are no sums to tell.
         if self._copies_unlisted and not self._match_sums(default=False):
             for number in self._broken_pages:
                 self._search_page(number)
@@ -131,6 +132,7 @@ class _Copier:
         match_totals = copied == expected and not self._unlisted
         differs = self._has_two_versions or not self._match_sums(match_totals)
         batches, lost_batches = self._replay_log(damaged, new)
+        # This special row of the sums counts the batches that earlier starts have found to be lost.
         lost_earlier, _ = self._sums.get((NO_SPACE, LOST_BATCHES), (0, 0))
         lost_batches += lost_earlier
         return CopiedRows(copied, expected, batches, lost_batches, differs, len(self._broken_pages))
@@ -169,6 +171,7 @@ class _Copier:
         versions: defaultdict[tuple[int, bytes], list[bytes]] = defaultdict(list)
         for _, columns in search_rows(self._file, number):
             match columns:
+                # The third column is the value, or the id of a large value.
                 case [int(partition), bytes(key), bytes() | int() as stored, int(stored_sum)]:
                     candidates = [stored] if isinstance(stored, bytes) else self._large(stored)
                     for value in candidates:
@@ -258,6 +261,8 @@ class _Copier:
         stored = None
         closed_marks = []
         if BATCHES in self._totals:
+            # This row of the totals holds twice the batch number, because its lowest bit is a
+            # toggle.
             doubled_sequence, closed_at = self._totals[BATCHES]
             stored = max(0, doubled_sequence // 2)
             closed_marks.append(closed_at)
@@ -288,6 +293,7 @@ def replay_log(
     for path in segment_paths(damaged):
         copy_readable(path, new.with_name(new.name + path.name.removeprefix(damaged.name)))
     with closing(CommitLog(new, is_synced=False)) as log:
+        # Start after the tables' last batch, or just before the log's first batch if that is later.
         sequence = max(stored or 0, log.first_sequence() - 1)
         batches = 0
         # The batches between the tables' last and the log's first are lost.

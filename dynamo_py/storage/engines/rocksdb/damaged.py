@@ -41,6 +41,8 @@ class DamagedTables:
         # If the sums are unreadable or outdated, they stay None, which means unknown.
         with suppress(DamagedStore):
             sums = tables.stored_sums(self._database)
+            # If the manifest omits a data file, only the rebuilt database can find that file's
+            # rows.
             if tables.lacks_file(self._database, sums):
                 self._database = self._rebuilt
             else:
@@ -66,6 +68,8 @@ class DamagedTables:
             # None is a deleted row, and an empty row only marks the start of a partition.
             if not row:
                 continue
+            # A stored key is the space and partition, followed by the key. A row is the checksum
+            # and the length, followed by the value unless that is large and stored in pieces.
             part = tables.part_at(stored_key)
             key = stored_key[tables.PART.size :]
             stored_sum, length = tables.ROW.unpack_from(row)
@@ -86,7 +90,8 @@ class DamagedTables:
                     yield key, row, False
                     start = key + b"\0"
                 return
-            # The scan has met a damaged block.
+            # The scan has met a damaged block. List the gap's keys from the rebuilt database, and
+            # ask the original for each of them.
             gap = KeyRange(start, min(self._end_of_gap(start), tables.LARGE))
             for key, row in self._rebuilt.rows(gap):
                 try:

@@ -60,6 +60,8 @@ def _options(cache: rocksdict.Cache) -> rocksdict.Options:
     blocks = rocksdict.BlockBasedOptions()
     blocks.set_format_version(5)  # A newer rocksdict must not change the disk format.
     blocks.set_block_cache(cache)
+    # Filters have 10 bits per key. Indexes and filters grow with the store, so they are split into
+    # small blocks that share the cache with the data.
     blocks.set_bloom_filter(10, False)
     blocks.set_cache_index_and_filter_blocks(True)
     blocks.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
@@ -74,12 +76,14 @@ def _options(cache: rocksdict.Cache) -> rocksdict.Options:
     # Compared with the defaults of 4 and 10, each compaction rewrites fewer old rows per new row.
     options.set_level_zero_file_num_compaction_trigger(8)
     options.set_max_bytes_for_level_multiplier(6)
-    # Scans must step over deleted rows until a compaction drops them.
+    # Scans must step over deleted rows until a compaction drops them. So compact a file if 24,576
+    # of any 32,768 consecutive entries are deletions, or half of all its entries.
     options.add_compact_on_deletion_collector_factory(32_768, 24_576, 0.5)
     options.set_bytes_per_sync(1024 * 1024)  # A large sync would delay the commit log's syncs.
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_max_open_files(min(OPEN_FILES_MAX, files_max() // 4))
     options.set_max_manifest_file_size(FILE_BYTES)
+    # These settings limit RocksDB's log of messages, not its write-ahead log.
     options.set_max_log_file_size(1024 * 1024)
     options.set_keep_log_file_num(4)
     options.set_stats_dump_period_sec(0)
@@ -157,6 +161,7 @@ class RocksDatabase:
     def _open_checked(self) -> rocksdict.Rdict:
         """Open the database for reading, and check that it has all synced writes."""
         self._options.create_if_missing(False)
+        # False lets RocksDB open the database although it has a write-ahead log to replay.
         reader = self._open(rocksdict.AccessType.read_only(False))
         if reader.latest_sequence_number() < self._last_synced():
             del reader  # In a traceback, it would keep the files open.
@@ -177,6 +182,7 @@ class RocksDatabase:
             reader = self._open(rocksdict.AccessType.read_only(False))
             if reader.latest_sequence_number() != self._db.latest_sequence_number():
                 raise StorageError(f"{self.path} could not be opened again: restart the node")
+            # Replacing the writable instance closes it, which must happen before another can open.
             self._db = reader
             self._db = self._open(rocksdict.AccessType.read_write())
         self._must_reopen = False
@@ -208,6 +214,7 @@ class RocksDatabase:
 
     def get_concurrently(self, keys: list[bytes]) -> list[bytes | None]:
         """Like `get_many`, which reads one block after another, but with several threads."""
+        # This is the number of keys for each thread.
         size = max(THREAD_KEYS_MIN, len(keys) // LOOKUP_THREADS + 1)
         if len(keys) > size:
             shares = [keys[first : first + size] for first in range(0, len(keys), size)]
@@ -305,6 +312,7 @@ class RocksDatabase:
         if self._must_reopen:
             with lock:
                 self._reopen()
+        # Each pass is one attempt. RocksDB reports a stall with the text "Result incomplete".
         for _ in range(STALL_POLLS_MAX):
             batch = rocksdict.WriteBatch(raw_mode=True)  # Even a failed write consumes its batch.
             for key, value in rows.items():

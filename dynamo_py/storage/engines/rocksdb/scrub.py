@@ -80,6 +80,7 @@ class RocksScrub:
         sums = self._sums(part)
         if self._position is None or self._position.part != part:
             self._position = ScrubPosition(part)
+            # Cached blocks would hide damage in the files.
             tables.database.forget_blocks()
         position = self._position
         space, partition = Space(part.space), part.partition
@@ -104,7 +105,8 @@ class RocksScrub:
             position.last_key = page.next_start
             return None
 
-        # The whole part has been read, so compare it with its sums.
+        # The whole part has been read, so compare it with its sums. Keep any difference, with which
+        # `accept` can later correct the sums.
         self._surplus.pop(part, None)
         surplus = position.rows - sums.rows, position.checksums - sums.checksums
         if surplus != (0, 0):

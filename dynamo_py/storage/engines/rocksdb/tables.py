@@ -166,6 +166,7 @@ class RocksTables:
             opened.callback(self.database.close)
             self._head = decode_head(self.database.get(HEAD), path)
             self._count(stored_sums(self.database))
+            # An earlier process has found damage, so verify all rows before using them.
             if damage_marker(path).exists():
                 with suppress(DamagedStore) if opens_malformed else nullcontext():
                     self.database.verify()
@@ -249,7 +250,8 @@ class RocksTables:
         return found
 
     def warm(self, space: Space, partition: int, keys: KeyRange, limit: int) -> None:
-        # Whole files are too much for a short scan, and an iterator would hold the GIL here too.
+        # RocksDB can only be warmed by loading whole files, because an iterator would hold the GIL.
+        # That pays off only in a large part, for the next page of a scan with long pages.
         if self.sums.get(StorePart(space, partition), PartSums()).size_bytes < LONG_PART_BYTES:
             return
         if (stored := _stored_range(space, partition, keys)) in tuple(self._long_scans):
@@ -286,6 +288,7 @@ class RocksTables:
                 if size_bytes >= SCAN_BYTES_MAX:
                     is_cut = True
                     break
+        # Remember the rest of a long scan, so that `warm` reads ahead for its next page.
         if is_cut and len(rows) >= LONG_PAGE_ROWS:
             self._long_scans.append(_stored_range(space, partition, keys.after(key)))
         return RowPage(tuple(rows), tuple(damaged), key if is_cut else None), checksums
@@ -345,12 +348,14 @@ class RocksTables:
                     checksums += sum_
                     size_bytes += len(key) + length
                     if length > INLINE_BYTES_MAX:
+                        # A large value is stored in pieces, and its row keeps only the header.
                         for piece, at in pieces_of(stored_key, length).items():
                             written[piece] = value[at : at + PIECE_BYTES]
                         value = b""
                     written[stored_key] = ROW.pack(sum_, length) + value
             if rows or checksums or size_bytes:
                 part = StorePart(space, partition)
+                # The changes need not be sorted, so an earlier group may have changed this part.
                 before = sums.get(part) or self.sums.get(part)
                 if before is None:  # A new part starts with an empty row.
                     before = PartSums()
@@ -378,6 +383,7 @@ class RocksTables:
             old = self.sums.get(part, PartSums())
             self.sums[part] = new
             self._checksums += new.checksums - old.checksums
+            # `WHOLE` belongs to no space. Its sums count lost batches, not rows.
             if part != WHOLE:
                 space = Space(part.space)
                 rows, size_bytes = self._totals[space]
