@@ -144,6 +144,7 @@ class RateControl:
         # so a rise starts from at most twice the used rate, or from the starting rate of a job.
         untested_max = max(2 * self._used, START_PRODUCT * elapsed_s / count)
         rate = min(self._rate, self._used if excess > 0 else untested_max)
+        # Each excess request lowers the rate's logarithm by `gain`, and each spare one raises it.
         gain = min(REQUEST_GAIN, WINDOW_GAIN / count)
         self._rate = rate * max(CUT_MIN, math.exp(-excess * gain))
 
@@ -152,6 +153,7 @@ class RateControl:
         p99_s = self.p99_s = p99_of(review.latencies_s)
         is_idle = review.permits <= IDLE_RATE * review.elapsed_s
         is_probe = self._is_probing
+        # A rate within one leap of the minimum counts as the minimum.
         is_at_minimum = is_probe or review.highest_rate <= LEAP * RATE_MIN
         if is_idle or (is_at_minimum and p99_s > self._bound_s(SLOW_BUDGET)):
             # Background work does not cause this latency, so it is the new baseline. The rate

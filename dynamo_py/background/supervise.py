@@ -50,6 +50,7 @@ class Supervisor:
                 backoff.reset()
             else:
                 backoff.double()
+            # The jitter keeps loops that have failed together from restarting together.
             await trio.sleep(backoff.pause_s * self._random.uniform(0.5, 1.0))
 
     def metrics(self) -> dict[str, float]:

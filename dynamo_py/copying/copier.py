@@ -101,8 +101,10 @@ class PartitionCopier:
         whose exchange fails is left out, so that the caller tries it again.
         """
         await self._logs.follow_clock(source)
+        # This leaves out the partitions for which the source knows another placement.
         taken = await self._proposals.take_over(source, partitions)
         roots = await self._anti_entropy.compare_roots(source, list(taken))
+        # A partition with equal Merkle tree roots has nothing to fetch.
         await on_fetched(list(roots.equal))
 
         async def exchange(partition: int) -> None:

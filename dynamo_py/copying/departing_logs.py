@@ -179,6 +179,7 @@ class DepartingLogs:
         downtimes that is not among the inherited ``downtimes``.
         """
         inherited_bounds = _bounds(downtimes)
+        # The periods in which the other log has served no readers. Times start at 0.
         unserved_there = [
             (0, start),
             *theirs.gaps,
@@ -192,6 +193,7 @@ class DepartingLogs:
         gaps = as_gaps(overlaps(unserved_here, unserved_there), kept_from)
         if start == own.start and gaps == as_gaps(own.gaps, kept_from) and not downtimes:
             return own
+        # The second field is `taken_over`, the time at which the log last moved.
         return Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes), gaps)
 
     def note_takeover(self, partition: int, giver: bytes) -> None:
@@ -356,14 +358,15 @@ class DepartingLogs:
     ) -> list[Period]:
         """Return the source's downtimes that no primary has, and that the own log has room for.
 
-        A sweep counts the logs that were down, so each downtime belongs in exactly one log. More
-        copies would make an outage look like the rollback of a majority. No copy, or one log with
-        the simultaneous downtimes of two nodes, would make such a rollback look like an outage.
+        A read of the change feed counts how many of the primaries' logs were down at a given time,
+        so each downtime belongs in exactly one log. More copies would make an outage look like the
+        rollback of a majority. No copy, or one log with the simultaneous downtimes of two nodes,
+        would make such a rollback look like an outage.
         """
         view = self._context.view()
         mine = self._log.downtimes_of(own)
         primaries = view.preference_list(partition).primaries
-        if source in primaries:
+        if source in primaries:  # Its own log still counts with these downtimes.
             return []
         # Only the downtimes from before the source stopped serving readers count.
         as_primary = [
@@ -383,6 +386,7 @@ class DepartingLogs:
         for node in primaries:
             if inherited and node != view.me:
                 other = await self._page(node, partition, self._log.clock.now())
+                # The log is unused if it covers no period, or if its last gap is still open.
                 is_log_unused = other.start >= other.until or left_at(other.gaps) != OPEN
                 if is_log_unused:
                     # Its successor, which this node does not know yet, may have the downtimes.

@@ -133,8 +133,10 @@ class LogHandover:
 
     async def _continue_copy(self, partition: int, copied: _Copied) -> None:
         """Start this node's log, and join it to the entries that were copied from the giver."""
+        # The new log has an open gap, because it serves no readers until this node is a primary.
         self._log.start_early(partition)
         own = self._log.coverage[partition]
+        # A plain checkpoint replaces the throttle, because writes are waiting on the giver.
         latest_start = await self._fetch(partition, copied, trio.lowlevel.checkpoint)
         start = min(copied.start, own.start)
         gaps = as_gaps((*copied.gaps, *own.gaps), start)

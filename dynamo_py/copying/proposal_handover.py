@@ -106,6 +106,7 @@ class ProposalHandover:
             page = await ask(self._peers, view, giver, request)
             own.difference_update(page.proposals)
             start = page.next_start
+        # A proposal that has been chosen meanwhile is no leftover.
         if not any(self._proposals.is_undecided(partition, key) for key, _ in own):
             return False
         await self.drop(partition, is_needed=lambda: self._view().is_primary(partition, view.me))
@@ -127,6 +128,7 @@ class ProposalHandover:
         held = await ask(self._peers, view, source, GetBallots(asked))
         commits = Commits()
         taken = []
+        # The retry floor rejects the retries of writes whose stored results have been purged.
         self._proposals.floor.raise_to(held.retry_floor, commits.add())
         for placed, ballot in zip(asked, held.ballots, strict=True):
             if ballot is None:

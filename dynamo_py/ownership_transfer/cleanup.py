@@ -171,7 +171,7 @@ class Cleanup:
         for partition in self._candidates():
             if not self._is_unneeded(partition):
                 self._empty.discard(partition)
-            elif partition in self._logged:
+            elif partition in self._logged:  # A running change log counts even without records.
                 self._empty.discard(partition)
                 found.append(partition)
             elif partition not in self._empty:
@@ -216,6 +216,7 @@ class Cleanup:
     async def _remove(self, partition: int) -> None:
         """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
         self._check_unneeded(partition)  # It may have returned since the list was made.
+        # A sender may still resume a transfer to this node from before the restart.
         if self._receiver.is_recently_started():
             raise NodeUnavailable("this node has just started: the copy may be needed")
         self._check_no_handover()

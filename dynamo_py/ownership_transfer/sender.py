@@ -202,6 +202,7 @@ class TransferSender:
         """Try once to transfer every token of this node that another member should own."""
         digests = self._state_digests()
         target = await self._target_ring.owners()
+        # The target is None if the cluster has changed while it was being computed.
         self._checked_state = None if target is None else digests
         tokens = [] if target is None else self._tokens_to_transfer(target)
         self.tokens_left = len(tokens)
@@ -215,6 +216,7 @@ class TransferSender:
                 self._record_blocked(token, error)
             return
         # A node without data just changes the owners, once none of its replicas is bootstrapping.
+        # That is not allowed while a token's owner is down, because the moves must then take turns.
         needs_no_transfer = self._is_empty() and not needs_turns(self._membership.view)
         if needs_no_transfer and not self._in_sync_replicas.incomplete():
             me = self._membership.view.me
@@ -301,6 +303,7 @@ class TransferSender:
     ) -> None:
         """Have the tokens' partitions copied, a few tokens at a time, then set ``all_copied``."""
         members = self._state.members
+        # Each token has the number of its partition. Small partitions raise the limits.
         factor = self._widening(tokens)
         batch_tokens_max = max(BATCH_TOKENS_MAX * factor, BATCH_SHARE * len(target))
 
@@ -349,6 +352,7 @@ class TransferSender:
         if new_owner in self._unavailable and not view.is_primary(token, new_owner):
             # The new owner has already been unavailable in this round, so this attempt would fail
             # too. Skip it, because computing a move takes time in proportion to the ring's size.
+            # A new owner that is already a primary of the token's partition may need no copy.
             raise _BlockedError(self._unavailable[new_owner])
         changes = state.placement.changes_of_move(token, new_owner)
         _check_keeps_majorities(view, state.placement, changes)
@@ -502,6 +506,7 @@ class TransferSender:
             if session.is_broken:
                 raise NodeUnavailable("a receiver has not stored a mirrored write")
             self._check_still_valid([request for _, request in requests])
+            # From now on, a write that a receiver misses fails, instead of breaking the session.
             session.is_committing = True
             await self._store(entries)
         moves.add(entries, (receiver for receiver, _ in requests))
@@ -532,6 +537,7 @@ class TransferSender:
             was = view.preference_list(partition).primaries
             now = after.preference_list(partition).primaries
             down = [node for node in now if not view.is_up(node)]
+            # A primary that leaves takes its vote along, unless a successor inherits it.
             if down and set(was) - set(now) and not is_replacement(was, now, view.me):
                 raise _primary_is_down(view.name_of(down[0]))
             if len(now) < len(was):
@@ -547,6 +553,7 @@ class TransferSender:
     def _give_up_vote(self, before: ClusterView, request: ConfirmCopy) -> None:
         """Handle a finished transfer in which a successor took this node's place in the quorums."""
         view, partition = self._membership.view, request.partition
+        # The ring is now exactly the one for which the successor was confirmed.
         if view.placement.digest(partition) == request.next_placement:
             self._on_replaced(partition)
         elif view.is_primary(partition, view.me):

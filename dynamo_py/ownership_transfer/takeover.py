@@ -88,6 +88,7 @@ class Takeover:
         if target is None:
             return  # The cluster has changed meanwhile, and that change wakes the loop again.
         present = {entry.node for entry in state.members.present} | self._presumed_joiners()
+        # The higher term beats any entry of the removed owner, so the version starts again at 1.
         entries = [
             TableEntry(entry.token, term=entry.term + 1, version=1, owner=me)
             for entry in state.table.entries

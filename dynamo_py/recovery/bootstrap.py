@@ -25,6 +25,10 @@ If this region has lost the partition, the replica also has sources in the other
 A step up of N is the exception, because it adds exactly one primary. If a source is down, a
 majority of the earlier primaries is enough, provided that they are in sync. Otherwise, one failure
 during a step from 3 to 4 would leave only two replicas that count.
+
+In the *handover* after a step down of N, the remaining primaries fetch missing writes from the
+former primaries. A replica is *established* if it has been in sync, or has copied an undamaged,
+established replica. It is *depleted* if it bootstraps because records were lost.
 """
 
 from __future__ import annotations
@@ -100,6 +104,7 @@ class Bootstrap:
         """Bootstrap the replicas that a new placement adds, and stop tracking those it removes."""
         view = self._view()
         after = view.placement
+        # The count is the region's N, with a version that reveals any step that this node missed.
         count_before = self._count
         holders_before = self._holders
         self._count = view.regions[view.region].current
@@ -127,7 +132,9 @@ class Bootstrap:
     def _record_step_up(self, before: Placement, after: Placement) -> None:
         """Remember the new replicas whose only change of primaries is the addition of this node."""
         if self._in_sync_replicas.is_suspended:
-            return  # This node may have counted after this step already, and then lost its disk.
+            # This node is starting. Its replicas may have counted in quorums since this step, and
+            # then been lost with its disk, so a majority of their sources is not enough.
+            return
         me = self._view().me
         self._added_by_step = {
             p: after.digest(p)
@@ -161,7 +168,9 @@ class Bootstrap:
         """Handle a lost record by bootstrapping its replica again from the other primaries."""
         replicas = self._in_sync_replicas
         if not replicas.is_held(partition):
-            if self._view().remote:  # The nodes that bootstrap from this one then refill too.
+            # This node is not a primary, so it has nothing to bootstrap. The mark makes the nodes
+            # that bootstrap from it copy the other regions too.
+            if self._view().remote:
                 replicas.mark_lost([partition])
                 self._work.set()
         # A bootstrap restarts too, because the record may have come from a finished source. It does
@@ -248,7 +257,9 @@ class Bootstrap:
                 except DynamoError as error:
                     name = self._view().name_of(source)
                     log.debug("copies not filled", source=name, reason=error.message)
+            # A replica that has copied all its live sources restarts at the next damage.
             self._damaged -= {p for p in self._damaged if not self.is_bootstrapping(p)}
+            # These replicas were added by a step up of N, and wait only for sources that are down.
             stalled = list(filter(self._stand_ins, self._added_by_step))
             if stalled:
                 await for_each(stalled, self._bootstrap_from_majority, at_once=PARTITIONS_MAX)
@@ -319,6 +330,7 @@ class Bootstrap:
                 if source in rules.gone(facts):
                     log.info("source removed", partition=partition, source=source.hex())
                     self._in_sync_replicas.mark_depleted(partition)
+                    # Counting the source as exchanged removes it from the list.
                     await self._record_exchanged(
                         source, {partition: self._in_sync_replicas.sources(partition)}
                     )
@@ -344,6 +356,7 @@ class Bootstrap:
         }
         # A quarantined replica exchanges records too, but must not finish its bootstrap.
         counted = wanted.keys() - self._in_sync_replicas.quarantined
+        # These new replicas become established once they have copied the source.
         inherited = await self._established_on(source, counted)
 
         async def record(partitions: list[int]) -> None:
@@ -354,6 +367,7 @@ class Bootstrap:
         # Ask again, because the source may have lost its disk during the exchanges.
         for partition in sorted(await self._established_on(source, inherited)):
             remaining = tuple(node for node in wanted[partition] if node != source)
+            # The exchange has counted if this source, and no other, has left the list.
             if self._in_sync_replicas.sources(partition) == remaining:
                 self._in_sync_replicas.mark_established(partition)
 

@@ -10,6 +10,9 @@ with them. Their names, D1 to D4, are those of the safety conditions in docs/des
 A node's *progress* counts its store's commits. Its *watermark* is its progress at the last purge in
 which it took part, and other nodes store it. A partition's *holders* are the other nodes that may
 have its replicas.
+
+A *proposal* is a strong write that Paxos may not have chosen yet. A replica is *established* if it
+has been in sync, or has copied such a replica.
 """
 
 from __future__ import annotations

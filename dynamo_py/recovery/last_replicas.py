@@ -49,8 +49,10 @@ log = get_logger(__name__)
 async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> HeldReplicas:
     """Ask ``node`` for its replicas. Raises `DynamoError`, also if it may yet discard them."""
     progress = await ask(peers, view, node, AskProgress(view.me), wait_s=ASK_S)
+    # These replicas are bootstrapping.
     filling = frozenset(progress.filling)
     if progress.is_starting:
+        # A node that discards its own data can replace nothing, so it need not be awaited.
         if progress.was_too_old:
             return HeldReplicas(bootstrapping=filling)
         raise NodeUnavailable(f"{view.name_of(node)} is still starting")
@@ -78,6 +80,7 @@ async def unreadable_keys(
     start: bytes | None = b""
     try:
         while start is not None:
+            # A bare page omits the values, because only the damaged keys are needed.
             asked = GetPage(partition, digest, prefix=b"", start=start, limit=ROWS_MAX, bare=True)
             page = await ask(peers, view, node, asked)
             if page.has_loss:

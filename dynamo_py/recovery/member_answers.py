@@ -157,7 +157,8 @@ class MemberAnswers:
         elif isinstance(reply, Watermark):
             self.add_watermark(reply.sequence)
             self.all_watermarks.update(reply.all_nodes)
-            # The directory may be older than the cluster's switch to neighbourhoods.
+            # The directory may be older than the cluster's switch to neighbourhoods. Merge only
+            # that flag, without any table entries or members.
             if reply.has_neighbourhoods and not self._sponsors.are_needed:
                 self._membership.state.merge((), (), has_neighbourhoods=True)
         else:

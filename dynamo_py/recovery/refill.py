@@ -195,6 +195,7 @@ class Refill:
         """Unmark each lost partition that no replica can still need from this node."""
         in_sync = await self._in_sync_primaries(self.left_to_others())
         view = self._view()
+        # During a handover, the primaries may still fetch from former primaries such as this node.
         if not in_sync or is_handing_over(view.regions[view.region].current):
             return
         primary_count = view.ring.replicas_in_force

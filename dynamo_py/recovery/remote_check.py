@@ -118,6 +118,7 @@ class RemoteCheck:
             self._state = rules.as_empty(
                 self._state, local_peers, has_other_regions=has_other_regions
             )
+        # A single region needs no row, but a row from an earlier start must stay up to date.
         if has_other_regions or self._stored:
             await self._save(self._state)
 

@@ -181,6 +181,7 @@ class RollbackDetection:
         if verdict.is_too_old:
             await self._discard_old_data()
         if verdict.is_rolled_back:
+            # The change log must continue after the cursors that the lost data had issued.
             await self._actions.follow_clocks()
 
     def _add_remote_sources(self) -> None:
@@ -209,9 +210,12 @@ class RollbackDetection:
         if was_in_use or not store.is_empty(Space.RECORDS):
             stored = frozenset(store.occupied(Space.RECORDS, range(self._view.ring.partitions)))
             holders = await ask_holders(self._peers, lambda: self._view, self._replicas, stored)
-            # The other regions have nothing newer, so stopping would leave no node to serve it.
+            # If other regions were among the holders, no region has anything newer than the records
+            # that are kept. The remote check must then not stop this node as too old, because no
+            # other node could serve them.
             self.remote_check.has_only_last_replicas = may_refill(self._view)
             self._add_remote_sources()  # The cluster may have changed during the wait.
+        # Another old node must not rely on a replica that is about to be emptied (D3).
         self._replicas.disown_established()
         evidence = Evidence(
             opened=self._progress.opened,
@@ -243,6 +247,7 @@ class RollbackDetection:
         self._progress._check()
         self._answers._check()
         self.remote_check._check()
+        # The replicas are suspended until the check has finished, and nothing is reported before.
         reported = self._reporter.reported
         if self._replicas.is_suspended:
             assert not self.confirmed.is_set()

@@ -82,7 +82,8 @@ def needs_check(*, member_count: int, opened: int, watermark: int, is_unconfirme
     ``watermark`` is the node's own, from its directory. ``is_unconfirmed`` means that the last
     start did not finish its check, which matters even if the other members are gone by now.
     """
-    # A salvaged store counts from zero again, and later members would inherit its watermark.
+    # A salvaged store counts from zero again. Later members would inherit its old watermark, and
+    # take the store for too old, unless the check raises its progress above that.
     has_lost_count = watermark > opened
     return member_count > 1 or is_unconfirmed or has_lost_count
 
@@ -97,6 +98,7 @@ def needs_all_watermarks(facts: StartFacts) -> bool:
     """
     if not facts.has_neighbourhoods:
         return True
+    # A member from before the switch to neighbourhoods has started with an empty directory.
     return not facts.had_replicas and not facts.joined_with_roster
 
 
@@ -128,13 +130,15 @@ def members_to_ask(facts: StartFacts, request_counts: Mapping[bytes, int]) -> li
 
 def should_ask_regions(facts: StartFacts) -> bool:
     """Return whether only another region may know that this directory is too old."""
+    # An empty directory has nothing that could be too old.
     if not facts.had_replicas:
         return False
     # If all members that have answered are bootstrapping, they may have lost their watermarks with
     # their disks, and are about to copy this node.
     if facts.reports and all(report.filling for report in facts.reports.values()):
         return True
-    # A purge that failed midway may have stored its watermarks only in another region.
+    # The directory was rolled back, but does not seem too old. A purge that failed midway may have
+    # stored its watermarks only in another region.
     return facts.progress > facts.opened and not is_too_old(facts)
 
 
@@ -178,6 +182,7 @@ def should_wait_for_minority(facts: StartFacts) -> bool:
     others = _other_members(facts)
     if expected_to_answer(facts, facts.up & set(others)):
         return True
+    # Members that seem to be down are worth a wait only if the directory has data to check.
     if not facts.had_replicas or all(has_answered(facts, node) for node in others):
         return False
     # Wiped or restored nodes can form a majority before gossip shows a healthy member as up.
@@ -215,6 +220,7 @@ def other_receivers(
     running_count = sum(not report.is_starting for report in reports)
     if running_count < majority(len(partners)) or awaited_partners(facts, regular_partners):
         return None
+    # `absentees` is None if the partner has received no report since its own start.
     lists = [set(report.absentees) for report in reports if report.absentees is not None]
     if not lists:
         return None
@@ -226,8 +232,8 @@ def are_sponsors_and_partners_enough(
 ) -> bool:
     """Return whether this node may start without asking all members.
 
-    ``has_asked_receivers`` says that `other_receivers` has named some nodes or none, and that the
-    node has asked them.
+    ``has_asked_receivers`` says that `other_receivers` has not returned None, and that this node
+    has asked the members that it returned.
     """
     is_current = max(facts.progress, facts.watermark) <= facts.opened
     has_lost_disk = facts.is_primary and not facts.had_replicas

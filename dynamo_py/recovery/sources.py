@@ -78,6 +78,7 @@ def after_change(
         return _wait_for(facts, (*was, *now, *remote))
     if is_step_down and len(now) == len(was) - 1 and set(now) < set(was):
         return None  # Old and new majorities overlap.
+    # With fewer primaries, a write may be left on too few of them.
     if must_catch_up(len(was), len(now)):
         return _wait_for(facts, (*was, *now, *sources, *remote), is_intact=not sources)
     # A source may already have handed its replica over to a new primary, and deleted it. This node
@@ -147,6 +148,7 @@ def _wait_for(
     """
     nodes = frozenset((*holders, *facts.handover))
     others = nodes.difference(gone(facts), [facts.me])
+    # A region that is not open yet is still being filled, and needs no refill.
     if not (others or is_intact) and facts.is_region_open:
         others = frozenset(facts.remote)
     return SourcePlan(others, is_depleted=not nodes.isdisjoint(gone(facts)))

@@ -59,6 +59,7 @@ class StoredReports:
         row = msgspec.msgpack.encode(self._stored)
         commits = Commits()
         try:
+            # This is a function, because other changes may still join the commit.
             was_alone = self._store.submit_row(RowChange(Space.META, 0, _KEY, row), commits.add())
             await commits.wait()
         except DynamoError:

@@ -134,10 +134,12 @@ class KnownDamage:
         if verdict:
             self.found_count += 1
             log.error("the store is damaged", reason=description_of(part, verdict))
+        # In the remaining cases, the part has become intact.
         elif before is Integrity.DIFFERS:
             self.repaired.append((run, description_of(part, before)))
         elif part.space == Space.RECORDS:
-            self._copies.trees.mark_dirty(part.partition)  # It may list keys that never existed.
+            # The Merkle tree may list damaged keys that never existed, so build it again.
+            self._copies.trees.mark_dirty(part.partition)
         self._distrust()
 
     def end_remedy(self, part: StorePart) -> None:
@@ -155,7 +157,8 @@ class KnownDamage:
         """Take the unreliable replicas out of the quorums, and mark those that will stay so."""
         affected = {part: self._unreliable(part, verdict) for part, verdict in self.parts.items()}
         unreliable = frozenset[int]().union(*affected.values())
-        # A node rebuilds its index and its change log without other replicas, so a retry can help.
+        # `Replica.unreliable` gets only the lasting cases. A node rebuilds its index and its change
+        # log without other replicas, so a request that fails on those can be retried.
         rebuilt = {_INDEX, _CHANGE_LOG} - self._unrepaired
         lasting = (each for part, each in affected.items() if part not in rebuilt)
         self._copies.replica.unreliable = frozenset[int]().union(*lasting)
@@ -191,6 +194,7 @@ class KnownDamage:
             for part, verdict in self.parts.items()
         )
         view = self._view()
+        # A region is *filled* once it has received all data, and so can replace lost records.
         has_other_region = any(region in view.regions.filled for region in view.remote)
         if has_loss and not (self._has_other_replicas() or has_other_region):
             raise Damaged("it has the only replica of damaged data: run `dyn-cli salvage` first")
@@ -204,6 +208,7 @@ class KnownDamage:
         # If the part belongs to the due index, this is the partition whose keys it lists.
         due_partition = FIRST_PARTITION - part.partition
         if part == WHOLE:
+            # Rows cannot repair a malformed page, and lost records need another replica.
             if self.parts[part] is Integrity.MALFORMED or not self._has_other_replicas():
                 return False
             for partition in partitions:
@@ -214,11 +219,13 @@ class KnownDamage:
         elif part == _TREES:
             copies.saved_trees.discard_all()
         elif part == _CHANGE_LOG:
+            # The new log must start after every time that the damaged log can have issued.
             copies.change_log.clock.skip_lost_promises()
             copies.change_log.start_again()
         elif part.space == Space.META and due_partition in partitions:
             copies.due.rebuild(due_partition)
         elif part.space == Space.RECORDS and part.partition in partitions:
+            # Rebuild the Merkle tree, and make the replica bootstrap again.
             copies.trees.mark_dirty(part.partition)
             copies.on_damage(part.partition)
             return self._has_other_replicas()

@@ -85,11 +85,13 @@ class StoreReplacement:
         """Return when the node must stop, so that its store can be set aside."""
         while True:
             view = self._view()
-            # Partition 0 stands for all partitions here.
+            # Partition 0 stands for all partitions here, and this node counts as one primary.
             has_others = len(view.route(0).primaries) > OTHERS_MIN
             self._damage.is_replaceable = has_others
             if not has_others:
-                await self._keep_peers([])  # Stored peers would allow a start to replace the store.
+                # Forget the peers' addresses. With them, a start that finds the store damaged would
+                # replace it, although too few other replicas exist.
+                await self._keep_peers([])
             elif view.peer_addresses:
                 await self._keep_peers(sorted(view.peer_addresses.values()))
             try:
@@ -197,7 +199,8 @@ class StoreReplacement:
         # This node has not been able to rule out a rollback, so its records must not spread.
         if self._replicas.is_suspended:
             return
-        # A store that takes no writes cannot remove the hints that it has delivered.
+        # Wait until all hints are gone. A store that takes no writes, or has damaged hints, cannot
+        # remove the delivered ones, so it is then enough that their targets are up.
         can_remove_hints = self._is_writable() and not self._has_damaged_hints()
         for target in self._context.replica.hints.targets():
             if can_remove_hints or not view.is_up(target):

@@ -159,6 +159,7 @@ class Scrubber:
         """
         if self._failure:
             raise StorageError(self._failure)
+        # The id is unknown if the client has none yet, or got it from an earlier process.
         if not self._first_run <= run <= self._requested:
             run = self._requested = self._started + 1
             self._work.set()
@@ -249,6 +250,7 @@ class Scrubber:
         now_ms = self._wall_ms()
         now_s = trio.current_time()
         waiting = {part for part, retry in self._retries.items() if now_s < retry.due_at}
+        # `abs` also makes a part due if a wrong clock has dated its scrub far in the future.
         due = [
             part
             for part, state in self._states.items()
@@ -265,6 +267,7 @@ class Scrubber:
         self._rows_before = tables.rows_read
         self._run_rows = 0
         self._run_rows_total = sum(max(0, state.rows) for state in self._states.values())
+        # A half-finished part starts again, because the run must verify all of its rows.
         await self._offload(tables.abandon)
         await self._scrub(tables, _whole_last(self._states))
         await self._apply_remedies(tables)
@@ -291,6 +294,7 @@ class Scrubber:
                 await self._permit()
             # Each part costs at least `PART_ROWS`, so one step cannot get further than this.
             next_parts = list(islice(queue, rows // PART_ROWS + 1))
+            # The step returns a verdict for each part that it has finished, in order.
             verdicts = await self._offload(partial(tables.step, next_parts, rows))
             if self._started > self._finished:
                 self._run_rows = tables.rows_read - self._rows_before
@@ -312,6 +316,7 @@ class Scrubber:
         for part, verdict in verdicts:
             state = self._states.get(part, PartState(0, 0, Integrity.INTACT))
             is_old = abs(now_ms - state.scrubbed_ms) >= RECORDED_AGE_MS
+            # `WHOLE` has no stored state. An unchanged result is stored only occasionally.
             if part != WHOLE and (is_old or verdict is not state.verdict):
                 self._states[part] = PartState(state.rows, now_ms, verdict)
                 changed.append((part, verdict))
@@ -342,6 +347,8 @@ class Scrubber:
         if verdict is not self.damage.parts.get(part, Integrity.INTACT):
             self.damage.set(part, verdict, run=self._finished + 1)
             damaged = self.damage.parts
+            # In these partitions, a read that finds no row must verify that damage has not hidden
+            # it.
             tables.distrust_misses(
                 each.partition for each in damaged if each.space == Space.RECORDS
             )

@@ -59,6 +59,7 @@ class LogTrimmer:
         """Delete the oldest rows of all partitions until the log is within its limits."""
         entries = self._entries
         is_changed = entries.trim_journal(timestamp_at(self._kept_from_ms))
+        # Search the partitions only if the oldest packed row is due.
         if entries.packed_bytes and self._is_due(entries.oldest_ms):
             entries.oldest_ms = math.inf  # Rows that are packed in the meantime lower it again.
             oldest_ms: float = 0  # If the deletion fails, this makes the next check repeat it.

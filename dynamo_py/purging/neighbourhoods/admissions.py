@@ -134,9 +134,11 @@ class PartitionAdmissions:
     async def _write_first_listing(self) -> None:
         """List all partitions, or only the wanted ones if this node can withdraw immediately."""
         stored = self._stored
+        # This counts how often the node has given up all admissions. See `_enter`.
         forfeits = stored.forfeits
         everything = stored.roster.everything
-        # A shorter listing of any member shows that withdrawals have started (N8).
+        # If any member lists fewer than all partitions, withdrawals have started. The first member
+        # that withdrew has checked N8, so this node need not.
         has_shrunk = any(stored.roster.partitions_of(n) != everything for n in self._view().nodes)
         if has_shrunk and self.is_blank:
             unwanted = everything & ~self._wanted()
@@ -201,6 +203,7 @@ class PartitionAdmissions:
         if not (unwanted and self.may_withdraw()):
             return
         data = self._data
+        # This number changes if a commit fails.
         boot = data.boot()
         empty = await self._give_up_empty(unwanted)
         if not empty:
@@ -210,6 +213,8 @@ class PartitionAdmissions:
         await self._stored.save_admissions()
         if data.boot() != boot or not self.may_withdraw():
             return  # A failed commit or new damage may have brought records back.
+        # The listing carries the store's count of commits, so that a directory from before the
+        # withdrawal is later recognized as an old copy.
         withdrawn_at = data.progress()
         safety.assert_deletions_are_stored(
             data, boot=boot, emptied_at=emptied_at, withdrawn_at=withdrawn_at
@@ -220,6 +225,7 @@ class PartitionAdmissions:
 
     async def _give_up_empty(self, unwanted: Mask) -> Mask:
         """Give up the admission to the ``unwanted`` partitions that are empty, and return them."""
+        # Only these partitions have to be read. The others are known to be empty.
         to_read = self._data.may_hold(unwanted)
         empty = unwanted & ~to_read
         self._give_up(empty, were_read=False)

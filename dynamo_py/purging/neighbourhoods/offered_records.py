@@ -88,6 +88,7 @@ class _OfferedRepair:
         ``ticket`` marks this read as work in flight, for which a purge's barrier waits.
         """
         records = reply.records if isinstance(reply, ReplicaRecords) else []
+        # The placement digest is 0, because a local merge does not check it.
         puts = [
             ReplicaPut(get.partition, get.key, 0, found.record)
             for get, found in zip(gets, records, strict=False)
@@ -110,6 +111,7 @@ class _OfferedRepair:
         own = []
         for put, offered in self._offered:
             held = self._replica.record_or_none(put.partition, put.key)
+            # Merging the offered record changes nothing if this record already has its writes.
             if held is None or (record := decode_record(held)).merge(offered) != record:
                 return None
             own.append(ReplicaPut(put.partition, put.key, put.placement_digest, held))

@@ -6,6 +6,9 @@ A *sponsor* of a partition is a node that is admitted to it, which means that it
 records. A node's *listing* names the partitions of which it may have records, and the *roster* is
 the table of all listings. A node's *progress* counts its store's commits. Its *watermark* is its
 progress at the last purge in which it took part, and other nodes store it.
+
+The *retry floor* makes a strong bucket reject the retries of writes whose stored results have been
+purged (`dynamo_py.strong.floor`).
 """
 
 from __future__ import annotations

@@ -62,6 +62,7 @@ class _NearPartitions(NamedTuple):
 def _near_partitions(view: ClusterView, target: tuple[bytes, ...]) -> _NearPartitions:
     """Return the partitions whose neighbour this node is now, or under the ``target`` owners."""
     near = view.placement.partitions_near(view.me)
+    # `target` has the future owner of each token.
     if target.count(view.me) > len(view.ring.tokens_of(view.me)):
         # This node is going to gain tokens. Add all their partitions now, because one listing for
         # the whole join is cheaper than one for each token.
@@ -142,6 +143,7 @@ class NeighbourhoodService:
         if view.members.has_neighbourhoods:
             if not self._gate.is_active:
                 log.info("neighbourhoods are in use, so releases before 0.5 are rejected")
+                # This node has run without a roster, so it may have records of any partition.
                 self._activate(self.stored.roster.everything)
             self._sharing.notify()
             self._admissions.notify()
@@ -149,6 +151,7 @@ class NeighbourhoodService:
 
     async def run(self, supervisor: Supervisor, confirmed: trio.Event) -> None:
         """Run until cancelled. ``confirmed`` is set when rollback detection has finished."""
+        # `answer` starts its tasks in this nursery too.
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._stop_if_outdated)
             await confirmed.wait()
@@ -207,6 +210,7 @@ class NeighbourhoodService:
         # In a region this small, every member is a neighbour of every partition.
         if is_staying and len(view.local_nodes) <= NEIGHBOURS_MIN:
             return self.stored.roster.everything
+        # The result is cached until the placement or the target changes.
         near = self._near
         if near is None or near.placement is not view.placement or near.target is not target:
             near = self._near = _near_partitions(view, target)

@@ -1,6 +1,6 @@
 """Exchanges whole rosters with other nodes (N2).
 
-After a change, a node exchanges rosters with the live members that are 1, 4, 16, … places behind it
+After a change, a node exchanges rosters with the live members that are 1, 4, 16, … places after it
 in the order of ids. These links form a ring with shortcuts, so the change reaches all of them.
 
 A node's *listing* names the partitions of which it may have records, and the *roster* is the table
@@ -89,7 +89,9 @@ class RosterSharing:
         if asked.removed:
             # The reply confirms the removals, so they must be on disk first.
             await self._membership.state.save()
-            # Only this node may know of an old member that has joined through a removed node.
+            # A member from before the switch to neighbourhoods may have joined through a removed
+            # node, so that only this node knows of it. A *placeholder* lists that member for all
+            # partitions, which makes purges ask it.
             await self._stored.add_placeholders()
         is_stored = await self._merge(asked.roster)
         if is_stored:
@@ -121,8 +123,9 @@ class RosterSharing:
         ]
         if entry.region == view.region:
             return watermarks
-        # A new region must get no watermarks of the older regions, whose nodes are about to ask it
-        # whether they were rolled back before their last start.
+        # A sender in another region gets only that region's watermarks. If its region is new, the
+        # older regions' nodes are about to ask it whether they were rolled back before their last
+        # start, and a watermark from a later purge would look like a rollback.
         its_region = view.nodes_in(entry.region)
         return [(node, sequence) for node, sequence in watermarks if node in its_region]
 
@@ -141,6 +144,7 @@ class RosterSharing:
             bases = shared or (roster.digest,)
             # The last attempt has no base, and so sends the whole roster.
             delta = roster.delta(bases if attempt < ATTEMPTS_MAX else ())
+            # The other node may use any of these digests as the base of its reply.
             included = [*filter(roster.includes, shared), *roster.recent(BASES)]
             asked = ShareRoster(view.me, delta, included, encode_mask(partitions), list(removed))
             reply = await ask(self._peers, view, node, asked, wait_s=ASK_S)
@@ -173,6 +177,7 @@ class RosterSharing:
         view = self._membership.view
         live = sorted(view.up | {view.me})
         own_index = live.index(view.me)
+        # They are 1, 4, 16, … places after this node, in the circular order of the live ids.
         partners = []
         distance = 1
         while distance < len(live):

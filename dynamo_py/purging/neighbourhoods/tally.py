@@ -147,6 +147,7 @@ def for_starting(
     # If this node was rolled back, the other starting nodes probably were too. That does not
     # matter if it has no data, or is going to discard its data anyway.
     was_rolled_back = directory.opened < max(progress, directory.recorded)
+    # A watermark above the progress at the start would make the node discard its data.
     keeps_data = not directory.is_empty and watermark <= directory.opened
     if not (was_rolled_back and keeps_data):
         known |= _known_to_starting_sponsors(facts, directory.partners)
@@ -215,6 +216,7 @@ def _with_all_listed_outside_one_zone(facts: SponsorFacts) -> Mask:
         return 0
     for node in _silent(facts, facts.partitions):
         silent_by_zone[facts.others[node]] |= _listed_by(facts, node)
+    # Leave out the partitions that have silent nodes in two or more zones.
     return facts.partitions & ~_at_least(2, silent_by_zone)
 
 

@@ -73,7 +73,9 @@ class PurgeBacklog:
     async def _count_queue(self, partition: int, kind: bytes) -> None:
         """Find the first entry of one queue if necessary, and update its count of waiting keys."""
         due = self._due
-        # Without a backlog, an exact first entry saves all reads until that entry is due.
+        # The summary has only a lower bound for the queue's first entry. Look up the real entry
+        # once that bound is old enough to be purged. If no keys are waiting, do so as soon as the
+        # bound is in the past, because no more reads are then needed until the real entry is due.
         since_ms = self._wall_ms() - (due.after_ms if due.pending(partition) else 0)
         if due.starts_in(partition, [until(kind, since_ms)]):
             await self._in_steps(partial(due.find_first, partition, kind, COUNTED_ROWS))

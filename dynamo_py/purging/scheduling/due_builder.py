@@ -112,6 +112,7 @@ class DueIndexBuilder:
                 now_ms = self._wall_ms()
                 records = ((key, decode_outline(record)) for key, record in page.rows)
                 gone = [(key, record) for key, record in records if is_gone_at(record, now_ms)]
+                # A record's first entry is the one for purging. An entry for trimming can wait.
                 due.add_missing(partition, [entries_of(*each)[0] for each in gone])
                 await self._pause_while(lambda: due.pending() > FULL_DISK_ENTRIES_MAX)
 
@@ -121,9 +122,11 @@ class DueIndexBuilder:
         unbuilt, rows = await self._store.prefetch.run(self._read_step)
         before = due.unbuilt
         changed = sorted({FIRST_PARTITION - row.partition for row in rows})
+        # The summaries of these partitions in memory become outdated.
         for partition in changed:
             due.reset(partition)
-        # The store skips an empty batch, which would leave the previous step's progress unsaved.
+        # Add the row with the build's progress (0 stands for no batch number). The store skips an
+        # empty batch, which would leave the previous step's progress unsaved.
         await commit(self._store, [*rows, *due.rows_for_batch(0)])
         if due.unbuilt is before:  # Otherwise, the build was restarted meanwhile.
             due.unbuilt = unbuilt
@@ -147,7 +150,8 @@ class DueIndexBuilder:
         stored_in = FIRST_PARTITION - partition
         if partition >= min(unbuilt.end, self._view().ring.partitions):
             return None, 0
-        # A partition takes two passes: first delete its old entries, then add the new ones.
+        # A partition takes two passes: first delete its old entries, then add the new ones. An
+        # entry is a key with an empty value, and the value None deletes it.
         if unbuilt.is_cleared:
             page = self._store.scan(Space.RECORDS, partition, unbuilt.start, STEP_ROWS)
             for key, record in page.rows:

@@ -129,7 +129,7 @@ class DueKeys:
             if self._is_old_enough(key, record, digest, now_ms):
                 found[key] = digest
                 self.undated.pop(key, None)
-            elif entry.startswith(OVERGROWN):
+            elif entry.startswith(OVERGROWN):  # Too young to be purged, but it may be trimmed.
                 found[key] = 0
             else:
                 self.too_young += 1

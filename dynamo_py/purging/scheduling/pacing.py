@@ -47,11 +47,12 @@ class PurgePacing:
 
     async def pay_for_batch(self, kind: bytes, batch: SharedBatch, read_permits: float) -> None:
         """Wait until ``batch`` may be collected. ``read_permits`` are still owed for reading it."""
+        # Only a full batch of purges may spend credit. Trims always wait for the throttle.
         if kind == DELETED and batch.is_full and self._spend_credit(batch.keys):
             await trio.lowlevel.checkpoint()
         elif len(self._view().nodes) > 1:
             await self.pay(read_permits + BATCH_PERMITS)
-        else:  # A single node needs no rounds.
+        else:  # A single node needs no rounds, so it pays by the key: two permits per full batch.
             await self.pay(read_permits + 2 * batch.keys / batches.KEYS_MAX)
 
     def _spend_credit(self, keys: int) -> bool:

@@ -146,7 +146,8 @@ class PurgeScheduler:
 
         A batch spends most of its time waiting for four round trips, which are long between regions
         and on busy nodes. A single node waits for nothing, so concurrent batches would only block
-        its clients for longer.
+        its clients for longer. It accepts that only while keys are overdue. Trims run concurrently
+        only if there are other regions. A participant can watch `WATCHES_MAX` batches at a time.
         """
         view = self._view()
         if kind != DELETED:
@@ -230,6 +231,7 @@ class PurgeScheduler:
                 if not is_collector(view, partition):
                     continue
                 if down := participants_down(view, partition):
+                    # `pending` counts deleted and expired keys, so add it for that kind only.
                     if kind == DELETED:
                         found[_which_are_down(view, down)] += self._due.pending(partition)
                 elif partition in latest:

@@ -115,7 +115,11 @@ class PartitionVisits:
         return visit
 
     async def purge_first_pages(self, partition: int) -> None:
-        """Purge one page of deleted keys and one of expired keys, without the throttle."""
+        """Purge the first two pages of due keys, without the throttle.
+
+        The first page has deleted keys. The second has expired keys, unless more deleted keys are
+        due.
+        """
         keys = self._due_keys(DELETED, partition, Visit())
         for _ in PURGED_KINDS:
             page = await keys.read_page()
@@ -173,6 +177,7 @@ class PartitionVisits:
         while keys.has_more:
             page = await keys.read_page()
             candidates |= page.candidates
+            # A page whose keys are all too young adds nothing to the batch.
             size_bytes += page.size_bytes if page.candidates else 0
             if is_full(len(candidates), size_bytes):
                 # Leave the last page unpaid, because a full batch may skip the throttle.

@@ -86,6 +86,7 @@ class Barriers:
     def _flush(self, nodes: Iterable[bytes], on_flushed: Callable[[set[bytes]], None]) -> None:
         """Flush the ``nodes`` that need it. ``on_flushed`` gets the nodes that did not answer."""
         view = self._view()
+        # Each of these nodes may have unread messages. It comes with a number for `flushed`.
         unanswered = self._in_flight.may_have_unread(node for node in nodes if node != view.me)
         left = len(unanswered)
         silent = set(unanswered)

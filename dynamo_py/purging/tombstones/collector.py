@@ -104,9 +104,11 @@ class TombstoneCollector:
         """Purge or trim the ``keys`` that meet all conditions. Return each partition's result."""
         if self._replica.records.is_alone:
             return {each: self._collect_alone(each, keys[each]) for each in keys}
+        # The partition matters only with older releases, for which a batch has just one.
         async with self._watch_for(min(keys)) as watch:
             view = self._view()
             parts = [BatchPart(each, keys[each], participants(view, each)) for each in sorted(keys)]
+            # The random number identifies this inspection in the later rounds.
             batch = BatchRounds(view, watch, self._random.getrandbits(63))
             rounds = batch.in_order(partial(self._choose_rows, view))
             await self._runner.run(view, parts, rounds, batch.transcript)
@@ -157,12 +159,15 @@ class TombstoneCollector:
         if row.is_dropped and not is_strong(key):
             part.rows[key] = row
             return
-        # Only the record itself shows what there is to trim, and which receipts it has.
+        # Only the record itself shows what there is to trim, and which *receipts* it has. These are
+        # the stored results of strong writes, by which a retry is recognized.
         record = self._own_record(part.partition, row)
         if record is None:
             return
         if not (row.is_dropped or eligibility.may_trim(state, old_digest, record)):
             return
+        # The floor must cover the receipts that are removed. The key waits if that floor would
+        # still reject a write which a client may be retrying.
         floor = eligibility.retry_floor_for(row, record)
         if self._may_raise_floor(floor):
             part.rows[key] = row

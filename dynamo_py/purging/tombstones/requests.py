@@ -8,6 +8,9 @@ Collectors before release 0.5 name one partition per request, which is handled a
 The inspection starts a *watch*, which notes whether this node stores the keys again. A node's
 *progress* counts its store's commits. Its *watermark* is its progress at the last purge in which it
 took part, and other nodes store it. ``boot`` changes at each restart and failed commit.
+
+The *retry floor* makes a strong bucket reject the retries of writes whose stored results have been
+purged (`dynamo_py.strong.floor`).
 """
 
 from __future__ import annotations
@@ -115,9 +118,13 @@ class TombstoneRequests:
         partitions = [each.partition for each in asked.partitions]
         keys = asked.addresses()
         self._validate(partitions, len(keys))
-        if not self._is_checked():  # A new watermark would look like evidence of a rollback.
+        # The other regions would store a new watermark for this node, and its pending check would
+        # mistake that for evidence of a rollback.
+        if not self._is_checked():
             raise WrongState("has just started, and has not heard from another region yet")
         view = self._view()
+        # A listed node may have records. Unless it was removed, a purge must not skip it just
+        # because this node has not heard of its join yet.
         listed_non_members = view.roster.listings.keys() - view.nodes.keys()
         if not all(map(view.members.is_removed, listed_non_members)):
             raise WrongState("has a member in its roster that is missing from its cluster state")

@@ -120,6 +120,7 @@ class RoundRunner:
         if not slow:
             return False
         nodes = participants(view, partition)
+        # If all members take part, other partitions are likely to need the slow node too.
         return len(nodes) < len(view.nodes) and not nodes.isdisjoint(slow)
 
     async def run(
@@ -172,6 +173,7 @@ class RoundRunner:
         elif len(request.partitions) == 1:
             self._peers.ask(view, node, request.unbatched(), wait_s=wait_s, on_reply=on_older_reply)
         else:
+            # The node supported shared rounds when this batch was formed.
             reply(WrongState("has just returned to an older release"))
 
 

@@ -122,6 +122,9 @@ class BatchRounds:
         """Return the request that also makes ``node`` store the watermarks and the retry floor."""
         found = self._inspections
         partitions = tuple(part.partition for part in parts)
+        # The request names each participant's progress at the inspection, which becomes its
+        # watermark. With neighbourhoods, it also names the participant's process, so that the links
+        # of its earlier processes are closed.
         if partitions not in self._lists:
             nodes = sorted(set().union(*{part.nodes for part in parts}))
             self._lists[partitions] = _ParticipantLists(

@@ -67,6 +67,7 @@ def _assert_parts(
     _assert_rounds_in_order(answers.values())
     for each in answers.values():
         _assert_agrees(view, partitions, each)
+    # Every participant must have stored a sufficient floor, so the lowest one counts.
     retry_floor = min(each.confirmation.request.retry_floor for each in answers.values())
     reports = _equal_reports(answers)
     holders: set[bytes] = set()
@@ -82,6 +83,7 @@ def _equal_reports(answers: Mapping[bytes, NodeAnswers]) -> Collection[_EqualRep
     """Group the nodes by their reports. Most nodes of a large cluster have none of the keys."""
     groups: dict[object, _EqualReports] = {}
     for node, each in answers.items():
+        # Inspections of the same keys share one `positions` object, so its identity is enough.
         report = (
             id(each.inspection.positions),
             tuple(each.inspection.answer.states),
@@ -141,6 +143,7 @@ def _holders_of_same_record(
     for nodes, each in reports:
         position = each.inspection.positions[partition, row.key]
         state = each.inspection.answer.states[position]
+        # The digest is 0 if these nodes have no record.
         assert state.digest in (0, row.digest), "P3: a participant has another record"
         assert not state.obstacle, "P4: a participant has reported an obstacle"
         is_changed = position in each.confirmation.answer.changed
@@ -159,6 +162,7 @@ def _holders_of_same_record(
 def _assert_watermarks_sent(holders: set[bytes], answers: Mapping[bytes, NodeAnswers]) -> None:
     """Check only the watermarks of the ``holders``, so that the cost is not quadratic."""
     requests = (each.confirmation.request for each in answers.values())
+    # Many requests share one list of watermarks, which is then searched only once.
     distinct_lists = {id(request.sequences): request.sequences for request in requests}
     for holder in holders:
         watermark = (holder, answers[holder].inspection.answer.sequence)

@@ -5,6 +5,9 @@ tombstones. Such a node also trims records and folds CRDTs during writes (`Recor
 
 A candidate's ``old_digest`` is the digest of its record if that was found old enough, and otherwise
 0.
+
+A key's *row* is the `CollectRow` that tells the replica to purge (``is_dropped``) or trim its
+record. An *overgrown* record has so much obsolete metadata that it is trimmed at any age.
 """
 
 from __future__ import annotations
@@ -98,10 +101,14 @@ class SingleNodeCollector:
     def _prepare(self, key: bytes, found: _LocalKey, old_digest: int) -> CollectRow | None:
         """Return the key's row, after raising the retry floor for it. None means it has to wait."""
         is_old = found.digest == old_digest
+        # A hint may hold an older version, which would come back after the purge (P4).
         if found.has_hint or not (is_old or is_overgrown(found.record)):
             return None
         is_dropped = is_old and is_gone_at(found.record, self._wall_ms())
         row = CollectRow(key, found.digest, is_dropped)
+        # A strong record has *receipts*: the results of its writes, which keep a retry from being
+        # applied twice. Collecting the record removes them, so the *retry floor* must first rise to
+        # reject those retries. The key waits if a client may still be retrying such a write.
         floor = retry_floor_for(row, found.record)
         if not self._may_raise_floor(floor):
             return None

@@ -377,6 +377,7 @@ class _Exchange:
         theirs = await self._ask(message, Leaves, wait_s=LISTING_S)
         # The keys whose records on this node match no record of the peer.
         unknown_there = [held[index][0] for index in theirs.unknown if index < len(held)]
+        # The peer has stopped early, and has checked only the keys up to `theirs.reached`.
         if theirs.reached is not None:
             if theirs.reached <= start:
                 raise NodeUnavailable(
@@ -389,6 +390,8 @@ class _Exchange:
         reached = end if theirs.reached is None else theirs.reached
         own = {key for key, _ in held if reached is None or key <= reached}
         is_sparse = len(rows) >= max(RUN_ROWS_MIN, SPARSE_FACTOR * len(own))
+        # Pages cover all leaves, so they suit only a request for all of them, which is an empty
+        # list.
         if is_sparse and self._is_fetching and not leaves:
             # The peer has far more records, so copy whole pages instead of fetching by key. This
             # replica has little more than the latest writes, as after the loss of its disk.
@@ -401,6 +404,8 @@ class _Exchange:
             rows = []
             unknown_there = sorted(own - equal)
         await self._repair(rows, unknown_there if self._is_pushing else [])
+        # If a former primary has none of a full batch of records, it is deleting its replica. Skip
+        # the part that is gone, instead of listing it batch by batch.
         peer_has_none = not theirs.rows and len(theirs.unknown) == KNOWN_MAX
         is_former_primary = not (self._is_pushing or self._puller)
         if peer_has_none and is_former_primary and reached and self._is_fetching:
@@ -562,7 +567,10 @@ class _Exchange:
             self.outcome.fetched += len(chunk)
 
     def _report_reused_dots(self, key: bytes, theirs: bytes) -> None:
-        """Log and count dots that have different values in the local record and ``theirs``."""
+        """Log and count dots that have different values in the local record and ``theirs``.
+
+        A *dot* identifies one write, so two values mean a faulty disk or a bug.
+        """
         mine = self._readable_record(key)
         if mine is not None and mine != theirs:
             dots = len(reused_dots(decode_record(mine), decode_record(theirs)))

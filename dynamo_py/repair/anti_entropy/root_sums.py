@@ -51,6 +51,7 @@ async def equal_partitions(
                 elif own_sum == their_sum:
                     equal += block
             has_progressed = len(unbuilt) < len(waiting)
+            # After progress, the pauses start again with the shortest.
             attempts = 1 if has_progressed else attempts + 1
             if not unbuilt or attempts > len(BUILD_PAUSES_S):
                 break

@@ -162,6 +162,7 @@ class TreeComparison:
 
     async def _retry_until_built(self, ask_tree: Callable[[], Awaitable[list[T]]]) -> list[T]:
         """Retry ``ask_tree`` while it returns nothing because the peer is building its tree."""
+        # The final 0.0 adds one attempt after the last pause.
         for pause_s in (*TREE_PAUSES_S, 0.0):
             found = await ask_tree()
             if found:
@@ -218,7 +219,7 @@ class TreeComparison:
             raise ProtocolError(f"expected {len(bounds)} digests, received {len(theirs)}")
         mine = (await builder.wait_ranges(self._partition)).digests_until(bounds)
         parts = differing_spans(bounds, mine, theirs)
-        if parts == [span]:
+        if parts == [span]:  # The digests have not narrowed the span, so stop here.
             return parts
         return [each for part in parts for each in await self._narrowed(part)]
 

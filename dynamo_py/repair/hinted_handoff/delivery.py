@@ -310,7 +310,7 @@ class HintDelivery:
                         self._retarget(partition, key, hint)
         except DynamoError as error:
             self._retargeting_failed(error)
-        except BaseException:
+        except BaseException:  # Cancelled. If the loop is restarted, it must repeat this work.
             self._is_retargeting_due = True
             raise
         self._is_retargeting = False
@@ -331,6 +331,7 @@ class HintDelivery:
         """
         view = self._view()
         primaries = view.route(partition).primaries
+        # This node cannot deliver a hint to itself, so it is replaced as a target too.
         removed = [node for node in hint.targets if node not in primaries or node == view.me]
         if not removed:
             return
