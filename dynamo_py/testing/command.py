@@ -99,6 +99,8 @@ AS_JSON = click.option(
 
 
 def _with(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
+    """Return a decorator that adds ``options`` to a command, in this order in its help."""
+
     def decorate(command: Command) -> Command:
         for option in reversed(options):
             command = option(command)
@@ -154,6 +156,7 @@ def many(
     results: list[RunResult] = []
     failed: list[RunResult] = []
 
+    # Runs are drawn one by one as processes become free, so this sees the failures so far.
     def remaining() -> Iterator[StandardRun]:
         for seed in range(first, first + count):
             if not (failed and stop_at_first):
@@ -180,6 +183,7 @@ def many(
 
 
 FEWER = {"default_map": {"count": 50, "duration_s": 20.0}}
+"""The smaller defaults of `same`, which runs each seed twice."""
 
 
 @cli.command(context_settings=FEWER)

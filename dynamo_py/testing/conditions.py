@@ -92,6 +92,7 @@ def draw_conditions(
     scenario = generator.choice(scenarios) if scenarios else None
     nodes, duration_s = run.nodes, run.duration_s
     if scenario is not None:
+        # A scenario may require its own cluster size.
         possible_sizes = scenario.nodes or (nodes,)
         nodes = generator.choice(possible_sizes)
         duration_s = max(duration_s - scenario.cost_s, duration_s * RANDOM_SHARE_MIN)
@@ -105,6 +106,8 @@ def draw_conditions(
     distance = _draw_distance(generator, nodes) if is_in_force(FAR, far_share) else None
     zones: tuple[str, ...] = ("east", "west") if is_in_force(ZONES, ZONES_SHARE) else ()
     is_large = nodes > SMALL_NODES_MAX and run.topology != "regions"
+    # Drills that are named explicitly always run. A preset adds them only to long runs of a large
+    # cluster.
     may_drill = not is_mix or (is_large and run.duration_s >= DRILLED_S_MIN)
     drills = tuple(name for name in DRILLS if name in names and may_drill)
     if drills:

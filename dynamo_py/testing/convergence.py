@@ -24,6 +24,7 @@ def have_settled(hosts: Sequence[Host]) -> bool:
     """
     running = [host for host in hosts if host.is_running]
     nodes = [host.node for host in running if host.node is not None]
+    # ``host.node`` is None until the process has finished starting.
     starting = [host for host in running if host.node is None]
     if not all(_waits_for_region(host, nodes) for host in starting):
         return False
@@ -33,6 +34,7 @@ def have_settled(hosts: Sequence[Host]) -> bool:
     return (
         # The first two digests cover the ownership tables and the members.
         len({node.membership.state.digest()[:2] for node in nodes}) == 1
+        # Each node must consider exactly the running nodes to be up.
         and all(node.view.up == up for node in nodes)
         and all(map(_is_settled, nodes))
         and not any(map(_lacks_neighbourhoods, nodes))

@@ -51,6 +51,8 @@ class FaultSchedule:
         end_s = trio.current_time() + duration_s
         try:
             async with background() as nursery:
+                # Faults start their admin commands in this nursery, so the commands end with the
+                # schedule.
                 self._injector = replace(self._injector, start_soon=nursery.start_soon)
                 nursery.start_soon(self._copy_disks)
                 await self._start_and_end_faults(end_s)
@@ -83,6 +85,7 @@ class FaultSchedule:
         kind = KINDS[self._injector.random.choice(self._kinds)]
         if any(kind.is_excluded_by(active.fault.kind) for active in self._active):
             return
+        # Calling the kind starts the fault.
         fault = kind(self._injector)
         if fault is not None:
             if until_s - now > kind.lasts_s_max:
@@ -94,6 +97,8 @@ class FaultSchedule:
         self._active.remove(active)
         fault = active.fault
         fault.end()
+        # ``ended`` is the label for the timeline. It is empty for a fault without an end, such as a
+        # join.
         if fault.kind.ended:
             self._note(f"{fault.kind.ended}: {fault.text}")
 

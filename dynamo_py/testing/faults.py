@@ -214,6 +214,7 @@ class FaultInjector:
         texts = []
         for host in hosts:
             lose: Literal["all", "some"] = "all" if self.random.random() < 0.5 else "some"
+            # A silent crash is a power loss, which does not reset the connections.
             silently = self.random.random() < 0.3
             host.crash(lose=lose, silently=silently)
             how = "power lost" if silently else "process ended"
@@ -506,6 +507,7 @@ def short_memory(injector: FaultInjector) -> Course:
         return
     node.set_memory_shortage("this node is short of memory")
     yield f"short of memory: {host.name}"
+    # A node that has restarted meanwhile is a new object, and has no shortage.
     if host.node is node:
         node.set_memory_shortage("")  # An empty reason ends the shortage.
 
@@ -557,7 +559,10 @@ def wipe(injector: FaultInjector) -> Course:
 
 @fault("damage", ended="started", excludes=COPY)
 def damaged_store(injector: FaultInjector) -> Course:
-    """Restart one node with an unreadable store, so that it must bootstrap from the other nodes."""
+    """Restart one node with an unreadable store, so that it must bootstrap from the other nodes.
+
+    Only a node with seeds is chosen, because seeds allow it to set its store aside and start empty.
+    """
     host = injector.running(each for each in injector.victims if each.config.seeds)
     text = injector.crash(host)
     host.damage_store()
@@ -660,6 +665,7 @@ def zeroed_block(injector: FaultInjector) -> Course:
     """
     host = _paged_victim(injector)
     page = _page_of(injector, host)
+    # ``zeroed`` makes the engine report a malformed page when it meets one of these corrupt rows.
     host.disk.damaged(host.database, "zero").zeroed |= {*page}
     for address in page:
         host.rows.corrupt(address)
@@ -716,6 +722,7 @@ def clock_jump(injector: FaultInjector) -> Course:
 @fault(SKEW, ended="corrected", lasts_s_max=2.0)
 def clock_skew(injector: FaultInjector) -> Course:
     """Set each wall clock wrong by a different amount, which is too small to be corrected."""
+    # Skip clocks that are already wrong, so that skews do not add up to more than `SKEW_S_MAX`.
     hosts = [host for host in injector.hosts if not host.clock.has_jumped]
     if not hosts:
         return
@@ -748,6 +755,7 @@ def join(injector: FaultInjector) -> Course:
     if len(injector.regions) > 1:
         region = injector.random.choice(injector.regions)
         if sum(host.region == region for host in injector.hosts) < REGION_NODES_MAX:
+            # `add` starts the node, and returns its number.
             yield f"join: n{injector.sim.add(region=region)} in {region}"
     # Only a large cluster has an ``aim``, and its size is not limited. After the loss of a region,
     # the node must join the region that remains.
@@ -758,7 +766,10 @@ def join(injector: FaultInjector) -> Course:
 
 @fault("leave", ended="")
 def leave(injector: FaultInjector) -> Course:
-    """Make a node leave the cluster. It hands over all its data, and then exits."""
+    """Make a node leave the cluster. It hands over all its data, and then exits.
+
+    Only a node that is not a victim may leave, and only if there are at least two such candidates.
+    """
     intact = [host for host in injector.staying if host not in injector.victims]
     among = [host for host in injector.targets if host in intact and injector.can_spare(host)]
     if len(among) < 2:
@@ -790,6 +801,7 @@ def replace_node(injector: FaultInjector) -> Course:
     text = injector.crash(host)
     # None lets the simulation choose, which is right if there has only ever been one region.
     region = host.region if len(injector.regions) > 1 or injector.lost_regions else None
+    # A staged node takes no tokens until the command below gives it those of the dead node.
     successor = f"n{injector.sim.add(is_staged=True, region=region)}"
     injector.command(lambda admin: admin.replace(host.name, successor), host.region)
     yield f"replace, by {successor}: {text}"
@@ -823,6 +835,7 @@ def rescue(injector: FaultInjector) -> Course:
 @fault("firewall", ended="")
 def firewall(injector: FaultInjector) -> Course:
     """Make a firewall drop all traffic on the established connections between two machines."""
+    # Prefer a pair among the targets and the clients, which matters in a large cluster.
     names = {*(host.machine for host in injector.targets), *injector.clients}
     pairs = [pair for pair in injector.pairs if names.issuperset(pair)]
     one, other = injector.random.choice(pairs or injector.pairs)
@@ -894,6 +907,7 @@ def second_cluster(injector: FaultInjector) -> Course:
     seeds, expect = host.config.seeds, host.config.expect
     text = injector.crash(host)
     host.disk.wipe()
+    # With neither seeds nor ``expect``, a node with an empty disk founds a cluster by itself.
     host.config = msgspec.structs.replace(host.config, seeds=(), expect=0)
     host.start()
     yield f"founder without disk: {text}"

@@ -118,6 +118,8 @@ class CheckedReader:
         if not self._registers:
             return
         key = self._random.choice(sorted(self._registers))
+        # A routing key is the bucket's name, the separator and the key. The empty prefix matches
+        # all keys.
         bucket = key[: key.index(SEPARATOR) + 1]
         by_name = {workload.name: workload for workload, _ in self._registers.values()}
         workloads = list(by_name.values())
@@ -186,6 +188,7 @@ class CheckedReader:
         node = next(iter(self._sim.nodes.values()))
         now_ms = node.clock.wall_ms()
         properties_of = node.view.buckets.properties_of_key
+        # The keys in which last-write-wins shows no value, although an older sibling may have one.
         hidden = {
             key
             for key, record in final.items()
@@ -201,6 +204,7 @@ class CheckedReader:
         )
 
     async def _read_all(self, store: Store) -> None:
+        """Read and check all changes from the saved cursor, until the reader has caught up."""
         reader = self._open(store, ReaderLimits(), follow=False)
         while not reader.is_caught_up:
             await reader.fill()
@@ -310,6 +314,7 @@ class CheckedReader:
             for host in self._sim.hosts
             if host.region == self.region
         )
+        # Displaced logs matter only after a forced removal, whose node counts as lost.
         if not lost:
             return self._logs_min
         return self._logs_min - lost - self._displaced
@@ -331,6 +336,9 @@ class CheckedReader:
 
         The expiry is a violation, unless the faults may have destroyed the logs that the reader
         needs.
+
+        An expiry is justified if a partition may have no complete change log left. It is also
+        justified if only one of several logs is left, and the reader has skipped a node.
         """
         logs = self._complete_logs_min()
         is_last_of_several = logs == 1 and self._logs_min > 1
@@ -339,6 +347,7 @@ class CheckedReader:
         is_justified = logs <= 0 or (is_last_of_several and self._has_skipped_a_node())
         if not is_justified:
             self._report(f"no fault justifies this error: {error.message}")
+        # Without a cursor, the next visit reads all keys again.
         self._cursor = None
         self._view = FeedView(self._prefix)
 

@@ -63,7 +63,9 @@ def finish_gossip(nodes: Collection[Node]) -> None:
         for record in records:
             if table.get(record.node) is not record:
                 table.put(record, now=now_s)
-        queue.take(bytes_max=0, sends_max=0, bytes_of=lambda _: 0)  # This empties the queue.
+        # Empty the queue of updates to gossip. All updates fit because they count as 0 bytes, and
+        # each is removed because it has reached ``sends_max``.
+        queue.take(bytes_max=0, sends_max=0, bytes_of=lambda _: 0)
         # The node has learned of new members, so reset what it has derived from the member table.
         if len(table) > known:
             swim._unreached = None
@@ -76,6 +78,8 @@ class Formation:
     def __init__(self, count: int, config: NodeConfig, generator: random.Random) -> None:
         self.count, self.random = count, generator
         self._founded = table_of_founder(config, bytes(16), generator)
+        """A template for the cluster state and its member entries. The ID of its founder is a
+        placeholder."""
         self._members: list[MemberEntry] = []
         self._nodes: list[Node] = []
         self._are_listed, self._are_introduced = trio.Event(), trio.Event()
@@ -116,6 +120,7 @@ class Formation:
         dealt: list[bytes] = []
         while len(dealt) < self._founded.partitions:
             dealt += self._shuffled_within_zones()
+        # The production algorithm moves any tokens that the deal has placed badly.
         owners = ring.claim(dealt[: self._founded.partitions], claimants(members), replicas)
         entries = [
             TableEntry(token, term=0, version=1, owner=owner) for token, owner in enumerate(owners)
@@ -175,6 +180,8 @@ class FormedNode(Node):
         for partition in sorted(formation.placement.partitions_of(me)):
             replicas.hold(partition, sources=())  # With nothing to copy, it is in sync.
         if formation.table.has_neighbourhoods:
+            # Store the final roster, together with the partitions for which this node admits
+            # records.
             row = roster_row(
                 formation.listings.values(), formation.listings[me].partitions, forgotten_at=0
             )
@@ -190,7 +197,8 @@ class FormedNode(Node):
     async def _assemble(self, state: ClusterState) -> None:
         """Build the node's components, and put them in the state of a long-running node."""
         await super()._assemble(state)
-        # Skip rollback detection, and let the replicas count as in sync immediately.
+        # Skip rollback detection, and let the replicas count as in sync immediately. ``recorded``
+        # is 0 because no other node has recorded any progress of this new store.
         commits = Commits()
         self.progress.confirm(recorded=0, on_commit=commits.add())
         await commits.wait()

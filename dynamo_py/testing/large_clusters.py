@@ -95,6 +95,7 @@ class PurgeCounter:
         for host in self._sim.hosts:
             if host.node is not None:
                 collector = host.node.background.tombstone_collector
+                # The collector's count starts at 0 in each process, so keep one count per boot.
                 self._by_process[host.name, host.boots] = collector.dropped
         return sum(self._by_process.values())
 

@@ -73,6 +73,7 @@ def carry_out_each(
             for run in islice(waiting, processes - len(children)):
                 output = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed once read
                 child = os.fork()
+                # `fork` returns 0 in the child, which never returns from this call.
                 if not child:
                     _run_in_child(run, output, run_limit_s)
                 children[child] = run, output
@@ -82,6 +83,7 @@ def carry_out_each(
             finished, printed = children.pop(child)
             yield _result_of(finished, printed, os.waitstatus_to_exitcode(status))
     finally:
+        # Children remain only if the caller stopped early, for example after Ctrl-C.
         for child in children:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
@@ -105,6 +107,7 @@ def _run_in_child(run: StandardRun, output: IO[bytes], limit_s: float) -> NoRetu
         output.write(b"\n" + msgspec.json.encode(result))
         status = 0
     finally:
+        # Exit without running the cleanup code that the child has inherited from its parent.
         os._exit(status)
 
 

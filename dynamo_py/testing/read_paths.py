@@ -67,6 +67,7 @@ class ReadPaths:
         chosen = {self._random.choice(among) for among in (buckets, indexed) if among}
         for name in sorted(chosen):
             await self._check_bucket(name, gets[name])
+        # The counters and sets that are stored as several concurrent versions, which a get merges.
         crdts_with_siblings = [
             (name, key)
             for name in buckets
@@ -95,6 +96,7 @@ class ReadPaths:
         bucket, results = self._random.choice(readers)
         existing = _existing(results)
         self._compare(name, "a scan", [k async for k in bucket.scan(timeout=TIMEOUT_S)], existing)
+        # A feed also reports deleted keys. Their changes are false, and are filtered out.
         changes = bucket.changes(follow=False, timeout=TIMEOUT_S)
         self._compare(name, "a new feed", [each.key async for each in changes if each], existing)
         count = await bucket.count(timeout=TIMEOUT_S)
@@ -149,6 +151,7 @@ class ReadPaths:
         return saved
 
     def _compare(self, name: str, path: str, listed: Collection[Key], wanted: set[Key]) -> None:
+        """Record a violation for each key that is only in ``listed`` or only in ``wanted``."""
         for key in sorted((wanted ^ set(listed)) - self._expiring(name), key=str):
             wrong = "omits" if key in wanted else "lists"
             self._violations.append(f"{name}: {path} {wrong} {key!r}, and a get disagrees")

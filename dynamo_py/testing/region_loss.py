@@ -69,6 +69,7 @@ class RegionLoss:
         has begun.
         """
         region = self._loss.region
+        # The home moves during a run, so the region may decide strong keys until it is lost.
         may_be_home = region not in self._injector.lost_regions
         is_at_risk = client.region == region or (workload.is_strong and may_be_home)
         if not is_at_risk:
@@ -105,6 +106,7 @@ class RegionLoss:
     def _lose(self) -> None:
         """Cut the region off, and destroy its nodes if the plan says so."""
         region = self._loss.region
+        # While the home moves, a node may know several possible homes.
         self.was_home = any(
             node.view.regions[home].name == region
             for node in self._sim.nodes.values()
@@ -132,6 +134,7 @@ class RegionLoss:
         No step at risk may be running, all the region's nodes must be up without hints or undecided
         proposals, and the surviving region must have all their records.
         """
+        # A running copy of a node's data directory may have writes that are not examined below.
         if self._steps_at_risk or any(copy.is_running for copy in self._sim.copies):
             return False
         hosts = self._hosts_in(self._loss.region)
@@ -149,6 +152,8 @@ class RegionLoss:
     def _survives(self, partition: int, key: bytes, record: bytes) -> bool:
         """Return whether a majority of the surviving region has synced a record or a successor."""
         holders = 0
+        # ``required`` becomes the largest majority that any in-sync replica uses, because the nodes
+        # may disagree while N changes.
         required = 1
         for host in self._hosts_in(self._loss.survivor):
             if host.node is not None and host.node.in_sync_replicas.is_voting(partition):

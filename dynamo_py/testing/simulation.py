@@ -261,6 +261,8 @@ class Simulation:
         region waits for ``store.admin.add_region``.
         """
         k = len(self.hosts) + 1
+        # With one region, reuse the first node's setting, which may be empty, instead of the
+        # region's default name.
         if region is None:
             has_several = len({host.region for host in self.hosts}) > 1
             region = self.hosts[0].region if has_several else self._configs[0].region
@@ -284,6 +286,7 @@ class Simulation:
         copy = Host(host.config, self._world, machine=machine)
         copy.name = machine
         copy.move(machine, CLIENT_PORT)
+        # `roll_back` fills the copy's empty disk with the original's synced data.
         copy.disk.roll_back(host.disk.snapshot())
         host.disk.has_lost = True  # Each of the two will miss the writes that the other stores.
         self.geography.place(machine, host.region)
@@ -359,6 +362,7 @@ class Simulation:
             phases=transport.phases,
             process_name=lambda: name,
         )
+        # A client of a formed cluster gets only a few addresses, preferably of members.
         if self._seeds_max:
             members_first = sorted(numbers, key=lambda k: not self.host(k).is_member)
             numbers = members_first[: self._seeds_max]
@@ -418,6 +422,8 @@ class Simulation:
                 await self._add_regions()
                 while not (self.is_converged() and self.has_tokens_in_place()):  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
+                # A large cluster must also agree on its roster, which lists the partitions of each
+                # node.
                 while not have_settled_rosters(self.nodes.values()):  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
             for host in self.hosts:
@@ -432,6 +438,7 @@ class Simulation:
         """Create the trace, the network and the hosts of a new run."""
         self.streams = Streams(self.seed)
         self.trace = TraceHash(trio.current_time)
+        # Encrypted bytes differ between runs, so with TLS the trace omits the contents of segments.
         trace = self.trace if self.access is OPEN else WithoutContents(self.trace)
         self.network = Network(self.streams.named("network"), trace)
         self.network.addresses_of = self._addresses_of
@@ -493,6 +500,7 @@ class Simulation:
         """Return the configuration of the node after ``earlier``. Node 1 founds the cluster."""
         name = f"n{len(earlier) + 1}"
         settings = {**self._settings, "region": region}
+        # An empty region stands for the default name.
         local = [e for e in earlier if (e.region or DEFAULT_NAME) == (region or DEFAULT_NAME)]
         machine, process = divmod(len(local), self._processes)
         # A machine is named after its first node, which is ``process`` places back in the region's

@@ -173,11 +173,15 @@ def run_standard(run: StandardRun) -> Report:
             # The schedule chooses uniformly from the list, so repeating a kind gives it weight.
             cuts = round(CUTS_SHARE * len(KINDS.keys() - {READS, *PAGE_FAULTS}))
             kinds = [*kinds, *[CUT] * cuts]
+    # The fault `OLDER` runs a node as an earlier release, which lacks the features that these runs
+    # use.
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
     sim = _simulation(run.seed, kinds, conditions, topology)
     mix = _workloads(run, has_data_types=has_data_types, is_mix=is_mix)
     with (
+        # Override some size limits, so that a run with few keys still reaches the code for large
+        # data.
         small_bounds() if SMALL in kinds else small_bounds(SAVED_TREES),
         small_bounds(SMALL_CACHE if READS in kinds else {}),
     ):
@@ -199,7 +203,10 @@ def _draw_data_types(run: StandardRun, kinds: Sequence[str], *, is_mix: bool) ->
 
 
 def _allows_scenario(run: StandardRun, *, has_data_types: bool) -> bool:
-    """Return whether a preset may add a scenario to the run."""
+    """Return whether a preset may add a scenario to the run.
+
+    Most scenarios use strong keys, and all need a small cluster without regions.
+    """
     uses_strong = run.workloads == "strong" or (run.workloads == "standard" and has_data_types)
     return (
         uses_strong
@@ -255,6 +262,8 @@ def _simulation(
     partitions = REGION_PARTITIONS if topology.regions else PARTITIONS
     if conditions.is_large:
         partitions = partitions_for(conditions.nodes)
+        # Growing a large cluster is slow, so it normally starts with its final ring
+        # (``is_formed``).
         is_elected = list(kinds) == [FOUNDING]
     sim = Simulation(
         seed=seed,
@@ -272,6 +281,7 @@ def _simulation(
     )
     start = partial(start_with_crashes, generator=founding) if is_elected else sim.start_hosts
 
+    # The network and the hosts exist only once the simulation runs, so configure them at its start.
     async def start_hosts(sim: Simulation) -> None:
         if conditions.distance is not None:
             sim.network.distance_s = conditions.distance.between
@@ -333,6 +343,8 @@ class _Execution:
     async def run_all(self) -> Report:
         """Carry out the steps in the module's docstring, and return the report."""
         self._record_conditions()
+        # There are two readers of the change feed. The *absent* reader takes a cursor now and reads
+        # only at the end. The *follower* reads during the faults.
         absent = await self._absent_reader()
         if not await self._play_scenario():
             return self._report()
@@ -362,6 +374,9 @@ class _Execution:
         return self._report()
 
     def _record_conditions(self) -> None:
+        """Add the run's founding, latencies, zones and regions to the timeline."""
+        # ``expect`` is set if the nodes have elected their founder. Each boot but the first
+        # followed a crash.
         if self.sim.hosts[0].config.expect:
             crashes = sum(host.boots - 1 for host in self.sim.hosts)
             self._record_event(f"founding: started by one same line, with {crashes} crashes")
@@ -435,6 +450,7 @@ class _Execution:
     # --- clients --------------------------------------------------------------------------------
 
     async def _client(self, name: str, region: str, stack: AsyncExitStack) -> Client:
+        """Connect a client in ``region``. It stays connected until ``stack`` closes."""
         store = await stack.enter_async_context(self.sim.client(name, region=region))
         generator = self.sim.streams.named(f"workload {name}")
         share = EVERYWHERE_SHARE if self.topology.regions else 0.0
@@ -465,6 +481,8 @@ class _Execution:
         rate = self.run.operations_per_s / self.run.clients
         next_s = trio.current_time()
         while True:
+            # If the previous step took too long, start now, but do not catch up on the missed
+            # steps.
             next_s = max(next_s + client.random.expovariate(rate), trio.current_time())
             if next_s >= end_s:
                 return
@@ -485,6 +503,8 @@ class _Execution:
             return
         pauses_s = [0.0]
         if self.loss.was_home:
+            # The new home assumes leases of at least `TTL_S_MIN`, and adds a margin for clock
+            # drift.
             lock_embargo_s = TTL_S_MIN * (1 + DRIFT)
             pauses_s.append(lock_embargo_s)
         for pause_s in pauses_s:
@@ -503,6 +523,7 @@ class _Execution:
         testbed = Testbed(self.sim, generator, self._record_event, self.workloads, self.violations)
 
         async def work(client: Client) -> None:
+            # The drills have no fixed duration, so run the client in short periods until they end.
             while not ended.is_set():
                 end_s = self.sim.now + POLL_S
                 await self._run_client(client, end_s)
@@ -555,6 +576,8 @@ class _Execution:
         aim = None
         outdated_s_min = OUTDATED_S_MIN
         if self.conditions.is_large:
+            # Direct the faults at the hosts around one key, and choose the victims among these
+            # hosts.
             aim = Aim(self.sim, self.mix, generator).hosts
             hosts = aim() or hosts
             # In a large cluster, a node's progress report waits for the next gossip probe, so other
@@ -584,6 +607,7 @@ class _Execution:
         self._check_nodes()
 
     def _check_nodes(self) -> None:
+        """Assert the invariants of each running node, and collect the monitors' violations."""
         for host in self.sim.hosts:
             # The checks read all rows, and would fail on a malformed page.
             if host.node is not None and not host.rows.zeroed:
@@ -685,6 +709,7 @@ class _Execution:
         strong = [workload.statistics for workload in self.workloads if workload.is_strong]
         totals = {name: sum(getattr(each, name) for each in done) for name in names}
         found = len(self.violations)
+        # Include the totals in the trace, so that its hash also covers the results.
         self.sim.trace.note("end", totals["operations"], totals["acknowledged"], found)
         return Report(
             run=self.run,

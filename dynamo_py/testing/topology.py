@@ -70,6 +70,7 @@ def draw_topology(seed: int, name: str) -> Topology:
     if name == MIXED:
         (name,) = generator.choices(list(SHARES), list(SHARES.values()))
     if name != REGIONS:
+        # A single region, in which either N changes or nothing does.
         return Topology(is_changing=name == REPLICAS)
     regions = dict(zip(("eu", "us"), generator.choice(SIZES), strict=True))
     # The third region is absent, exists throughout, or is added or removed during the run.

@@ -61,8 +61,8 @@ def check_all_is_decided(proposals: Mapping[str, int]) -> list[str]:
 def check_transactions_are_finished(replicas: Iterable[Replicas]) -> list[str]:
     """Return a violation for each transaction entry that a primary still stores.
 
-    A transaction stores such entries (intents and marks) in the records of its keys. None may
-    remain in a cluster that has recovered.
+    An unfinished transaction keeps its state as entries (intents and marks) in the records of its
+    keys. None may remain in a cluster that has recovered.
     """
     return [
         f"{node} keeps {entry} on {key!r}"
@@ -112,6 +112,7 @@ def check_ownership(reports: Mapping[str, NodeOwnership], members: Iterable[str]
             found.append(f"{name} has tokens still to give away")
         if report.to_clean:
             found.append(f"{name}: {report.to_clean} partitions are still to be cleaned up")
+    # Each node's list of owners is its ownership table, and all tables must be equal.
     tables = {tuple(report.owners) for report in reports.values()}
     if len(tables) > 1:
         found.append(f"some tokens have two owners: there are {len(tables)} tables")

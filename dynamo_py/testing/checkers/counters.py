@@ -88,6 +88,8 @@ def check_numbers(counter: str, operations: Iterable[Counted]) -> list[str]:
         # operation ended.
         if latest is not None and latest.began_s >= operation.ended_s:
             violations.append(f"{counter}: {operation}, and later {latest}")
+        # The counter cannot exceed the number of additions that started before this operation
+        # ended.
         started_additions = bisect_left(addition_starts_s, operation.ended_s)
         if started_additions < number:
             violations.append(
@@ -128,6 +130,7 @@ def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
 
     candidates: list[float] = []
     """A heap with the `_highest_number` of each addition that has started and is still unused."""
+    # Go through the numbers in ascending order, and use up one candidate for each skipped number.
     explained_up_to = 0
     for (number, operation), seen_s in zip(answered, seen_by_s, strict=True):
         while not_started and not_started[0].began_s < seen_s:

@@ -145,6 +145,8 @@ class _Walk:
         Writes with an unknown outcome are removed too, once they can no longer take effect in any
         state.
         """
+        # An operation with a known outcome stays open until its own end, even if it has already
+        # taken effect in every state.
         over = [each for each in self.open if all(each in state.over for state in self.states)]
         for each in over:
             if each is operation or not each.is_certain:
@@ -172,6 +174,8 @@ def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
     for operation, has_ended in _events_in_time_order(operations):
         if not has_ended:
             walk.begin(operation)
+        # A write with an unknown outcome stays open after its end, because it may still take
+        # effect.
         elif operation.is_certain:
             possible = walk.end(operation)
             if not walk.states:
@@ -269,6 +273,7 @@ def _reason(history: KeyHistory, operation: _Operation, possible: set[Names]) ->
 
     ``possible`` are the values that the key can have had during the operation.
     """
+    # If a read returned a value that cannot exist at all, that is the more useful reason.
     if operation.result is None:
         for name in sorted(operation.expects or ()):
             if reason := why_impossible(history, name, by_s=operation.ended_s):

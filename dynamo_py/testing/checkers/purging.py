@@ -19,6 +19,8 @@ ROWS_MAX = 1000
 def check_purging(node: Node) -> list[str]:
     """Return violations for an unfinished or incomplete due index, and for an overdue purge."""
     name, due = node.config.name, node.copies.due
+    # ``unbuilt`` is the range of records that the node has yet to index. ``is_discovered`` says
+    # that it has found all partitions with stored entries.
     if due.unbuilt is not None or not due.is_discovered:
         return [f"{name} has not built its due index"]
     collector = node.background.tombstone_collector

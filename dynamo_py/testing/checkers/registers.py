@@ -5,6 +5,9 @@ In a register workload, each value identifies its write (`dynamo_py.testing.hist
 know only the clients' operations with their results, and the final values of each key. Each checker
 returns a sorted list of readable lines, one per violation.
 
+A write's ``saw`` set names the writes that its client had seen, and whose context it sent. The
+write *supersedes* these writes, and all writes that they superseded.
+
 To add a checker, write a generator that yields the violations in one key's history, and decorate it
 with `promise`.
 
@@ -130,6 +133,7 @@ def check_superseded_stays_superseded(history: KeyHistory) -> Iterator[str]:
     took_effect = [put.write for put in history.acknowledged(are_deletes=False)]
     took_effect += sorted(history.final)
     superseded = history.superseded_by(took_effect)
+    # ``superseded`` maps each superseded write to the put that superseded it.
     for name in history.final & superseded.keys():
         newer = history.writes[superseded[name]]
         yield (
@@ -146,6 +150,7 @@ def check_deletes_stay_deleted(history: KeyHistory) -> Iterator[str]:
     """
     deletes = history.acknowledged(are_deletes=True)
     superseded = history.superseded_by(delete.write for delete in deletes)
+    # ``superseded`` maps each deleted write to the delete that covered it.
     for name in history.final & superseded.keys():
         delete = history.writes[superseded[name]]
         yield (
@@ -183,6 +188,7 @@ def check_reads_see_acknowledged_writes(history: KeyHistory) -> Iterator[str]:
 
 def _possibly_deleted_s(history: KeyHistory) -> dict[str, float]:
     """Map each write that a delete covered to the start time of the earliest such delete."""
+    # `superseded_by` names the first matching delete, so put the earliest first.
     deletes = sorted(history.deletes(), key=lambda delete: delete.began_s)
     superseded = history.superseded_by(delete.write for delete in deletes)
     return {name: history.writes[delete].began_s for name, delete in superseded.items()}

@@ -50,12 +50,14 @@ class ListCall:
 def check_serializable(calls: Sequence[ListCall], final: FinalLists) -> list[str]:
     """Return the writes and reads that contradict the final lists, or otherwise one cycle."""
     stored = Counter((key, element) for key, elements in final.items() for element in elements)
+    # A call has committed if it was acknowledged, or if one of its elements is in a final list.
     committed = [
         call
         for call in calls
         if call.outcome is Outcome.ACKNOWLEDGED or any(each in stored for each in call.appends)
     ]
     wrong = [*_wrong_writes(committed, stored), *_wrong_reads(calls, final)]
+    # The graph can be built only if each stored or read element has a committed writer.
     return wrong or _cycle(committed, final)
 
 
@@ -106,6 +108,7 @@ def _cycle(calls: Sequence[ListCall], final: FinalLists) -> list[str]:
     try:
         graph.prepare()
     except CycleError as error:
+        # The second argument lists the cycle in order, with its first vertex repeated at the end.
         _, vertices = error.args
         steps = [
             f"{calls[first]} -{reasons[first, second]}->"

@@ -29,7 +29,9 @@ class SimulatedClock:
         """``now`` returns the true virtual time, in seconds."""
         self._now = now
         self._since = now()
+        """The virtual time at which the current rate took effect."""
         self._elapsed = 0.0
+        """The monotonic clock's value at `_since`, plus `READING_S` for each later reading."""
         self._rate = 1.0
         self._stepped_s = now()
         """The offset from the monotonic clock, which starts with the host, to true virtual time."""

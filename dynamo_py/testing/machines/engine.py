@@ -176,6 +176,7 @@ class SimulatedEngine:
     def _check(self) -> None:
         """Assert that the rows in memory match the file. The cost is O(rows)."""
         self._rows._check()
+        # The two may differ once the engine is closed, or after a failed sync.
         if self._file.in_memory is self._rows and not self._file.has_failed_sync:
             on_disk = self._file.current()
             assert self.stats().bytes == sum(

@@ -146,6 +146,7 @@ class Host:
         self._world = world
         self._latency = world.streams.named(f"commits {config.name}")
         self._is_wanted = False
+        """Whether a process should be running. `start` sets this, and `crash` clears it."""
         self._changed = trio.Event()
         self._process = trio.CancelScope()
         self._serving = trio.CancelScope()
@@ -203,6 +204,8 @@ class Host:
     @property
     def is_member(self) -> bool:
         """Whether the node is running and belongs to the same cluster as the other hosts."""
+        # The simulation gives each node the others as seeds, so a node without seeds has founded a
+        # cluster of its own.
         return self.node is not None and self.node.has_cluster and bool(self.config.seeds)
 
     @property
@@ -409,6 +412,7 @@ class Host:
             phases=transport.phases,
             look_up=self._world.network.look_up,
             disk_reads=partial(SimulatedReads, self.read_delays_s, reads, nursery),
+            # No open file descriptors, and no limit on them.
             file_usage=lambda: (0, 0),
         )
 
@@ -426,6 +430,7 @@ class Host:
     def _open_storage(
         self, environment: Environment, files: DiskFiles
     ) -> AbstractContextManager[NodeStorage]:
+        """Return a context manager that opens the node's storage with the engine of its release."""
         if self.real_directory is not None:
             config = msgspec.structs.replace(self.config, data_dir=str(self.real_directory))
             return open_storage(config, environment)
@@ -450,6 +455,7 @@ class Host:
         can come before or after it."""
         takes_s = self._latency.expovariate(1 / COMMIT_S) + sum(self.disk_delays_s)
         starts_s = takes_s * self._latency.random()
+        # Like work in a real thread, a commit cannot be cancelled once it was handed over.
         with trio.CancelScope(shield=True):
             await trio.sleep(starts_s)
             result = work()

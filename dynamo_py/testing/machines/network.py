@@ -281,6 +281,8 @@ class Network:
             connection.cut_off(survivors=survivors, silently=silently)
 
     def _check(self) -> None:
+        """Assert the invariants of all pipes and connections, and that a dead process has no
+        sockets."""
         for route in self._routes.values():
             for pipe in route.stopped:
                 pipe._check()
@@ -470,8 +472,10 @@ class Pipe:
             self.in_flight.append(Segment(inf, what))
             self._stop()
             return
+        # A segment must not arrive before the previous one.
         self._last_due = due = max(self.route.arrival(leaves_in_s), self._last_due)
         self.sent += 1
+        # `arrival` has just drawn how often this segment is lost before it gets through.
         self.lost += self.route.losses
         self._send(Segment(due, what))
 
@@ -578,9 +582,14 @@ class SimulatedConnection:
         self._listening: SimulatedListening | None = None
         self._inbox = bytearray()
         self._unread_bytes = 0
+        """The bytes that this end has sent, and that the other end's process has not read yet. They
+        fill the window."""
         self._is_open = True
+        """False once this end was closed or lost, or its process has ended."""
         self._is_closed = False
+        """Whether the process has closed this end."""
         self._has_ended = False
+        """Whether the end of the stream has arrived from the other end."""
         self._arrived = Signal()
         self._window_opened = Signal()
 
@@ -602,7 +611,10 @@ class SimulatedConnection:
             self._put(bytes(data))
 
     async def _send_in_pieces(self, rest: memoryview) -> None:
-        """Send ``rest`` as the window allows. After a crash, it vanishes without an error."""
+        """Send ``rest`` as the window allows. After a crash, it vanishes without an error.
+
+        The *window* limits the bytes that were sent but not yet read by the other end's process.
+        """
         while rest:
             if not self._boot.is_alive:
                 await trio.lowlevel.checkpoint()
@@ -617,9 +629,11 @@ class SimulatedConnection:
                 await self._window_opened.wait()
 
     def _put(self, data: bytes) -> None:
+        """Send ``data`` as one segment. The caller has checked that it fits into the window."""
         processor = self._loop.processor
         processor.charge_io(len(data))
         self._unread_bytes += len(data)
+        # The segment leaves only when the processor has finished its earlier work.
         self.pipe.put(data, processor.backlog_s)
         if self._network.on_send is not None:
             self._network.on_send(self._local, self._peer._local, data)
@@ -630,6 +644,7 @@ class SimulatedConnection:
             await trio.lowlevel.checkpoint()
         while not self._is_readable:
             await self._arrived.wait()
+        # The call of a crashed process never returns.
         if not self._boot.is_alive:
             await trio.sleep_forever()
         return self._receive(max_bytes)
@@ -849,6 +864,8 @@ class SimulatedListening:
         """Wait for the next connection.
 
         Raise `trio.ClosedResourceError` if the listener is closed.
+
+        In a crashed process, this call never returns.
         """
         if self._backlog or self._is_closed:
             await trio.lowlevel.checkpoint()
@@ -911,6 +928,8 @@ class SimulatedTransport:
         """Listen on ``host:port``, or on any free port if the port is 0.
 
         Raises `WrongState` if the address is in use or belongs to another machine.
+
+        In a crashed process, this call never returns.
         """
         if not self._boot.is_alive:
             await trio.sleep_forever()

@@ -154,6 +154,8 @@ class _OlderConnection(_Older):
 
     async def receive_some(self, max_bytes: int) -> bytes:
         data: bytes = await self._inner.receive_some(max_bytes)
+        # The first data is the handshake message, whose level is lowered. Later data is only
+        # checked.
         if self._has_received:
             self._check(data)
             return data
@@ -184,6 +186,8 @@ def _at_level(data: bytes, level: int) -> bytes:
         return data
     frame = frames[0]
     message = decode_body(frame.number, frame.body)
+    # ``proof`` and ``challenge`` carry each side's handshake terms, which include its protocol
+    # level.
     if isinstance(message, Hello):
         message = msgspec.structs.replace(message, proof=terms_at(message.proof, level))
     elif isinstance(message, Welcome):
@@ -206,6 +210,7 @@ def check_known(frame: Frame, level: int) -> None:
     """Assert that the release with protocol ``level`` can read the message in ``frame``."""
     message = decode_body(frame.number, frame.body)
     name, release = type(message).__name__, release_of(level)
+    # ``since`` is the protocol level that introduced this type of message.
     since = DECLARED[type(message)].since
     assert since <= level, f"release {release} was sent {name}, which it does not know"
     # Encode the message as each release up to ``level`` would, because the sender may run an even

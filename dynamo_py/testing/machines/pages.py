@@ -33,6 +33,7 @@ class PagedEngine(SimulatedEngine):
     ) -> None:
         super().__init__(files, path, durability)
         self.scrub = SimulatedScrub(self._file, files)
+        # ``opens_malformed`` asks the engine to open the file despite malformed pages.
         if self._file.zeroed and not opens_malformed:
             raise self._malformed()
 
@@ -91,10 +92,12 @@ class SimulatedScrub:
             verdicts[part] = Integrity.DIFFERS
         for space, partition, _ in self._file.zeroed:
             verdicts[space, partition] = Integrity.MALFORMED
+            # `WHOLE` stands for the store as a whole.
             verdicts[WHOLE] = Integrity.MALFORMED
         return verdicts
 
     def states(self) -> dict[StorePart, PartState]:
+        """Return the row count of each part. All parts appear as intact and never scrubbed."""
         rows = Counter[tuple[int, int]](address[:2] for address in self._file.synced)
         parts = sorted({WHOLE, *rows, *self._verdicts()})
         return {

@@ -99,6 +99,7 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
     """
     if in_trio():
         raise RuntimeError("a run in virtual time cannot start inside a trio run")
+    # An active run has replaced trio's generator ``_r``, as this run does below.
     if isinstance(_run._r, _NeverReverses):
         raise RuntimeError("another run in virtual time is active in this process")
     clock = MockClock(autojump_threshold=0)
@@ -116,6 +117,7 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
         try:
             return trio.run(scheduler._main, main, clock=clock)
         except trio.TrioInternalError as error:
+            # Trio wraps an exception that the scheduler raises inside trio's own loop.
             if isinstance(error.__cause__, Stuck):
                 raise error.__cause__ from None
             raise
@@ -145,6 +147,7 @@ class Scheduler:
         The task that enters the block does not belong to the host. Neither does a system task,
         unless it is spawned with a copy of the context of one of the host's tasks.
         """
+        # ``_counter`` is the serial number that trio gives each task.
         opener = trio.lowlevel.current_task()._counter
         token = _BELONGING.set(_Belonging(host, opener, _BELONGING.get()))
         try:
@@ -178,6 +181,7 @@ class Scheduler:
         for task in self._queue.take_all():
             self._queue.append(task)
         for task in self._queue.batch:
+            # Trio clears this attribute when a task takes its step.
             is_ready = task._next_send_fn is not None
             if is_ready and task not in withheld and host_of(task) == host:
                 withheld[task] = _Interception(task)
@@ -218,6 +222,7 @@ class Scheduler:
                 return await main(self)
         finally:
             self._resume_all()
+            # If the run was stuck, report that instead of the result of cancelling ``main``.
             if self._stuck is not None:
                 raise self._stuck
         raise AssertionError("only when stuck is the scope of main cancelled")
@@ -229,6 +234,7 @@ class Scheduler:
         runner.deadlines = _OrderedDeadlines()
         self._queue.extend(runner.runq)
         runner.runq = self._queue
+        # Trio calls the mock clock's ``_autojump`` when no task is ready.
         vars(self._clock)["_autojump"] = self._jump
         # The clock advances only by jumps, so reading it does not require the real clock.
         vars(self._clock)["current_time"] = partial(getattr, self._clock, "_virtual_base")
@@ -250,6 +256,8 @@ class Scheduler:
         This is called in each turn of trio's loop, because trio itself would jump one turn later.
         """
         runner = _run.GLOBAL_RUN_CONTEXT.runner
+        # Tasks in ``waiting_for_idle`` wait until all others are blocked, and must run before time
+        # advances.
         if self._queue or runner.waiting_for_idle:
             return True
         deadline = runner.deadlines.next_deadline()
@@ -384,6 +392,7 @@ class _Interception:
         task._next_send_fn = self._step
         if self._was_called:
             task._next_send = self._send  # type: ignore[assignment]  # The value from trio.
+            # The task is ready again, so undo the wait that `__call__` reported.
             task._abort_func = None
         return self._was_called
 

@@ -187,7 +187,11 @@ class DurabilityMonitor:
                 self._check_region(numbers, region, members.get(region, []))
 
     def _check_region(self, numbers: Sequence[int], region: str, members: list[Node]) -> None:
-        """Check the three rules of the module's docstring for some keys in one region."""
+        """Check the three rules of the module's docstring for some keys in one region.
+
+        The first rule applies to all puts of this region. The other two apply only to the puts that
+        reads in this region must see, which ``promised_to_reads`` collects.
+        """
         hosts = [host for host in self._sim.hosts if host.region == region]
         lost_disks = sum(host.has_lost for host in hosts)
         names = [host.name for host in hosts if not host.is_retired]
@@ -204,6 +208,8 @@ class DurabilityMonitor:
                     promised_to_reads.append(write)
                 elif put.region != region:
                     continue  # Only the put's own region has promised to store it.
+                # The put was stored on a majority, and each damaged disk may have been one of
+                # these.
                 required = self.quorums.least(region, put.began_s) - lost_disks
                 self._report(key, check_on_enough_disks([write], disks, required=required))
             # Finding the voters is expensive, and usually every primary has every value.

@@ -48,6 +48,7 @@ class OwnershipMonitor:
         for node in self._sim.nodes.values():
             for placement in (node.view.placement, *node.view.remote.values()):
                 for entry in placement.table.entries:
+                    # Term 0 and version 0 mean that the token has never changed hands.
                     is_initial = not entry.term and not entry.version
                     if entry not in self._stored and not is_initial:
                         found.append(
@@ -58,6 +59,7 @@ class OwnershipMonitor:
         return found
 
     def _read_disk(self, host: Host) -> None:
+        """Check the cluster state on a host's disk, if its row is readable and has changed."""
         row = host.rows.synced.get(_ROW)
         if row is None or isinstance(row, Corrupt) or row is self._rows.get(host.name):
             return
@@ -72,6 +74,7 @@ class OwnershipMonitor:
         previous version. If that version is unknown, the author cannot be checked.
         """
         names = {member.node: member.name for member in table.members}
+        # ``entries`` is the first region's ring, and ``rings`` has those of the later regions.
         rings = {FIRST: table.entries, **table.rings}
         entries = [(region, entry) for region, ring in rings.items() for entry in ring]
         for region, entry in entries:

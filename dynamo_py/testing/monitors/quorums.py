@@ -13,6 +13,8 @@ from dynamo_py.node.node import Node
 
 def replicas_in(view: ClusterView) -> int:
     """Return the N that a node must use. A raised N can exceed the number of remaining nodes."""
+    # ``regions.entries`` is empty until the cluster has a named region or a changed N.
+    # ``replicas_in_force`` is N, limited to the number of nodes that own tokens.
     return view.ring.replicas_in_force if view.regions.entries else view.ring.replicas
 
 
@@ -34,6 +36,7 @@ class QuorumHistory:
             self._current[region] = {majority(replicas_in(view)) for view in views}
             # The previous sizes count as used until now, because they may have only just changed.
             self._used_s[region] |= dict.fromkeys(before | self._current[region], now_s)
+            # ``entries`` may omit the first region, so each node's own region is added separately.
             self._states |= {(e.name, e.state) for view in views for e in view.regions.entries}
             self._states |= {(region, view.regions[view.region].state) for view in views}
 

@@ -57,6 +57,7 @@ def _values_in(encoded: bytes) -> set[tuple[bytes, bytes]]:
     record = decode_record(encoded)
     writes = [(each.write_id, each.value, each.expires_ms) for each in record.siblings]
     if (pending := pending_write_in(record)) is not None:
+        # The pending write belongs to the record's only intent, which has its write id.
         (intent,) = (each for each in entries_in(record) if isinstance(each, Intent))
         writes.append((intent.write_id, pending.value, pending.expires_ms))
     return {(name, value) for name, value, ends_ms in writes if value is not None and not ends_ms}

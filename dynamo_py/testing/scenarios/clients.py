@@ -67,6 +67,7 @@ async def _burst(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_stall_and_crash, testbed, replicas)
         await concurrently(clients, write)
+    # Restart the coordinator if it has crashed. This has no effect on running hosts.
     for host in replicas:
         host.start()
     await testbed.converge()
@@ -186,6 +187,7 @@ async def leases(testbed: Testbed) -> None:
 
     def on_renewal(client: Client) -> None:
         if testbed.random.random() < 0.5:
+            # ``nursery`` is opened below, before any client renews its lease.
             nursery.start_soon(lose_replies, client)
 
     async def compete(client: Client) -> None:

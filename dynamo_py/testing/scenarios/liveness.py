@@ -51,6 +51,7 @@ async def recovery(testbed: Testbed) -> None:
     async with testbed.clients(STRONG_CLIENTS) as clients, background() as nursery:
         for client in clients:
             nursery.start_soon(_repeat, client, partial(counters.add, client, hot))
+        # The first few clients also update one ordinary key each.
         for client, key in zip(clients, registers.keys, strict=False):
             nursery.start_soon(_repeat, client, partial(replace_value, client, key))
         await trio.sleep(WARM_UP_S)
@@ -95,6 +96,7 @@ async def _fail(testbed: Testbed, host: Host) -> None:
     else:
         host.crash()
     await trio.sleep(testbed.random.uniform(*FAULT_S))
+    # Undo both faults. The call for the other fault has no effect.
     host.resume()
     host.start()
     testbed.note(f"ended: {text}")

@@ -84,6 +84,7 @@ async def move(testbed: Testbed) -> None:
     for _ in range(2):
         await _take_each(testbed, locks)
     testbed.note("move: no lock is held")
+    # Wait until the released locks' tombstones have expired and have been collected.
     await trio.sleep(testbed.hosts[0].config.forget_after_s + COLLECTED_S)
     await replace_all_nodes(testbed)
     await _take_each(testbed, locks)
@@ -138,6 +139,7 @@ async def replace_all_nodes(testbed: Testbed) -> None:
         host.level = old[0].level
     testbed.note(f"join: {_names(new)}; leave: {_names(old)}")
     await testbed.converge()
+    # Stage all joins and leaves, so that the commit starts them as one change.
     for host in new:
         await sim.store.admin.join(host.name, staged=True)
     for host in old:

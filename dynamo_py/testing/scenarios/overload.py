@@ -66,6 +66,7 @@ async def overload(testbed: Testbed) -> None:
     replies = ReplyMonitor(testbed.sim, batches_max=OVERTAKING_BATCHES_MAX)
     async with testbed.clients(CLIENTS) as connected:
         clients = [replace(client, timeout_s=TIMEOUT_S) for client in connected]
+        # First measure what the slow nodes can serve, then offer several times as much.
         with small_bounds(BOUNDS), _slow_nodes(testbed), replies.watching():
             capacity = await _measure_capacity(registers, clients)
             load = capacity.requests * testbed.random.uniform(*EXCESS)
@@ -136,6 +137,7 @@ async def _request(registers: Registers, client: Client) -> None:
 
 async def _successes_per_s(registers: Registers, window_s: float) -> _Goodput:
     """Wait for ``window_s``, and return the rates of successful requests and gets in that time."""
+    # The history records only the gets that have succeeded.
     requests, gets = registers.statistics.acknowledged, len(registers.history.reads)
     await trio.sleep(window_s)
     return _Goodput(

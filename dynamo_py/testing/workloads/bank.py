@@ -73,6 +73,7 @@ class BankTransfers(Workload):
         """Write an unchanged balance with a plain put, which must not undo half of a transfer."""
         bucket, key = client.store.bucket(self.name, codec="json"), client.random.choice(ACCOUNTS)
         found = await bucket.get(key, timeout=client.timeout_s)
+        # A missing account has the balance 0.
         await bucket.put(key, found.one(0), context=found, timeout=client.timeout_s)
 
     async def _audit(self, client: Client) -> None:
@@ -93,6 +94,7 @@ class BankTransfers(Workload):
         requests = client.store.low_level.requests
         prefixes = [self.name.encode() + SEPARATOR]
         balances: list[int] = []
+        # ``wait_s=0`` means that temporary failures are not retried.
         async with held_cut(requests, prefixes, wait_s=0) as cut:
             if cut.is_outside_home:  # Other regions receive the keys of a transaction separately.
                 return
@@ -104,6 +106,7 @@ class BankTransfers(Workload):
                     return None  # Skip the rest of this range.
                 page = await pages.read(part.partition, part.prefix, start, part.further)
                 for record in page.records:
+                    # At the time 0, no value has expired. A deleted account has no value.
                     balances.extend(map(int, values_at(decode_record(record), now_ms=0)))
                 return advance_of(page)
 

@@ -72,6 +72,7 @@ class BackedUp(Listed):
             # A backup reads its own region's copies, which may lag behind the home region. So it
             # may return a value from any earlier time.
             began_s = 0.0
+        # The pages cover the whole partition, so its other keys were read as missing.
         absent = {k for k in self.keys if partitions[k] == partitions[key]} - found.keys()
         self._record_page(client, found, absent, began_s, degraded=pages.is_degraded)
 
@@ -101,6 +102,7 @@ class NewKeys(Workload):
     async def step(self, client: Client) -> None:
         """Write a batch of new keys."""
         is_restored = client.random.random() < 0.5
+        # Only a restore can write siblings, and a strong key cannot have any.
         siblings_max = SIBLINGS_MAX if is_restored and not self.name.startswith(STRONG) else 1
         new: dict[str, _NewKey] = {}
         for _ in range(client.random.randint(1, KEYS_MAX)):
@@ -208,12 +210,15 @@ class ReplacedKeys(Workload):
     async def _restore(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
         """Replace the keys' values as a restore does, and expect the values that it has stored."""
         requests = client.store.low_level.requests
+        # With ``since``, the restore replaces all values that were written before now.
         since = await hybrid_time(requests)
+        # A strong key cannot have siblings.
         siblings = range(1 if self.name.startswith(STRONG) else SIBLINGS_MAX)
         values = {key: [self._new_value() for _ in siblings] for key in keys}
         saved = [_saved(client, self.name, key, each) for key, each in values.items()]
         outcomes = await restore_keys(requests, saved, since=since, wait_s=TIMEOUT_S)
         for sent, (key, each) in zip(saved, keys.items(), strict=True):
+            # `SAME` means that the key already had these values.
             if outcomes[sent.key] in (RESTORED, SAME):
                 each.wanted = values[key]
 
@@ -244,6 +249,7 @@ class ReplacedKeys(Workload):
 
 
 def _saved(client: Client, bucket: str, key: str, values: list[bytes]) -> SavedKey:
+    """Return ``key`` as a backup would hold it, with ``values`` as siblings that never expire."""
     saved = [SavedValue(value, expires_ms=0, fields={}) for value in values]
     return SavedKey(
         routing_key(bucket, key),

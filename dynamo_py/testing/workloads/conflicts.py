@@ -44,6 +44,7 @@ class BlindConflicts(Workload):
     async def _set_properties(self, client: Client) -> None:
         """Set the bucket's properties if its resolver must change. A later step retries."""
         is_late = self._last_wins_from_step is not None and self._steps >= self._last_wins_from_step
+        # Without a resolver (""), the bucket keeps siblings.
         resolver = LAST_WRITE_WINS if is_late else ""
         if resolver != self._resolver:
             with suppress(DynamoError):
@@ -64,6 +65,7 @@ class BlindConflicts(Workload):
             return bucket.counter(key).add(1, ttl=ttl_s, timeout=TIMEOUT_S)
         if kind == "set":
             return bucket.set_of(key).add(self._steps, ttl=ttl_s, timeout=TIMEOUT_S)
+        # The bucket has an index on the field "kind", which is unrelated to the kind of key above.
         value = json.dumps({"kind": client.random.randrange(KINDS)}).encode()
         return bucket.put(key, value, ttl=ttl_s, timeout=TIMEOUT_S)
 

@@ -81,6 +81,7 @@ class MergedCounters(MergeableWorkload):
 
     async def _overwrite_own(self, client: Client) -> None:
         """Write the client's next number to all of its own keys in one call."""
+        # Map each key to the name under which the client's cell in that key is tracked.
         cells = {key: f"{key}: {client.name}" for key in numbered(f"own-{client.name}", OWN_KEYS)}
         number = max(self._attempted.get(cell, 0) for cell in cells.values()) + 1
         self._own.update(cells)

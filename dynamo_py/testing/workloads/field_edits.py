@@ -59,6 +59,7 @@ class FieldEdits(Workload):
             """Return the edited object, and record in ``edit`` what this attempt changes."""
             new = dict(old or {})
             edit.replaced = new.pop(edit.name, None)
+            # An absent field cannot be removed, so it is written instead.
             is_removal = removes and edit.replaced is not None
             edit.written = None if is_removal else number
             if edit.written is not None:

@@ -64,6 +64,7 @@ class ListAppends(Workload):
         (action,) = random.choices(list(weights), list(weights.values()))
         match action:
             case "transaction":
+                # Append to about two thirds of the keys, and only read the others.
                 await self._transact(client, [(key, random.random() < 2 / 3) for key in keys])
             case "read-only":
                 await self._transact(client, [(key, False) for key in keys])

@@ -76,6 +76,7 @@ class Listed(Registers):
         """Return the violations in the history, and pages that were too short, were out of order or
         contained a key twice."""
         wrong = [f"{self.name}: {line}" for line in self._wrong]
+        # Strong keys must be linearizable, unless the run may have lost writes.
         if is_lossless and self.name.startswith(STRONG):
             checkers = [check_linearizable]
         return wrong + super().violations(checkers, is_lossless=is_lossless)
@@ -131,7 +132,9 @@ class IndexedRegisters(Listed):
         self._is_indexed = False
         self._has_compound = False
         self._putting: Counter[str] = Counter()
+        """The number of puts in flight, by key."""
         self._put_until_s: dict[str, float] = {}
+        """The time at which the latest put of each key ended."""
 
     async def put(self, client: Client, key: str, *, context: Seen | None) -> Seen | None:
         """Put a new value like `Registers.put`, and record when the put ended."""
@@ -183,6 +186,8 @@ class IndexedRegisters(Listed):
             return
         found = {each.key: each for each in results}
         if is_compound:
+            # A key with siblings may have several positions in the index, so its order is not
+            # checked.
             ranks = [_rank(each.values[0]) for each in results if len(each.values) == 1]
             if ranks != sorted(ranks, reverse=reverse):
                 self._wrong.append(f"{client.name} found {list(found)} in the wrong order")

@@ -66,6 +66,7 @@ class MergeableWorkload(Workload):
     async def overwrite_many(self, client: Client, values: Mapping[str, Any]) -> set[str]:
         """Overwrite several keys in one call, and return the keys whose write was acknowledged."""
         bucket = client.store.bucket(self.name, codec="json")
+        # If the call is cancelled, it is counted with an unknown outcome.
         outcome, failed = Outcome.UNKNOWN, set(values)
         try:
             await bucket.overwrite_many(values, timeout=TIMEOUT_S)

@@ -31,6 +31,8 @@ class Registers(HistoryWorkload):
         super().__init__(name, numbered("register", keys_count))
         self._choose = chooser(self.keys)
         self._remembered: dict[tuple[str, str], deque[Seen]] = {}
+        """The latest contexts, by client name and key."""
+        # Each action, with the weight by which `step` chooses it.
         self._actions: dict[Callable[[Client, str], Awaitable[None]], int] = {
             self._read: 40,
             self._overwrite: 28,

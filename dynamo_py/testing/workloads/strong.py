@@ -56,6 +56,7 @@ class StrongRegisters(Registers):
         attempts: list[tuple[str, frozenset[str]]] = []
 
         def change(value: bytes | None) -> bytes:
+            # The write whose value this attempt has read, and therefore expects to replace.
             made_from = frozenset() if value is None else frozenset({write_of(value)})
             name = self._new_id(client)
             attempts.append((name, made_from))
@@ -130,6 +131,7 @@ class StrongCounters(Workload):
             number = await call(timeout=client.timeout_s)
             outcome = Outcome.ACKNOWLEDGED
         except DynamoError as error:
+            # A failed read has no effect and no result, so it is left out of the history.
             outcome = Outcome.NOT_APPLIED if is_read else outcome_of(error)
         finally:
             self.statistics.count(outcome)

@@ -38,7 +38,7 @@ class Client:
     random: random.Random
     now: Callable[[], float]
     timeout_s: float = TIMEOUT_S
-    """The timeout of this client's calls on registers and strong counters."""
+    """The timeout of this client's calls. Some workloads always use `TIMEOUT_S` instead."""
     region: str = DEFAULT_NAME
     has_other_regions: bool = False
     everywhere_share: float = 0.0
@@ -67,6 +67,7 @@ class Statistics:
 
         ``degraded`` is ignored unless they were acknowledged.
         """
+        # Each outcome has the attribute of the same name.
         name = outcome.name.lower()
         setattr(self, name, getattr(self, name) + operations)
         if degraded and outcome is Outcome.ACKNOWLEDGED:
@@ -83,7 +84,7 @@ class Workload:
         self.is_strong = name.startswith(STRONG)
 
     async def step(self, client: Client) -> None:
-        """Make ``client`` perform one get, put or update. This never raises `DynamoError`."""
+        """Make ``client`` perform one or a few operations. This never raises `DynamoError`."""
         raise NotImplementedError
 
     async def read_final(self, read: FinalReader) -> None:
