@@ -40,7 +40,7 @@ def _check_system() -> None:
             import dynamo_py  # noqa: F401
         except ImportError as error:
             print(f"dyn-cli: {error}", file=sys.stderr)
-            sys.exit(5)
+            sys.exit(5)  # `ExitStatus.REFUSED`.
 
 
 if __name__ == "__main__":

@@ -130,6 +130,7 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
         from dynamo_py.observability.printable import printable_lines
 
         click.echo(printable_lines("".join(traceback.format_exception(error))), err=True)
+    # stdout may be unusable, so it gets no JSON, and must not be flushed at exit.
     if status in (ExitStatus.OUTPUT_CLOSED, ExitStatus.INPUT_OUTPUT):
         close_output()
     if status is ExitStatus.OUTPUT_CLOSED:
@@ -163,6 +164,7 @@ def error_document(error: BaseException) -> dict[str, object]:
         case ConditionFailed(found=found) if found is not None:
             from dyn_cli.data.keys import found_document
 
+            # A failed conditional write also shows the key's current values.
             described |= {"retryable": error.retryable, "outcome": error.outcome}
             described["found"] = found_document(found, found.values)
         case DynamoError():

@@ -57,7 +57,8 @@ class _AnyLoopRequests(AsyncioRequests):
 
     async def aclose(self) -> None:
         if not self.is_closed:
-            # These tasks belong to other loops. They end by themselves once the store is closed.
+            # Periodic tasks, such as lock renewals, run in the callers' loops, so the base class
+            # must not await them at home. They end by themselves once the store is closed.
             self._repeating.clear()
             await self._at_home(super().aclose())
 

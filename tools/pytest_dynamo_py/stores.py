@@ -52,6 +52,7 @@ class MemoryNode:
         """Return a new connection for an asyncio client."""
         if self.address:
             return await asyncio_links.connect_tcp(address)
+        # The node has no port, so this returns one end of a socket pair.
         connected = self._thread.connect(address, 0)
         connected.setblocking(False)
         return connected
@@ -102,6 +103,7 @@ class MemoryStore(_OfMemoryNode, sync.Store):
     """The value of the fixture ``dynamo_store``."""
 
     def __init__(self, node: MemoryNode) -> None:
+        """Connect to ``node`` without a credential or TLS (`OPEN`), and without DNS lookups."""
         requests = ThreadedRequests(
             node.client_environment,
             (node.endpoint,),

@@ -87,6 +87,7 @@ class Checkout:
             for item in cart.contents():
                 await self._convert_counter(item)
             order = await self._store.transaction(place)
+        # Remove the ordered items from the cart. This also finishes an interrupted checkout.
         with suppress(DynamoError):  # The order stands even if the cart still shows its items.
             if order.cart != Cart():  # Do not create a cart for a customer who has none.
                 await self._shop.merge(customer, order.emptied_cart())

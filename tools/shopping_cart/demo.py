@@ -274,7 +274,7 @@ async def play() -> None:
 
 def main() -> None:
     """The entry point of `python -m shopping_cart.demo`."""
-    status: str | int = 0
+    status: str | int = 0  # `sys.exit` prints a string, and then exits with 1.
     try:
         trio.run(until_signal, play)
     except* (Failed, SoldOut, dynamo_py.DynamoError) as errors:

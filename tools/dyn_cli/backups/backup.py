@@ -128,6 +128,7 @@ def _save_in_series(
     spared = RECENT_UNFINISHED if is_incremental else 0
 
     def prepare(cluster_id: str) -> Series:
+        # The run id only makes the folder names of concurrent runs differ.
         series = Series(
             parent, cluster_id, scope, now=datetime.now(UTC), run_id=os.urandom(2), warn=note
         )
@@ -139,6 +140,7 @@ def _save_in_series(
     async def save(store: Store) -> Series:
         series = await trio.to_thread.run_sync(prepare, store.low_level.requests.cluster_id)
         try:
+            # A failed full backup is not resumed, because the next one gets a new folder.
             await _save(store, series.new, scope, settings, is_incremental, resumes=False)
         except Exception as error:
             with suppress(OSError):
@@ -156,6 +158,8 @@ def _save_in_series(
     manifest = chain.last.manifest
     answer = backup_report.of_backup(manifest, chain.buckets)
     series.delete_unfinished(spared=spared)
+    # A backup that may lack writes, or has no keys for a named bucket or prefix, must not displace
+    # older backups.
     if answer.status is ExitStatus.DONE:
         _connect_and_record(settings, manifest)
         with progress_line("checking and deleting old backups"):
@@ -169,6 +173,7 @@ def _check_new_backup(series: Series, chain: Chain, parent: BackupPlace) -> None
     The folder of a chain with increments is never discarded, because it also holds earlier states.
     """
     _, folder, manifest = chain.last
+    # `chain.fault` is set if one of the increments cannot be read.
     faults = [chain.fault] if chain.fault else find_faults(folder, manifest)
     if not faults:
         return
@@ -296,6 +301,7 @@ async def _take(run: BackupRun, place: BackupPlace, is_incremental: bool) -> Man
         raise Refused(f"{place} has a series of backups: pass --keep N to add to the newest one")
     else:
         manifest = await take_full(run, place, read_settings, starts_chain=is_incremental)
+    # A restore uses this bound to avoid issuing the fencing tokens of locks a second time.
     if manifest.token_bound is None:
         note(
             "the backup does not record the fencing tokens: that needs release 0.4 and a majority"

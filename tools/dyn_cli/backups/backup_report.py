@@ -37,6 +37,7 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
     _note_if_no_cut(manifest)
     note_lag(manifest.lag)
     if (increment := manifest.increment) is not None:
+        # An increment normally saves only changed keys, so explain why this one saved more.
         if copied := len(_copied(manifest)):
             note(
                 f"{copied} of {increment.partitions} partitions were copied whole, because"
@@ -48,6 +49,7 @@ def of_backup(manifest: Manifest, saved_buckets: Collection[str]) -> Answer:
         return answer
     prefix = manifest.scope.prefix
     missing = [bucket for bucket in manifest.scope.buckets if bucket not in saved_buckets]
+    # A bucket or prefix that matches nothing is probably a typo.
     if missing or (prefix and not saved_buckets):
         subject = f"bucket {missing[0]} has" if missing else "there are"
         with_prefix = f" that begin with {prefix}" if prefix else ""

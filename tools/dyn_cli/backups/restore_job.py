@@ -86,6 +86,7 @@ def run_restore(
     """Restore or compare the keys in ``scope``, and return the summary."""
     state = _chosen_state(place_of(directory), at)
     chain, manifest = state.chain, state.manifest
+    # A fault means that an increment is unreadable, and that the chain ends just before it.
     if chain.fault and not flags.skip_damaged:
         raise Refused(
             f"nothing was restored: {describe_faults([chain.fault])}; --at {manifest.time} selects"
@@ -129,6 +130,7 @@ def _chosen_state(place: BackupPlace, at: datetime | None) -> _ChosenState:
     later = later_links(backups, chain)
     links = [link for each in backups for link in each.links]
     known = [link for link in links if link.manifest.cluster_id == manifest.cluster_id]
+    # A state's `token_bound` is an upper bound on the fencing tokens issued until it was taken.
     bounds = [bound for link in known if (bound := link.manifest.token_bound) is not None]
     if bounds and manifest.token_bound is None:
         note("this state does not record the fencing tokens, so another backup's bound is used")
@@ -187,6 +189,7 @@ class _Run:
         if flags.verify:
             settings = await self._apply_settings(is_dry_run=True)
             return restore_report.of_verification(restoration, survey, settings)
+        # Each risk is a reason why the restore may change only some of a transaction's keys.
         if risks := await restoration.split_risks():
             note(
                 f"this restore may leave half of a transaction, because {', and '.join(risks)}:"
@@ -232,6 +235,7 @@ class _Run:
         return restore_report.of_restore(restoration, result, settings)
 
     async def _warn_of_older_nodes(self) -> None:
+        """Warn if any node is too old to keep the original write times of restored values."""
         with suppress(DynamoError):  # The request needs permission to read everything.
             status = await ask_for(self._requests, GetStatus(), timeout_s=TIMEOUT_S)
             if is_release_known_to_lack(status.release, LEVEL_WITH_ORIGINAL_TIMES):
@@ -265,6 +269,7 @@ class _Run:
             for bucket in self._wanted.scope.buckets:
                 if bucket not in self._restoration.saved_buckets:
                     note(f"this state has no keys of bucket {bucket}")
+        # Link 0 is the full backup. `has_all_keys` is false if a file with records is damaged.
         is_increment = self._link.number > 0
         if is_increment and not self._restoration.has_all_keys:
             note("the keys of a damaged increment get an earlier state, even if they were deleted")

@@ -27,6 +27,8 @@ def table_of(restoration: Restoration, survey: Comparison) -> TextTable:
     """Return a table that shows how many keys are in each state, and what --merge and --replace
     would do with them."""
     counts = survey.counts
+    # If files of the backup are damaged, a key that seems to be extra may be in one of them, so
+    # --replace deletes nothing.
     extra_if_replaced = "deleted" if restoration.has_all_keys else "stays"
     where = "" if restoration.has_counted_all_keys else " (counted in its buckets only)"
     rows = [
@@ -61,6 +63,7 @@ def of_verification(
     """Return the summary of ``--verify``."""
     differences = restoration.differences(result)
     problems = list(_described(differences, result))
+    # --merge may keep existing settings, so only --replace requires them to equal the backup's.
     if restoration.replaces:
         problems += settings.differences
     if restoration.faults:
@@ -79,6 +82,7 @@ def of_dry_run(
 ) -> Answer:
     """Return the summary of ``--dry-run``."""
     differences = restoration.differences(survey)
+    # A restore deletes the extra keys, and writes all other keys that differ.
     deleted = differences.get(KeyStatus.EXTRA, 0)
     restored = sum(differences.values()) - deleted
     document = _counts(survey, restored) | {"deleted": deleted}
@@ -125,6 +129,7 @@ def _answer(
     deletes_extra_keys = restoration.is_exact
     if deletes_extra_keys and not restoration.has_seen_all_buckets:
         notes.append("only the backup's buckets were compared, because you may not read the others")
+    # A restore expires the cursors of change feeds, except in buckets where the user may not.
     if buckets := ", ".join(restoration.unexpired_buckets):
         notes.append(
             f"change feeds of {buckets} keep their cursors and see this restore as ordinary writes,"

@@ -182,6 +182,7 @@ def run(
             value_bytes=value_bytes,
             in_flight=in_flight,
             turn=turn,
+            # Each repetition (turn) gets a seed of its own.
             seed=seed + turn - 1,
             **common,
         )

@@ -58,6 +58,7 @@ async def prepare_records(
 
     async def work() -> None:
         nonlocal added
+        # All tasks share this iterator, so each record is handled once.
         for number in remaining:
             key = key_of(number)
             found = await bucket.get(key, timeout=timeout_s)
@@ -82,6 +83,7 @@ async def count_inserted(bucket: Bucket, count: int, *, timeout_s: float) -> int
     async def exists(number: int) -> bool:
         return (await bucket.get(key_of(number), timeout=timeout_s)).exists
 
+    # Double the step until it reaches a record that does not exist.
     step = 1
     while count + step <= RECORDS_MAX and await exists(count + step - 1):
         step *= 2

@@ -185,6 +185,7 @@ async def open_loop(work: Work, recorder: OperationRecorder, *, per_second: floa
     async def one(kind: OperationKind, number: int, due_s: float) -> None:
         nonlocal in_flight
         try:
+            # An open loop has no fixed workers, so the worker numbers are used in rotation.
             await work.execute(kind, number % IN_FLIGHT_MAX)
         except DynamoError as error:
             recorder.failed(type(error).__name__, at_s=due_s)

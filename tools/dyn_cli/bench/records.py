@@ -37,6 +37,7 @@ class Values:
 
     def draw(self) -> bytes:
         """Return the next value."""
+        # Slicing one pool of random bytes is cheaper than generating each value.
         start = int(self._random() * _POOL_BYTES)
         return self._pool[start : start + self.size_bytes]
 
@@ -45,12 +46,12 @@ class Inserted:
     """Tracks the number of records while inserts are in flight.
 
     Inserts get consecutive numbers, but may finish out of order. ``count`` never passes an insert
-    that is still in flight, so every record below it has been written.
+    that is still in flight, so every record below it has been written, unless its insert failed.
     """
 
     def __init__(self, count: int) -> None:
         self.count = count
-        """All records below this number exist."""
+        """The inserts of all records below this number have finished."""
         self._next = count
         self._finished: set[int] = set()
 
@@ -113,7 +114,7 @@ def in_partition_order(
     memory per number.
     """
     assert end <= RECORDS_MAX
-    numbers = [array("I") for _ in range(partitions)]
+    numbers = [array("I") for _ in range(partitions)]  # "I" is an unsigned 32-bit integer.
     for number in range(begin, end):
         numbers[partition_of(number)].append(number)
     return chain.from_iterable(numbers)

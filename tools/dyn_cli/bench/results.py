@@ -106,6 +106,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
 def this_machine() -> MeasuringMachine:
     """Describe the machine that this program is running on."""
+    # Count only the cores that this process may use, if the platform can tell.
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     return MeasuringMachine(
         cores=cores or 1,

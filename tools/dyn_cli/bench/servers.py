@@ -52,7 +52,7 @@ def used(pid: int) -> Used | None:
         status = named_numbers((process / "status").read_text())
         # A zombie (exited, but not yet reaped) has no memory fields, which raises KeyError.
         rss_bytes = status["VmRSS"] * 1024
-        anonymous_bytes = status["RssAnon"] * 1024
+        anonymous_bytes = status["RssAnon"] * 1024  # Both fields are in KiB.
         return Used(cpu_s(pid), rss_bytes, anonymous_bytes, written)
     except (OSError, KeyError):
         return None

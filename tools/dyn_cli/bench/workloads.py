@@ -94,6 +94,7 @@ WORKLOADS = {
 def mix(workload: OperationMix, generator: random.Random) -> Callable[[], OperationKind]:
     """Return a function that picks random kinds of operations in the workload's proportions."""
     kinds, draw = [kind for kind, _ in workload.shares], generator.random
+    # The shares divide [0, 1) into one interval per kind. These are the inner boundaries.
     bounds = list(accumulate(share for _, share in workload.shares))[:-1]
     return lambda: kinds[bisect_right(bounds, draw())]
 
@@ -164,6 +165,7 @@ class Zipfian:
         assert count >= self._count
         if count == self._count:
             return
+        # Add a few new weights one by one. For many, the approximation in `zeta` is faster.
         if count - self._count < _EXACT_TERMS:
             more = (number**-THETA for number in range(self._count + 1, count + 1))
             self._zeta += sum(more)
@@ -200,6 +202,8 @@ def zeta(count: int) -> float:
     exact = min(count, _EXACT_TERMS)
     total: float = sum(number**-THETA for number in range(1, exact + 1))
     if count > exact:
+        # The remaining terms add up to their integral, plus corrections for the values and the
+        # slopes at both ends.
         integral = (count ** (1 - THETA) - exact ** (1 - THETA)) / (1 - THETA)
         ends = (count**-THETA - exact**-THETA) / 2
         slopes = -THETA * (count ** (-THETA - 1) - exact ** (-THETA - 1)) / 12

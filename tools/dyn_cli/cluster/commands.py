@@ -100,6 +100,7 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
     agreement = "converged" if found.converged else "not converged"
     partitions = counted(found.partitions, "partition")
     yield f"cluster {found.cluster}, {partitions}, table version {found.table_version}, {agreement}"
+    # "main" is the default region, the only one of a cluster that does not use regions.
     has_regions = any(node.region != "main" for node in found.nodes)
     nodes = list(filter(_needs_attention, found.nodes)) if is_short else found.nodes
     if nodes:
@@ -112,6 +113,7 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
         names = [node.name for node in found.nodes if node.release == found.release]
         older = listed(names) if is_short else ", ".join(names)
         yield f"of release {found.release}: {older}; upgrade them as well"
+    # Without --all, the tokens that one obstacle keeps from moving share a line.
     waits = found.waiting_for if lists_all else summed_token_waits(waits_of(found))
     lines = [
         *job_lines(found, is_summed=is_short),
@@ -122,6 +124,7 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
         yield from condensed_lines(lines, {node.name for node in found.nodes})
     else:
         yield from lines
+    # Each entry counts a region's partitions that lack a majority of usable replicas.
     for lost in found.lost_majorities:
         where = f"in region {lost.region}, " if has_regions else ""
         problem = without_majority(lost.partitions, found.partitions, lost.out_of_sync)
@@ -149,6 +152,7 @@ def _needs_attention(node: NodeStatus) -> bool:
     """
     # A negative number of keys means that the node has not reported its stats.
     is_serving = (node.membership, node.state) == ("member", "up") and node.keys >= 0
+    # `incomplete` counts replicas that are not in sync, and `ahead_ms` is excessive clock skew.
     problems = node.starting, node.incomplete, node.disk_full, node.is_damaged, node.ahead_ms
     return not is_serving or any(problems)
 

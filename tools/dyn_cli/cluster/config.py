@@ -90,6 +90,11 @@ def set_config(settings: Settings, node: str, changes: Sequence[str], force: boo
 
 
 def _document(found: Config) -> dict[str, object]:
+    """Return a node's settings as a JSON document.
+
+    Nodes send values and defaults as JSON text. ``keep`` tells the user how to make a change
+    permanent.
+    """
     return {
         "node": found.node,
         "settings": {

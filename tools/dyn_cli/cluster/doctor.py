@@ -72,6 +72,7 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object],
         remedy = f"restore a backup, or run {words.command('salvage', str(settings.data), 'NEW')}"
         finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, error.message, remedy)
         return "the store cannot be opened", [finding], {}, set()
+    # Keys may be secrets, so the inputs have only their salted hashes.
     summary, inputs = summarize(found), inputs_of(found, salt=os.urandom(16))
     if settings.data is None:
         return summary.text, summary.findings, inputs, set(found.status_of)

@@ -93,6 +93,7 @@ async def pending_hints(store: Store, status: Status, ignored: Collection[str] =
     for kept in found.kept:
         if kept.target in ignored:
             continue
+        # A negative time is unknown.
         eta = "" if kept.eta_s < 0 else f", {span(kept.eta_s)} left"
         pending.append(f"{kept.holder} holds {counted(kept.hints, 'hint')} for {kept.target}{eta}")
     return pending

@@ -67,6 +67,7 @@ class InSync:
 
     def _is_compared_again(self, pair: PairSync) -> bool:
         """Return whether the pair has been compared since the first poll."""
+        # `age_ms` is the time since the pair was last found equal, or -1 if it never was.
         return 0 <= pair.age_ms < self.elapsed_s * 1000
 
     def _progress(self) -> list[str]:

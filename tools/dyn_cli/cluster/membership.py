@@ -132,6 +132,7 @@ async def _with_loss_report(
 
 
 async def _print_loss(store: Store, *nodes: str) -> None:
+    """Print which data may be lost with ``nodes``. A failure only causes a warning."""
     from dynamo_py.errors import DynamoError
 
     try:
@@ -163,6 +164,7 @@ def loss_lines(loss: Loss) -> list[str]:
     lines = []
     for partitions, text in parts:
         if partitions:
+            # Never round a real loss down to 0%.
             percent = max(1, round(100 * partitions / loss.partitions))
             lines.append(text.format(nodes, percent))
     return lines
@@ -179,6 +181,7 @@ def _text(done: Changed, no_change_text: str) -> Iterator[str]:
 
     yield from done.done or [no_change_text]
     changes = changes_of(done)
+    # `done.staged` lists all staged changes. Those of this command were already printed above.
     just_staged = {each.detail for each in changes if each.kind == Kind.JUST_STAGED}
     yield from (f"also staged: {line}" for line in done.staged if line not in just_staged)
     if done.staged:

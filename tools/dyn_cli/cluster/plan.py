@@ -62,6 +62,7 @@ def _text(found: Plan) -> Iterator[str | TextTable]:
     if found.moves:
         yield f"{counted(len(found.moves), 'token')} to move:"
         yield _move_table(found)
+    # `copies` counts the replicas that nodes must fetch. A token may need several, or none.
     if found.copies:
         unsized = f", plus {found.unsized} of unknown size" if found.unsized else ""
         copies = counted(found.copies, "partition copy", "partition copies")

@@ -67,6 +67,7 @@ async def remove_region(store: Store, name: str, show: Show, *, force: bool) -> 
     if (await store.admin.ring()).region == name:
         return await _remove_own_region(store, name, show, force=force)
     changed = await store.admin.remove_region(name, force=force)
+    # A forced removal takes effect immediately, so there is nothing to wait for.
     if not force:
         await _wait_until_gone(store, name, show)
     return changed.done
@@ -159,5 +160,7 @@ class CaughtUp:
 
         if self._started_s is None:
             self._started_s = trio.current_time()
+        # With `compare_age`, a region keeps reporting reasons until it has all writes of at least
+        # that age.
         regions = await store.admin.regions(compare_age=trio.current_time() - self._started_s)
         return [why for each in regions if each.state != "waiting" for why in each.waiting_for]

@@ -101,6 +101,7 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     deadline_s = trio.current_time() + timeout_s
     status = await store.admin.status()
     # Quorums count within a region, so other regions neither need the node nor cover for it.
+    # Without a node, `region` is "", and all regions are compared.
     region = "" if node is None else _region_of(node, status)
     in_other_regions = {
         member.name for member in status.nodes if region and member.region != region
@@ -224,10 +225,12 @@ def _reasons(
     for member in nodes:
         if member.name != node and member.state != "up":
             reasons.append(f"{member.name} is already {member.state}")
+        # `incomplete` counts replicas that are not in sync, and so cannot join a read quorum.
         if member.name != node and member.incomplete > 0:
             reasons.append(
                 f"{member.name} is still copying {counted(member.incomplete, 'partition')}"
             )
+        # A stopped node cannot deliver its hints.
         if member.name == node and member.hints > 0:
             reasons.append(f"{node} holds {counted(member.hints, 'hint')} for other nodes")
     behind = {pair.partition for pair in out_of_sync if node in (pair.node, pair.peer)}
@@ -254,6 +257,7 @@ def _lost_quorums(
     for pair in pairs:
         primaries[pair.partition] |= {pair.node, pair.peer}
     majority = replicas // 2 + 1
+    # If a partition has only just a majority of its replicas, it needs every one of them.
     is_needed = any(node in names and len(names) <= majority for names in primaries.values())
     if is_needed or len(owners) <= majority:
         return [f"some keys would have fewer than {majority} replicas to answer"]

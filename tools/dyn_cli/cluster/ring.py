@@ -28,6 +28,7 @@ async def ring(store: Store, timeout_s: float) -> Answer:
     ring.
     """
     found = await store.admin.ring(timeout=timeout_s)
+    # `found.owners` has an index into `found.nodes` for each token, or -1 if its owner is unknown.
     nodes = [
         {
             "name": node.name,
@@ -52,9 +53,11 @@ async def ring(store: Store, timeout_s: float) -> Answer:
 def _text(found: Ring) -> Iterator[str | TextTable]:
     """Yield a table that gives each node a letter, and then the letter of each token's owner."""
     total = len(found.owners)
+    # "main" is the default region, which is not worth naming.
     region = "" if found.region == "main" else f", region {found.region}"
     yield f"cluster {found.cluster}{region}: {total} tokens, each key on {found.replicas} nodes"
     by_name = sorted(enumerate(found.nodes), key=lambda pair: pair[1].name)
+    # `found.owners` refers to nodes by their index. Letters are assigned in the order of names.
     symbols = {index: symbol for (index, _), symbol in zip(by_name, SYMBOLS, strict=False)}
     rows = []
     for index, node in by_name:

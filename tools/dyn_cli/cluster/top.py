@@ -269,6 +269,7 @@ def _requests(found: Activity, is_short: bool) -> Iterator[str | TextTable]:
     if len(nodes) > 1:
         rows.append(_node_row(_stats("all", nodes)))
     silent = [listed(found.silent)] if is_short and found.silent else found.silent
+    # The empty cells fill the six remaining columns.
     rows += [(name, "no answer", *[""] * 6) for name in silent]
     note = f" (the busiest and the slowest of {len(nodes):,} nodes; --all lists every node)"
     yield f"requests{note if is_short else ''}"
@@ -318,7 +319,11 @@ def _text(found: Activity, lists_all: bool) -> Iterator[str | TextTable]:
 
 
 def _transactions(nodes: Sequence[NodeActivity], is_short: bool) -> Iterator[tuple[str, TextTable]]:
-    """Yield the titles and tables about transactions: commit rates, conflicts and held keys."""
+    """Yield the titles and tables about transactions: commit rates, conflicts and held keys.
+
+    A transaction *holds* the keys that it is committing. ``swept`` counts the abandoned
+    transactions that a node has finished. ``is_short`` lists only the busiest and slowest nodes.
+    """
     from dynamo_py.client.activity import (
         conflict_keys,
         conflicts_per_second,
@@ -327,6 +332,7 @@ def _transactions(nodes: Sequence[NodeActivity], is_short: bool) -> Iterator[tup
     )
 
     def row(name: str, some: Sequence[NodeActivity], swept: object) -> tuple[object, ...]:
+        # The values are the rate, the median latency and the 99th percentile.
         rate, *latencies = _rate_and_latencies(some, "commits").values()
         conflicts = _rate(conflicts_per_second(some))
         return name, _rate(rate), *map(_latency, latencies), conflicts, swept
@@ -372,6 +378,7 @@ def _client(user: str, host: str) -> str:
 
 
 def _clients(nodes: Sequence[NodeActivity]) -> TextTable:
+    """Return a table of the busiest clients. "(all)" marks scans that cover several buckets."""
     from dynamo_py.client.activity import busiest_clients
 
     rows = [
@@ -383,6 +390,7 @@ def _clients(nodes: Sequence[NodeActivity]) -> TextTable:
 
 
 def _locks(nodes: Sequence[NodeActivity]) -> TextTable:
+    """Return a table of the held locks. A lock's name is its key, without the bucket."""
     from dynamo_py.client.activity import held_locks
 
     rows = [

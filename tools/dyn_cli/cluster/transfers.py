@@ -218,6 +218,7 @@ def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) ->
             show(found, lines + jobs if pending else [])
             return not pending
 
+        # Retryable errors are not shown. The next poll simply tries again.
         await poll_until(is_complete, lambda error: None, poll_s=POLL_S)
 
     with_store_in_trio(settings, follow, timeout_s=settings.timeout_s)

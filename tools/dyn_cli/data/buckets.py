@@ -191,6 +191,7 @@ async def _drop(store: Store, bucket: str) -> int:
         latest = progress  # The same object keeps being updated after this call.
         show(progress_text(progress, "deleted"))
 
+    # A drop cannot see writes that exist only as hints, so warn afterwards if there were any.
     hints = (await store.admin.hints()).kept
     try:
         with progress_line(f"deleting the keys of {bucket}") as show:
@@ -317,6 +318,8 @@ def _read(text: str) -> tuple[str, int | float | str | None]:
         return name, None
     if name == "index":
         return name, value
+    # `possible` describes the valid values for the error message. It starts as the text for `ttl`,
+    # the only property that reaches the end of the block.
     possible = "a number of seconds above 0"
     try:
         if name in CHOICES:

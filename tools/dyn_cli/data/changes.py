@@ -90,6 +90,7 @@ def changes(
         try:
             with_store(settings, print_feed, timeout_s=settings.timeout_s)
         except CursorExpired as error:
+            # The error advises "cursor=None", as in Python. Replace that with the equivalent here.
             advice = "omit --cursor" if cursor_file is None else f"delete {cursor_file}"
             raise CursorExpired(error.message.replace("cursor=None", advice)) from None
         except OutputClosed:

@@ -55,7 +55,11 @@ async def explain(store: Store, timeout_s: float, key: bytes, bucket: str) -> An
 
 
 async def _group(store: Store, group: bytes) -> dict[str, object]:
-    """Return a group's name, plus its key count if it is large and its request rate if busy."""
+    """Return a group's name, plus its key count if it is large and its request rate if busy.
+
+    ``group`` is the bucket, a NUL byte and the group's name. Nodes report only their largest and
+    busiest groups, so either figure may be None.
+    """
     from dynamo_py.client.activity import busiest_groups, highest
 
     nodes = (await store.admin.activity()).nodes
@@ -73,6 +77,7 @@ def _text(
     """Yield the output of `explain`. ``group`` is None unless the bucket is sorted."""
     yield f"key        {typed(key)} in bucket {bucket}"
     if group is not None:
+        # The group's name is the part of the key before its first slash.
         facts = [typed(key.partition(b"/")[0])]
         if group["keys"]:
             facts.append(f"about {group['keys']:,} keys")
@@ -82,6 +87,7 @@ def _text(
     yield f"position   {found.position:#018x}, partition {found.partition}"
     yield f"primaries  {', '.join(found.primaries)}"
     yield f"fallbacks  {', '.join(found.fallbacks) or 'none'}"
+    # Only keys of strong buckets have a fixed coordinator.
     if found.coordinator:
         yield f"decides    {found.coordinator}"
         yield f"undecided  {', '.join(found.undecided) or 'nothing'}"

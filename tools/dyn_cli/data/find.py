@@ -62,6 +62,7 @@ def _where(texts: tuple[str, ...], *, parse: bool) -> dict[str, object]:
     from dynamo_py.client.scans.written_queries import written_value, written_where
 
     def read(field: str, typed: str) -> object:
+        # `written_value` also parses times, decimals, and the arrays of compound indexes.
         return written_value(field, typed) if parse or typed.startswith("[") else _value(typed)
 
     return written_where(texts, read)

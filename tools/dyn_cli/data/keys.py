@@ -269,7 +269,7 @@ def _stored_text(done: Stored, what: str, conflict_at: str = "") -> Iterator[str
 
     If the write left siblings, suggest a `get` command with ``conflict_at`` as its arguments.
     """
-    if not done.acked:
+    if not done.acked:  # Only a delete that found no value succeeds without writing.
         yield "nothing to delete"
         return
     yield f"{what} on {', '.join(done.acked)}"
@@ -406,6 +406,7 @@ async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bo
     _note_if_degraded(scan)
     if not count and is_terminal(sys.stdout):
         note(f"no such keys in bucket {bucket}")
+    # A cursor remains only if --limit ended the scan early. JSON output has already shown it.
     if scan.cursor is not None and not is_json:
         note(f"there are more keys: continue with --cursor {scan.cursor}")
 

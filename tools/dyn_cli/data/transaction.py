@@ -29,6 +29,7 @@ def _read(ctx: click.Context, _: click.Parameter, path: str | None) -> list[Pars
     if reads_stdin and (sys.stdin is None or (not path and is_terminal(sys.stdin))):
         raise click.UsageError("no document: name a FILE, or pipe the document to stdin", ctx)
     with click.open_file(path or "-", "rb") as file:
+        # The extra byte lets the parser detect a document that is too large.
         data = file.read(DOCUMENT_BYTES_MAX + 1)
     try:
         return parse_document(data)

@@ -75,6 +75,7 @@ class DevCluster:
         entry = directory.load()
         if entry is not None:
             return cls(directory, entry)
+        # The user may have named the parent of the cluster's directory.
         within = path / DIRECTORY
         if (within / STATE_FILE).exists():
             raise Refused(f"the dev cluster is in {within}: say --dir {within}")
@@ -194,6 +195,7 @@ class DevCluster:
             pending = reason
             self._check_alive(numbers)
 
+        # region="" accepts a node of any region, even if DYN_REGION is set.
         with trio.move_on_after(2 * READY_S):
             async with connect(self.node(1).client, region="", **self.access) as store:
                 await add_region(store, region, min(self._entry.replicas, len(numbers)), on_wait)
@@ -284,8 +286,10 @@ class DevCluster:
         from dyn_cli.cluster.waiting import CONDITIONS, Waiting
         from dynamo_py.client.connecting import connect
 
+        # The argument of `new_check` lists the nodes to ignore.
         checks = [CONDITIONS[each].new_check(()) for each in conditions]
         waiting = Waiting(checks, poll_s=poll_s)
+        # region="" accepts a node of any region, even if DYN_REGION is set.
         with trio.move_on_after(within_s):
             async with connect(*self.addresses, region="", **self.access) as store:
                 await waiting.until_met(store)
@@ -413,6 +417,7 @@ class DevCluster:
             asked_s = trio.current_time()
             while reason := await self._reason(node, why_not):
                 self._check_alive(awaited)
+                # `_check_alive` may have just found that the node was removed from the cluster.
                 if self.node(number).is_gone:
                     break
                 if trio.current_time() >= deadline:

@@ -125,6 +125,7 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
 
     cluster = open_or_create(directory, **wanted)
     was_up = all(cluster.state(node.number).value == "running" for node in cluster.nodes)
+    # If the nodes were already running, they are not this command's to stop at Ctrl-C.
     is_foreground = not (detach or was_up)
 
     def text() -> Iterator[str | TextTable]:
@@ -340,6 +341,7 @@ def _document(cluster: DevCluster) -> dict[str, object]:
 
 
 def _table(cluster: DevCluster) -> TextTable:
+    """Return a table of the nodes. It shows regions only if the cluster was created with some."""
     rows = []
     for node in cluster.nodes:
         state, pid = cluster.state(node.number).value, cluster.pid(node.number)

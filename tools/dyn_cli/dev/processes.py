@@ -125,7 +125,7 @@ def _look_up(pid: int) -> tuple[str, str] | None:
 
 
 def _look_up_in_proc(pid: int) -> tuple[str, str] | None:
-    """Like `_look_up`, on systems that have /proc."""
+    """Return a process's state letter and start time from /proc, or None if it is not there."""
     try:
         stat = (_PROC / str(pid) / "stat").read_text(errors="replace")
         boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()

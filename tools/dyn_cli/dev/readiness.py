@@ -27,6 +27,7 @@ async def ask_status(address: str, access: ConnectOptions | None = None) -> Stat
     options = access or options_from({})
     with trio.move_on_after(ASK_S):
         try:
+            # region="" accepts a node of any region, even if DYN_REGION is set.
             async with connect(address, region="", **options) as store:
                 return await store.admin.status(timeout=ASK_S)
         except DynamoError:
@@ -91,6 +92,7 @@ def why_not_ready(status: Status | None, ids: Mapping[str, str | None]) -> str |
             return f"{name} is {node.membership} and {node.state}"
         if node.membership != "member":
             continue  # Ignore joining and leaving nodes, because other nodes hold the keys.
+        # A node with the weight 0 is meant to own nothing.
         if node.weight and not node.tokens and not is_every_token_needed:
             return f"{name} owns no token yet"
         if node.incomplete:

@@ -114,6 +114,7 @@ def new_cluster(
 
     The ports of node K start at ``base_port + 10 * (K - 1)``.
     """
+    # The region of each node, in order. Without regions, all nodes are in the region "".
     placed = [region for region in regions or ("",) for _ in range(nodes)]
     return ClusterEntry(
         format=FORMAT,

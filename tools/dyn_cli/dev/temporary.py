@@ -174,6 +174,7 @@ def cluster_directory(parent: Path | None = None) -> Iterator[Path]:
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
+            # Variables such as DYN_NODES are left out, because an invalid one would fail `down`.
             env={name: value for name, value in os.environ.items() if not name.startswith("DYN_")},
             start_new_session=True,
         ) as watchdog:
@@ -222,6 +223,8 @@ async def start_on_free_ports(
         cluster = DevCluster(DevDirectory(directory), wanted, source=source)
         try:
             with ExitStack() as attempt:
+                # Bind one unused port of each node. `free_base_port` skips ranges that are so
+                # marked.
                 for k in range(nodes):
                     attempt.enter_context(_marker(base_port + PORT_STEP * k + MARKER_OFFSET))
                 await cluster.up()

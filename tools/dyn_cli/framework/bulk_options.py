@@ -80,6 +80,7 @@ def note_lag(lag: RegionLag | None, *, can_repeat: bool = True) -> None:
 
     ``can_repeat`` adds the advice to read it again, which does not help during a restore.
     """
+    # `lag` is None without regions. `lag.gaps` names the writes that may be missing.
     if lag is not None and lag.gaps:
         advice = ": make another one after `dyn-cli cluster wait --for regions`"
         note(

@@ -166,6 +166,7 @@ class _WithCommonOptions(click.Command):
         super().__init__(*arguments, **named)
         for each in self.params:
             if isinstance(each, click.Option) and isinstance(each.default, _SHOWN_DEFAULT_TYPES):
+                # An empty text, False and 0 all mean "not set", and are not worth showing.
                 each.show_default = each.default not in ("", False)
         own = {name for each in self.params for name in each.opts}  # `node run` has its own --data.
         self._common = [each for each in _common_options() if own.isdisjoint(each.opts)]

@@ -61,6 +61,7 @@ def with_store(
     with ExitStack() as cleanup:
         if settings.data is None:
             from_environment: dict[str, Any] = {**options_from(os.environ)}
+            # Options in DYN_URL take precedence over variables such as DYN_CREDENTIAL.
             options = settings.connect_options() or from_environment
             nodes, access = checked_access(
                 settings.nodes, options.get("credential"), options.get("tls")
@@ -104,6 +105,7 @@ class _Call(Generic[T]):
         from dynamo_py.client.bucket import Store
         from dynamo_py.client.routing.steps import as_one_call
 
+        # `_steps` forwards to `requests`, and tracks whether any request may have changed data.
         with as_one_call(requests) as self._steps:
             return await self._work(Store(self._steps))
 

@@ -116,6 +116,7 @@ def status_of(error: BaseException) -> ExitStatus:
             return ExitStatus.OUTPUT_CLOSED
     from dynamo_py import errors
 
+    # The store's errors come before `OSError`, because some of them are also an `OSError`.
     for name, status in _STATUS_BY_ERROR:
         if isinstance(error, getattr(errors, name)):
             return status
@@ -135,6 +136,7 @@ def message_of(error: BaseException) -> str:
     match error:
         case click.UsageError():
             text = _usage_text(error)
+            # A usage error may quote a URL that contains a password.
             for url in re.findall(r"\w+://[^\s)]+", error.format_message()):
                 text = without_secrets(text, url)
         case click.ClickException():
@@ -170,8 +172,10 @@ def _usage_text(error: click.UsageError) -> str:
             return f"no option {name}: {known}"
         if command.name == "lock":
             return f"no option {name}: those of the command go after --, as in {path} NAME -- ls -l"
+        # For a command that takes a key, the unknown option may be a key that starts with "-".
         if not name.startswith("--") and command.params[0].name == "key":
             return f"{text}: what begins with - but is no option goes after --, as in {path} -- -x"
+    # click has no error class for surplus arguments, so only its message identifies them.
     is_extra = error.message.startswith("Got unexpected extra")
     is_missing = isinstance(error, click.MissingParameter) and isinstance(
         error.param, click.Argument

@@ -56,6 +56,7 @@ def _from_base64(text: str) -> bytes:
 
 def checked_bucket(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Validate a bucket name as a click callback. Raises a usage error if it is invalid."""
+    # NUL separates a bucket from a key, and surrogates stand for bytes that are not UTF-8.
     if not value or "\0" in value or any("\ud800" <= each <= "\udfff" for each in value):
         raise click.BadParameter("a bucket's name is text, and not empty", ctx, param)
     return value
@@ -138,6 +139,7 @@ def value_to_store(on_empty_input: Callable[[], None]) -> Callable[[F], F]:
             raise click.UsageError("give VALUE or --file, not both", ctx)
         if value is not None:
             return os.fsencode(value)
+        # `sys.stdin` is None if the shell has closed it.
         if file is None and sys.stdin is None:
             raise click.UsageError("no value: write it after the key", ctx)
         if file is None and is_terminal(sys.stdin):

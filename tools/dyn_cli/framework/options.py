@@ -43,6 +43,7 @@ class Settings(NamedTuple):
         if self.url_problem:
             raise click.UsageError(self.url_problem, click.get_current_context(silent=True))
         options = self.url.options if self.url else {}
+        # Leave out the URL's codec, because each command chooses how it reads values.
         return {name: value for name, value in options.items() if name != "codec"}
 
 
@@ -86,6 +87,7 @@ def _address_problem(address: str) -> str:
     host, colon, port = address.rpartition(":")
     if not host and port.isdigit():
         return f"the host is missing, as in 127.0.0.1:{port}"
+    # In a bare IPv6 address such as [::1], the last colon is part of the host.
     if not colon or port.endswith("]"):
         return f"the port is missing: write {address or 'HOST'}:PORT"
     if not host or not port.isascii() or not port.isdigit():
@@ -116,7 +118,7 @@ def seconds(text: str) -> float:
     try:
         found = float(text)
     except ValueError:
-        found = math.nan
+        found = math.nan  # This fails the check below.
     if not 0 < found < math.inf:
         raise ValueError(f"{text!r} is not a number of seconds above 0")
     return found

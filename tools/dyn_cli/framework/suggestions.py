@@ -133,6 +133,7 @@ def suggestion_for(word: str, context: click.Context) -> str | None:
         return f"write it in small letters, `{context.command_path} {word.lower()}`"
     word = word.lower()
     program, *groups = context.command_path.split()
+    # Other programs, such as shopping-cart, share this code but not dyn-cli's commands.
     known = SUGGESTIONS.get("/".join([*groups, word])) if program == "dyn-cli" else None
     if known is not None:
         return known

@@ -85,6 +85,7 @@ def lock(
     from dynamo_py.client.locks import DRIFT, POLL_S_MAX
 
     if wait is None:  # Long enough to take over from a holder that has just died.
+        # That takes the lease's duration, a margin for clock drift, and a few polls.
         wait = ttl * (1 + DRIFT) + 4 * POLL_S_MAX
     wait = min(wait, settings.timeout_s or math.inf)
     ending = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -100,6 +101,7 @@ def lock(
                     _release(lease)
     except Interrupted as interruption:
         die_of(interruption.number)
+        # `die_of` returns only for PID 1 in a container. Exit as a shell would report the signal.
         return KILLED + interruption.number
     if job.was_ended_by_ctrl_c:
         die_of(signal.SIGINT)

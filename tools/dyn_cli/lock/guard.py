@@ -160,7 +160,7 @@ class Channel:
                 continue
             if word:
                 yield word, float(number)
-            else:
+            else:  # An empty read is the end of the stream.
                 self.is_closed = True
 
 
@@ -185,7 +185,7 @@ class JobGuard:
 
     def run(self, arguments: Sequence[str]) -> None:
         """Run the job, and report its outcome to dyn-cli."""
-        if now_s() >= self._abort_at_s():
+        if now_s() >= self._abort_at_s():  # The lease is already about to expire.
             self._channel.send(ABORTED)
             return
         set_subreaper(True)
@@ -222,6 +222,8 @@ class JobGuard:
         reading, writing = os.pipe()
         self._marker.register(reading, select.POLLIN)
         files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        # Python's pipes are not inherited, but this duplicate is. It gets a high number, so that
+        # the redirections of a shell script do not close it.
         marker = fcntl.fcntl(writing, fcntl.F_DUPFD, min(MARKER_FD_MIN, files_max // 2))
         try:
             self._command = _execute(arguments, has_own_group=not has_terminal)
@@ -257,6 +259,7 @@ class JobGuard:
         """
         if self._command.returncode is None or self._is_interrupted or self._is_aborted:
             return False
+        # The job inherited the marker pipe, which hangs up once every process has closed it.
         is_marker_closed = any(event & select.POLLHUP for _, event in self._marker.poll(0))
         return is_marker_closed and all(each.session != self._session for each in descendants())
 
@@ -318,6 +321,7 @@ class JobGuard:
             send_signal(descendants(), signal.SIGKILL)
             self._has_killed = True
         elif now_s() >= self._lingering_at_s:
+            # The command has exited, but other processes of the job still run. Report that once.
             self._lingering_at_s = math.inf
             self._channel.send(LINGERING)
 
@@ -337,7 +341,7 @@ class JobGuard:
         if self._kill_at_s == math.inf and now_s() < kill_at_s:
             processes = descendants()
             send_signal(processes, signal.SIGTERM)
-            send_signal(processes, signal.SIGCONT)
+            send_signal(processes, signal.SIGCONT)  # A stopped process cannot handle SIGTERM.
         self._kill_at_s = min(self._kill_at_s, kill_at_s)
 
     def _sleep(self, woken: int) -> None:
@@ -349,9 +353,11 @@ class JobGuard:
         events.register(woken, select.POLLIN)
         if not self._channel.is_closed:
             events.register(self._channel, select.POLLIN)
+        # After the first SIGKILL, its deadline stays in the past and would cause a busy loop.
         due_s = min(self._abort_at_s(), math.inf if self._has_killed else self._kill_at_s)
         events.poll(1000 * max(0.0, min(TICK_S, due_s - now_s())))
         with suppress(BlockingIOError):
+            # Empty the pipe, so that the next poll waits again.
             os.read(woken, 4096)
 
 

@@ -87,6 +87,7 @@ class LockedJob:
         command."""
         connected.set_inheritable(True)
         self._expires_s = time.monotonic() + self._lease.left
+        # These are the first three arguments of `guard.main`.
         settings = (connected.fileno(), self._ttl_s, guard.now_s() + self._lease.left)
         # With -IS, Python ignores its environment variables and the installed packages.
         return subprocess.Popen(
@@ -126,6 +127,7 @@ class LockedJob:
         # Read the clocks first, so that a pause between the reads can only make the lease look
         # shorter.
         monotonic_s, shared_s, left_s = time.monotonic(), guard.now_s(), self._lease.left
+        # Report a loss once. The guard then has twice its grace period to end the job and exit.
         if not left_s and self._kill_guard_at_s == math.inf:
             self._channel.send(guard.LOST)
             self._kill_guard_at_s = monotonic_s + 2 * guard.GRACE_S

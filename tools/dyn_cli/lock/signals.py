@@ -72,6 +72,7 @@ def next_signal(numbers: Collection[int], timeout_s: float) -> Received | None:
 def suspend() -> None:
     """Stop this process as SIGTSTP does by default, and return when it continues."""
     handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+    # The signal is blocked, so the process stops only at the next line, which unblocks it.
     signal.raise_signal(signal.SIGTSTP)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTSTP])
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTSTP])

@@ -1,1 +1,1 @@
-"""The `node run` command and its settings."""
+"""The `node run` command with its settings, and the commands `scrub` and `salvage`."""

@@ -55,7 +55,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     log_to_stderr(time.monotonic)
     set_logging(config.log_level, config.log_format)
     _offer_security(config)
-    # `given` has the settings that the user has set explicitly.
+    # `config.given` has the settings that the user has set explicitly.
     if "processes" in config.given:
         _warn_of_missing_nodes(config)
     if config.processes > 1:
@@ -76,12 +76,14 @@ def _offer_security(config: NodeConfig) -> None:
     from dynamo_py.security.exposure import exposure, hosts_of_cluster, init_command
     from dynamo_py.storage.directory import NODE_FILE
 
+    # A node may create a cluster if it has no seeds, or waits for `expect` seeds to found one.
     is_founder = config.expect or not config.seeds
     if not is_founder or config.security.directory or config.log_format != "text":
         return
     warning = exposure(
         config.security, filter(None, (config.listen, config.peer_listen, config.http_listen))
     )
+    # `NODE_FILE` exists if the node has run before.
     if not warning or (Path(config.data_dir) / NODE_FILE).exists():
         return
     start = shlex.join(["dyn-cli", *sys.argv[1:], "--security", "certs/nodes"])

@@ -43,6 +43,7 @@ def salvage(settings: Settings, damaged_dir: Path, new_dir: Path, unlisted: bool
             copies_unlisted=unlisted,
         )
     rows = result.rows
+    # `doubts` counts the places that may hold records which were not copied.
     if rows.doubts and not (unlisted or result.is_complete):
         note("--unlisted may find more records, but they may be outdated or deleted")
     if result.has_transactions and not result.is_complete:

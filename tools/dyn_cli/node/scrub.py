@@ -55,6 +55,7 @@ def scrub(settings: Settings, node: str | None) -> Answer:
                 advice="",
             )
             report = ScrubReport(nodes=[found], older=[], silent=[])
+    # `repaired` lists damage that a node has found and has already begun to repair.
     is_damaged = any(each.damage or each.repaired for each in report.nodes)
     document = {
         "is_damaged": is_damaged,

@@ -22,6 +22,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 def with_setting_options(command: F) -> F:
     """Add an option to the command for each setting that declares one."""
     texts = explanations()
+    # As with decorators, the option that is added last is listed first.
     for name, setting in reversed(SETTINGS.items()):
         if setting.option:
             first_sentence, _, _ = texts.get(name, "").partition(". ")
@@ -30,6 +31,7 @@ def with_setting_options(command: F) -> F:
                 text += " Required."
             elif setting.default:
                 text += f"  [default: {setting.default}]"
+            # Show the setting's name for TOML files if the option does not reveal it.
             if not is_named_alike(name, setting.option):
                 text += f"  ({name})"
             # A Python parameter name cannot contain a dot. `config_of` reverses this.
@@ -47,6 +49,7 @@ def explanations() -> dict[str, str]:
         module = ast.parse(inspect.getsource(config))
     except OSError:
         return {}
+    # Map each class of settings to the prefix of their names, such as "security.".
     prefixes = {kind.__name__: f"{name}." for name, kind in SECTIONS.items()} | {"NodeConfig": ""}
     docstrings = {}
     for statement in module.body:

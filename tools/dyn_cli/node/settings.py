@@ -31,6 +31,7 @@ def config_of(config_file: Path | None, given: dict[str, Any]) -> NodeConfig:
     from dynamo_py.errors import InvalidRequest
 
     # A Python parameter name cannot contain a dot, so the options use ``__`` instead.
+    # click passes None or () for an option that was omitted.
     options = {name.replace("__", "."): v for name, v in given.items() if v not in (None, ())}
     path = "" if config_file is None else str(config_file.absolute())
     try:
@@ -74,6 +75,7 @@ def read_toml(path: Path) -> dict[str, Any]:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise usage_error(f"{path}: line {line} is not UTF-8: save the file as UTF-8") from None
+    # UTF-16 without a byte order mark can pass as UTF-8, but is then full of NULs.
     if "\0" in text:
         raise usage_error(f"{path} is no text in UTF-8: save the file as UTF-8")
     try:

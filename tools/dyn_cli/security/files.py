@@ -71,6 +71,7 @@ class SecurityFiles:
                     f"{path} exists already, and is not overwritten: dyn-cli security renew"
                     f" {self.directory} makes new certificates"
                 )
+        # `name` is a random URI in the nodes' certificate, by which they recognize each other.
         authority, name = self._new_authority(), _new_node_name()
         names = [*_with_loopback(hosts), name]
         for_nodes = authority.sign_node(NODES_NAME, names)
@@ -121,6 +122,7 @@ class SecurityFiles:
         from dynamo_py.security.node_keys import REVOKED
 
         self._require_authority()
+        # The first certificate in a file is its owner's. Any others belong to the CA.
         certificate, path = read_certificates(file)[0], self.nodes / REVOKED
         if certificate == read_certificates(self.nodes / "tls.crt")[0]:
             raise Refused(
@@ -199,12 +201,14 @@ class SecurityFiles:
         from dynamo_py.net.tls.security_files import CERTIFICATE, read_objects
         from dynamo_py.security.certificates import read_certificates
 
+        # The certificates are parsed only to detect damage.
         read_certificates(self.authorities)
         return read_objects(self.authorities, CERTIFICATE).pem
 
     def _new_authority(self) -> Authority:
         from dynamo_py.security.authority import Authority
 
+        # X.509 limits a common name to 64 characters.
         return Authority.create(f"dynamo-py {self.directory.absolute().name}"[:64], _now())
 
     def _require_authority(self) -> None:

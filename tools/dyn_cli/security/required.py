@@ -48,6 +48,7 @@ def confirm_required(settings: Settings, node: str) -> None:
     if is_terminal(sys.stdin):
         if not click.confirm("Do all of them belong to the cluster?", err=True):
             raise Refused("nothing was changed")
+    # A second admin may have been added by an intruder, so a script has to pass --force.
     elif len(admins) > 1:
         raise usage_error(
             f"{_listed(admins)} may do everything: if that is right, add --force, since there is no"

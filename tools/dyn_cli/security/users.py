@@ -70,6 +70,7 @@ def add_user(settings: Settings, user: str, has_token: bool, no_password: bool) 
     password = _new_password(user, ", or use --token or --no-password") if is_needed else ""
 
     async def add(store: Store, timeout_s: float) -> str:
+        # With --token, an existing user only gets another token.
         if not has_token or user not in await store.admin.users():
             await store.admin.add_user(user, password=password, timeout=TIMEOUT_S)
         return f"token:{await store.admin.add_token(user)}" if has_token else ""
@@ -302,6 +303,7 @@ def _change(settings: Settings, user: str, change: Callable[[Admin], Awaitable[N
                 raise
             why = error.message
         known = await store.admin.users()
+        # If the user does exist, the unknown name is a role's, so there is nothing to suggest.
         near = [] if user in known else difflib.get_close_matches(user, known, n=1)
         raise Refused(why + (f". Did you mean {near[0]}?" if near else ""))
 

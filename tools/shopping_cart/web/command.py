@@ -76,6 +76,7 @@ async def _listen(port: int | None) -> Listening:
 
 async def _open_shop(cluster: Cluster, stack: AsyncExitStack) -> Demonstration:
     """Connect both devices, put the initial items into the cart, and fill the stock."""
+    # A device id must never be reused, so each run of the demo adds a random suffix.
     visit = secrets.token_hex(4)
     shoppers = {
         name: await stack.enter_async_context(shopper(name, cluster.side(side), visit=visit))

@@ -126,6 +126,7 @@ class Demonstration:
             notice = await check_out(shopper.checkout)
         finally:
             self._notices.pop(device, None)
+        # A successful checkout empties the cart, which counts as a change by this device.
         if await shopper.show() != before:
             await self._record_change(device)
         self._notices[device] = notice

@@ -85,6 +85,7 @@ async def _hello_of(caller: trio.SocketStream) -> tuple[bytes, str]:
         received += data
         for frame in decoder.feed(data):
             hello = decode_body(frame.number, frame.body)
+            # The first frame is the greeting, so there is no need to read any further.
             return received, hello.name if isinstance(hello, Hello) else ""
     raise trio.ClosedResourceError
 

@@ -23,7 +23,7 @@ def main(directory: str, base_port: str, parent: str) -> int:
     ``parent`` is the process ID of the program that started this process.
     """
     if not terminate_with_parent(int(parent)):
-        return 0
+        return 0  # The parent has already exited.
     first, *others = demo_nodes(int(base_port))
     configs = [config_of(each, first, Path(directory)) for each in (first, *others)]
     log_to_stderr(time.monotonic, "nodes")

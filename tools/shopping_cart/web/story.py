@@ -54,4 +54,5 @@ class GuidedStory:
             return "meet"
         if versions > 1:
             return "merge"
+        # With a single version, the story is over if both devices took part. Otherwise it restarts.
         return "done" if len(self._changed) > 1 else "cut"

@@ -50,4 +50,5 @@ class Updates:
                 with trio.move_on_after(COMMENT_S) as quiet:
                     await changed.wait()
                 if quiet.cancelled_caught:
+                    # A line that starts with a colon is a comment, which browsers ignore.
                     yield b": keep-alive\n"
