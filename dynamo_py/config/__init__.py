@@ -287,6 +287,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
             if not is_valid:
                 raise InvalidRequest(f"{self.label(name)}: {expected}")
         for name in SETTINGS:
+            # Then check each range. A few settings only cause a warning (see `warnings`).
             if name not in ACCEPTED_BY_0_1 and (fault := self._fault_of(name)):
                 raise InvalidRequest(f"{self.label(name)}: {fault}")
         return self
@@ -318,6 +319,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         yield "name", self.name.isprintable(), str(SETTINGS["name"].range)
         is_plain = all(each.isalnum() or each in "-_." for each in self.region)
         yield "region", is_plain, f"letters, digits, '-', '_' and '.', not {self.region!r}"
+        # Subtracting 1 clears the lowest set bit, and a power of two has no other.
         is_power_of_two = self.partitions & (self.partitions - 1) == 0
         expected = f"{SETTINGS['partitions'].range}, not {self.partitions}"
         yield "partitions", is_power_of_two, expected
@@ -344,6 +346,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         has_port = not self.seeds or self.peer_listen is not None
         yield "peer_listen", has_port, "a node with seeds needs an address for its peers"
         count = len(self.seeds)
+        # ``expect`` is the number of seeds that must meet to create a cluster, or 0 to only join.
+        # It must be a majority, so that two groups of seeds cannot each create a cluster.
         if self.expect:
             yield "expect", count > 0, "it counts the seeds: name them, this node among them"
             # One host name may resolve to several nodes, so `expect` may exceed the seeds' number.
@@ -453,6 +457,7 @@ def config_from_mapping(
         if setting.default is msgspec.NODEFAULT and name not in values:
             raise InvalidRequest(f"{name} is missing")
     given = {name: origin(name) for name in values}
+    # The two empty values are placeholders. These settings are required, so ``values`` has them.
     defaults = NodeConfig(name="", data_dir="", given=given, unknown=tuple(unknown))
     return with_values(defaults, values).checked()
 

@@ -120,6 +120,7 @@ def nearest_first(word: object, known: Iterable[str]) -> str:
     from difflib import get_close_matches
 
     words = list(known)
+    # With a cutoff of 0, no word is left out, so this only sorts them by similarity.
     *most, last = get_close_matches(str(word).lower(), words, n=len(words), cutoff=0)
     return f"{', '.join(most)} or {last}" if most else last
 
@@ -145,6 +146,7 @@ def _expected(info: inspect.Type, value: object) -> str:
         case inspect.VarTupleType():
             return 'a list of texts, such as ["127.0.0.1:7701"]'
         case inspect.UnionType():
+            # An optional setting is a union of its type and None.
             return _expected(info.types[0], value)
         case _:
             return "a text in quotes"

@@ -83,7 +83,8 @@ class Admission:
         the bytes have already waited, or 0 if that is unknown.
         """
         if in_flight >= self.requests_max:
-            # All requests get the error that `on_arrival` gives a request of the kind "own".
+            # The kind of an undecoded request is unknown. The kind "own" gets only the errors that
+            # do not depend on the kind: the node is starting, stopping or full.
             error = self.on_arrival("own", in_flight, is_running)
             return None if error is None else Cutoff(ANY_TIMEOUT_MS, error)
         if queue_wait_s > SHORT_WAIT_S or socket_wait_ms:
@@ -101,6 +102,8 @@ class Admission:
         """Return the error with which to reject a new request, or None to admit the request.
 
         ``is_running`` is False until the node can execute requests.
+
+        A drained node, or one that is short of memory, rejects only clients' requests about keys.
         """
         if self.stopping or not is_running:
             return Overloaded(self.why_closed(is_running))

@@ -41,6 +41,7 @@ class JobMeter:
             samples.popleft()
         oldest, newest = samples[0], samples[-1]
         last_step_s = newest.at_s - samples[-2].at_s if len(samples) > 1 else 0.0
+        # Samples are added only on progress. A job with long steps may pause for longer.
         has_stalled = now_s - newest.at_s > HISTORY_S + STALLED_STEPS * last_step_s
         if has_stalled:
             self.per_s = 0.0

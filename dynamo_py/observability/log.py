@@ -79,6 +79,7 @@ class _Handler(logging.StreamHandler[TextIO]):
         if record.exc_info is not None:
             kept = copy.copy(record)
             kept.exc_info = None
+        # ``facts`` are the values of the record's fields, such as the name of a member.
         message, facts = _kind_of(record)
         now_s = self.monotonic()
         if not self._repeated.hold_back(message, facts, kept, now_s):

@@ -83,6 +83,7 @@ class Output(io.RawIOBase):
     def write(self, data: bytes | memoryview, /) -> int:  # type: ignore[override]
         """Queue ``data`` for the writer thread, or drop it if the queue is full. Return its
         length."""
+        # This is a forked child, which has no writer thread. Its parent writes the old queue.
         if self._process != process_id():
             self._reset()
         line = bytes(data)
@@ -91,6 +92,7 @@ class Output(io.RawIOBase):
             # Until half of the buffer is free, further lines are dropped and added to that count.
             has_lost = bool(self._pending) and isinstance(self._pending[-1], int)
             bytes_max = PENDING_BYTES_MAX // 2 if has_lost else PENDING_BYTES_MAX
+            # An empty queue accepts a line of any size.
             if self._pending and self._pending_bytes + len(line) > bytes_max:
                 lost = self._count_lost(line)
                 if has_lost:

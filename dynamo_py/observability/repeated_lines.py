@@ -75,6 +75,7 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
     def due(self, now_s: float, *, is_end: bool = False) -> list[HeldBackLines[Line]]:
         """Remove and return the summaries that are due, oldest first; with ``is_end``, all of
         them."""
+        # A summary is due if the repeats have stopped, or have gone on for a whole period.
         found = [
             kind
             for kinds in self._kinds.values()

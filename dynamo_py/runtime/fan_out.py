@@ -27,6 +27,8 @@ async def fan_out(call: Callable[[T], Awaitable[None]], targets: Sequence[T]) ->
         await call(target)
         finished.set()
 
+    # `WINDOW` of these tasks share the iterator, so each starts about ``len(targets) / WINDOW``
+    # calls. Its waits for them add up to at most `SPREAD_S_MAX`.
     async def start_in_turn() -> None:
         for target in remaining:
             nursery.start_soon(run, target, finished := trio.Event())

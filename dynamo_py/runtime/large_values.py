@@ -87,6 +87,7 @@ def find_large(
     Everything that has its own header counts as an item, so an array and each of its elements are
     separate items.
     """
+    # Step from item to item. The first byte of an item gives its type, and so its size.
     at, end, count = start, len(data), 0
     while at < end and (item is None or count <= item):
         kind = data[at]
@@ -99,6 +100,7 @@ def find_large(
                 return (offset, size_bytes) if item in (None, count) else None
             at = offset + size_bytes
         elif 0xA0 <= kind < 0xC0:  # A short string (fixstr).
+            # The low five bits hold its length.
             at += 1 + (kind & 0x1F)
         elif 0xC0 <= kind < 0xE0:
             # The types whose sizes are in `_SIZES`.

@@ -35,6 +35,8 @@ async def background() -> AsyncIterator[trio.Nursery]:
                     # cancelled. That may be this nursery's own scope, so the group cannot be held
                     # back.
                     raise
+                # Raise it after the nursery has closed, because the nursery would wrap it in a
+                # group.
                 body_error = error
             nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:

@@ -91,6 +91,8 @@ class MemoryLimits:
 
         The message gives the limit's value and says how to raise it.
         """
+        # Ending a shortage takes more free memory than starting one, so that the state does not
+        # flap.
         factor = RECOVERY_FACTOR if self._is_short else 1.0
         for limit in self._limits:
             try:
@@ -112,6 +114,7 @@ def _address_space_limit() -> Iterator[_Limit]:
     if soft != resource.RLIM_INFINITY and process.exists():
 
         def used_bytes() -> int:
+            # The first field of this file is the size of the address space, in pages.
             return int(process.read_bytes().split()[0]) * resource.getpagesize()
 
         yield _Limit(soft, used_bytes, lambda used: explanation(MemoryError()) or "")

@@ -64,6 +64,7 @@ class Authority:
         """
         own = key or new_key()
         subject = _name(name)
+        # The CA is its own issuer. A path length of 0 means that it cannot sign another CA.
         builder = _builder(subject, subject, own, now, days).add_extension(
             x509.BasicConstraints(ca=True, path_length=0), critical=True
         )
@@ -102,6 +103,7 @@ class Authority:
         ``hosts`` may also contain URIs, which identify the cluster's nodes (see
         `dynamo_py.security.node_names`).
         """
+        # A node accepts and opens connections. Having both usages is what marks a node certificate.
         both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         return self._sign(name, both, days, x509.SubjectAlternativeName(map(_general_name, hosts)))
 
@@ -118,6 +120,7 @@ class Authority:
         subject = self._certificate.subject
         if certificate.issuer != subject:
             raise InvalidRequest(f"that certificate is from {certificate.issuer.rfc4514_string()}")
+        # The next list is announced for the day that the CA expires, so this one is never overdue.
         builder = x509.CertificateRevocationListBuilder(
             subject, self._now, self._certificate.not_valid_after_utc
         )
@@ -136,6 +139,8 @@ class Authority:
         def without_own(found: re.Match[bytes]) -> bytes:
             read = x509.load_pem_x509_crl(found[0])
             is_own = read.issuer == self._certificate.subject
+            # Another CA may have the same name, so the signature decides. Its list stays in the
+            # text.
             if not (is_own and read.is_signature_valid(self._key.public_key())):
                 return found[0]
             own.update((each.serial_number, each) for each in read)
@@ -160,6 +165,7 @@ class Authority:
 
         ``purposes`` is its extended key usage, and ``names`` are the hosts of a node.
         """
+        # The simulator's CA uses Ed25519, because repeatable runs need signatures of a fixed size.
         is_ed25519 = isinstance(self._key, ed25519.Ed25519PrivateKey)
         key = ed25519.Ed25519PrivateKey.generate() if is_ed25519 else new_key()
         issuer = self._certificate.subject

@@ -63,6 +63,7 @@ class Validity(NamedTuple):
             when = f"has expired on {day}"
         place = f"in {self.file}" if self.file else "with which a client connects"
         whose = f"the certificate of {self.subject or 'nobody'} {place}"
+        # The option selects the certificate to renew. One without a file is a client's.
         option = " --authority" if self.is_authority else ""
         if not self.file:
             option = f" --user {shlex.quote(self.subject)}"
@@ -97,6 +98,8 @@ def read_presented(certificates: list[bytes]) -> tuple[Certificate, Validity]:
     validity = validity_of(None, found)
     signers = [_read_signer(each) for each in certificates[1:]]
     is_node = is_node_certificate(found)
+    # The numbers and the expiry cover the whole chain, because a revoked or expired CA invalidates
+    # every certificate that it has signed.
     shown = Certificate(
         common_name(found),
         is_node,
@@ -123,6 +126,8 @@ def _serial_with_issuer(
 def _canonical(name: x509.Name) -> str:
     """Return a name with its case and white space normalized (RFC 5280, section 7.1)."""
     parts = []
+    # The text form lists the parts of a name in reverse order (RFC 4514). The attributes within one
+    # part have no order, so they are sorted.
     for part in reversed(name.rdns):
         attributes = []
         for attribute in part:
@@ -205,6 +210,7 @@ def read_revocation_lists(path: Path) -> RevocationLists:
         # A delta list holds only recent changes, so its CA must also have a complete list here.
         complete = {_canonical(each.issuer) for each in lists if not _is_delta(each)}
         only_delta = [each.issuer for each in lists if _canonical(each.issuer) not in complete]
+        # For each CA, find the latest time for which one of its lists announces a successor.
         due_s: dict[str, float] = {}
         for each in lists:
             if (due := each.next_update_utc) is not None:

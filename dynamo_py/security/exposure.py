@@ -43,6 +43,7 @@ def remedy(security: SecurityConfig, hosts: Sequence[str]) -> str:
         return (
             "once all clients and nodes use TLS, run dyn-cli config set NODE security.mode=required"
         )
+    # Too many hosts would make the warning unreadable, so a placeholder stands for them.
     command = init_command(hosts) if len(hosts) <= HOSTS_MAX else f"{init_command([])} ..."
     return (
         f"make certificates ({command}), and start each node with a copy of them"
@@ -68,6 +69,7 @@ def hosts_of_cluster(config: NodeConfig, learned: Iterable[str] = ()) -> list[st
 
 
 def _hosts(addresses: Iterable[str | None]) -> list[str]:
+    """Return the hosts of ``addresses``, except loopback hosts and wildcards such as 0.0.0.0."""
     found = []
     for address in addresses:
         if address and not address.startswith(LOOPBACK):

@@ -16,6 +16,7 @@ def machine_names(hosts: Path = HOSTS, resolver: Path = RESOLVER, name: str = ""
     """
     own = (name or socket.gethostname()).lower()
     found = {own}
+    # Each line has an IP address, followed by all names of that address.
     for words in _lines(hosts):
         if own in words[1:]:
             found.update(words[1:])

@@ -75,6 +75,7 @@ def read_keys(directory: Path, node_names: Iterable[str] = ()) -> Keys:
     ``node_names`` is the setting `security.node_names`. If the files are unusable, raises
     `InvalidRequest` with a message that says how to fix them.
     """
+    # Take the stamps (inode, time and size) first, so that a change during the read is noticed.
     stamps = stamps_of(directory)
     if directory.is_file():
         raise InvalidRequest(f"{directory} is a file: name the directory with {', '.join(FILES)}")
@@ -105,6 +106,7 @@ def read_keys(directory: Path, node_names: Iterable[str] = ()) -> Keys:
         lambda address: TlsSession(connecting, remote=address, host=split_address(address)[0]),
         hosts_of(own),
         [
+            # The node's own certificate must come first (see `Keys.expires_s`).
             validity_of(certificate, own),
             *(validity_of(authorities, each, is_authority=True) for each in known),
         ],

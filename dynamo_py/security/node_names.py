@@ -62,6 +62,7 @@ def names_in_force(
     """
     own, names = names_of(certificate), frozenset(map(str.lower, wanted))
     source = "security.node_names"
+    # The setting takes precedence over the file.
     if not names:
         names, source = read_names(directory), str(directory / NODE_NAMES)
         # The file lists a URI, but this node's certificate has none. A release without support for

@@ -140,6 +140,7 @@ class NodeSecurity:
         shown = connection.certificate
         if shown is not None and (reason := self.why_refused(shown)):
             raise WrongState(f"the certificate of {shown.name!r} {reason}")
+        # The other modes accept plain text, so demanding a certificate would protect nothing.
         if self.mode != "required":
             return
         if not connection.is_encrypted:
@@ -155,6 +156,8 @@ class NodeSecurity:
         if shown is None or not shown.is_node:
             whose = f"that of {shown.name!r} is a user's" if shown else "there is none"
             raise WrongState(f"this port is for nodes, which need a node's certificate: {whose}")
+        # The CA may sign for other servers too. These names mark the cluster's own nodes. If there
+        # are none, any node certificate is accepted.
         names = self.keys.node_names
         if names and names.isdisjoint(shown.names):
             raise WrongState(
@@ -186,6 +189,7 @@ class NodeSecurity:
         if shown is None:
             return
         expires_soon = shown.expires_s < self._reconnect_horizon_s()
+        # Reconnecting can help only if this node's current certificate outlasts the connection.
         if expires_soon and shown.expires_s < self.keys.expires_s:
             raise WrongState("the certificates with which this connection was made expire soon")
 
@@ -224,6 +228,8 @@ class NodeSecurity:
         from dynamo_py.security.certificates import read_presented
 
         shown, validity = read_presented(certificates)
+        # Drop the user's old entry, because the certificate may have been renewed. A new entry goes
+        # to the end of the dict, so the user who was seen longest ago is evicted first.
         self._expiring.pop(shown.name, None)
         if not shown.is_node and validity.days_left(self._wall_ms() / 1000) < WARNED_DAYS[0]:
             self._expiring[shown.name] = validity
@@ -278,6 +284,7 @@ class NodeSecurity:
             any(before) and not any(now)
             for before, now in zip(self.keys.stamps, stamps, strict=True)
         )
+        # `_broken` holds the stamps of the previous check, if the files were unusable then.
         if is_removed and stamps != self._broken:
             # Tools such as install(1) remove a file before they write its replacement, so wait for
             # the next check.
@@ -333,6 +340,7 @@ class NodeSecurity:
         return Concern(found, remedy(self._config, self._hosts()))
 
     def _node_name_warnings(self) -> list[str]:
+        """Warn if TLS is required, but no name distinguishes nodes from the CA's other servers."""
         if self.mode != "required" or self.keys.node_names:
             return []
         return [
@@ -350,6 +358,7 @@ class NodeSecurity:
         for validity in self._keys.validities:
             name = "authority" if validity.is_authority else "certificate"
             metric = f"{name}_expires_timestamp_seconds"
+            # ``ca.crt`` may hold several certificates. Report the one that expires first.
             metrics[metric] = min(validity.expires_s, metrics.get(metric, validity.expires_s))
         return metrics
 
@@ -403,6 +412,7 @@ class _SecureTransport:
         try:
             return await self._checked(await self._connect_tls(address))
         except ProtocolError as error:
+            # Only a missing TLS allows a fallback. A certificate that is not trusted never does.
             if mode == "required" or not isinstance(error, NoTls):
                 log.warning("no secure connection", address=address, reason=error.message)
                 raise NodeUnavailable(error.message) from error

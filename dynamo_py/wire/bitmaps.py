@@ -12,6 +12,7 @@ def bitmap_of(partitions: Iterable[int]) -> int:
     """Return the set of ``partitions``. A range needs no loop."""
     if isinstance(partitions, range) and partitions.step == 1:
         return ((1 << len(partitions)) - 1) << partitions.start if partitions else 0
+    # Set the bits in a byte array, because changing an integer would copy it each time.
     listed = list(partitions)
     packed = bytearray(max(listed, default=0) // 8 + 1)
     for partition in listed:

@@ -88,6 +88,7 @@ class _CborWalk:
 
     def _head(self) -> tuple[int, int | None]:
         """Read an item's major type and its argument, which is None for an indefinite length."""
+        # The top three bits of the first byte are the major type, and the low five the argument.
         major_type, argument = divmod(self._data[self._at], 32)
         start = self._at = self._at + 1
         # Values up to 23 are the argument itself. 24 to 27 announce one of 1, 2, 4 or 8 bytes.
@@ -110,6 +111,8 @@ class _CborWalk:
             # Python caches the hash of a string, so a reference to a string is a cheap key.
             is_hashed = is_key and argument != _STRING_REFERENCE
             return size + self._tagged(start, argument, is_converted=is_converted or is_hashed)
+        # A byte string or a text of a known length. Later references can name it by its index in
+        # `_strings`, but it gets an index only if it is at least as long as such a reference.
         if major_type <= _TEXT and argument is not None:
             self._at += argument
             bytes_min = _STRING_BYTES_MIN[bisect_right(_STRING_COUNTS, len(self._strings))]
@@ -123,8 +126,10 @@ class _CborWalk:
         if is_map and argument is not None:
             items = 2 * argument  # A key and a value for each entry.
         count = 0
+        # Without a count, the items continue until a break byte.
         while (self._data[self._at] != _BREAK) if items is None else (count < items):
             is_next_key = is_map and count % 2 == 0
+            # If this container is a map's key, all of its items are hashed with it.
             size += self._item(is_converted=is_converted or is_key, is_key=is_next_key)
             count += 1
         if items is None:
@@ -140,6 +145,8 @@ class _CborWalk:
             major_type, number = self._head()
             if major_type != _UNSIGNED or number is None:
                 raise IndexError("a reference must be an unsigned integer")
+            # A reference is the index of an earlier shareable item or string, and counts as its
+            # size.
             size = (self._shared if tag == _REFERENCE else self._strings)[number]
             # A reference costs time only if cbor2 hashes or converts its target. All such
             # references share one budget.
@@ -153,12 +160,14 @@ class _CborWalk:
                 # Reserve the item's number. Until it ends, a reference to it would be a cycle.
                 self._shared.append(math.inf)
             elif tag == _STRING_NAMESPACE:
+                # Within a namespace, strings are numbered from 0 again.
                 self._strings = []
             size = self._item(is_converted=is_converted or tag not in _WRAPPING_TAGS)
             self._strings = outer_strings
             if tag == _SHAREABLE:
                 self._shared[number] = float(size)
             is_costly = tag in _TEXT_TAGS or (tag in _NUMBER_TAGS and size > NUMBER_BYTES_MAX)
+        # Overwrite the tag's number with one that has no meaning, so that cbor2 converts nothing.
         if is_costly:
             # The last byte of the head holds the whole number of each of these tags. In a head of
             # one byte, it also holds the major type.

@@ -53,7 +53,11 @@ _BY_NAME: dict[str, type[DynamoError]] = {
 
 
 def to_message(error: DynamoError) -> Failure:
-    """Convert ``error`` to the `Failure` message that is sent as a reply."""
+    """Convert ``error`` to the `Failure` message that is sent as a reply.
+
+    The error's *facts* are its machine-readable details. Two more are added if they apply: that no
+    attempt of the write was or will be applied (`SETTLED`), and the error's typed cause.
+    """
     facts = cast(dict[str, Any], error.facts())
     if errors.is_settled(error):
         facts = facts | {SETTLED: 1}
@@ -81,6 +85,7 @@ def to_error(failure: Failure) -> DynamoError:
     except msgspec.ValidationError as wrong:
         raise ProtocolError(f"a {failure.kind} failure with wrong facts: {wrong}") from None
     error = kind(failure.message, **facts)
+    # An outcome that this release does not know leaves the default of the error's class.
     if failure.outcome in ("not_applied", "unknown"):
         error.outcome = cast(Outcome, failure.outcome)
     if cause := failure.facts.get(CAUSE):

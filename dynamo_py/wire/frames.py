@@ -210,6 +210,7 @@ class FrameDecoder:
             while self._partial and view:
                 # Buffer only the rest of this frame. Later frames are parsed directly from `data`.
                 missing = self.lacking_bytes
+                # A large value gets its own buffer, so that it need not be copied out of the frame.
                 if missing >= LARGE_VALUE_BYTES and self._value is None:
                     self._split_off_value()
                 self._append(view[:missing])
@@ -235,6 +236,7 @@ class FrameDecoder:
         if len(partial) <= HEAD_BYTES:
             return
         message_number = partial[_LENGTH_BYTES]
+        # Only some messages can carry a large value, each at a fixed position among its fields.
         item = LARGE_ITEMS.get(message_number)
         found = None if item is None else find_large(partial, HEAD_BYTES, item)
         if found is None:
@@ -253,6 +255,7 @@ class FrameDecoder:
     def _append(self, data: memoryview) -> None:
         """Append newly received bytes to the incomplete frame."""
         if self._value is not None:
+            # The large value takes the bytes that it still lacks. The rest is the end of the frame.
             missing = self._value_bytes - self._value.tell()
             self._value.write(data[:missing])
             data = data[missing:]
@@ -261,6 +264,7 @@ class FrameDecoder:
     def _take_with_value(self) -> Frame:
         """Return the buffered frame, which is now complete and has a large value, and reset."""
         assert self._value is not None
+        # The envelope is the frame without its value. `offset` is the value's place in the body.
         envelope = self._partial
         value = self._value
         offset = self._value_offset - HEAD_BYTES
@@ -270,6 +274,8 @@ class FrameDecoder:
         _LENGTH.pack_into(envelope, 0, len(envelope) - _LENGTH_BYTES)
         (frame,), _ = self._parse(memoryview(envelope), None)
         assert isinstance(frame.body, bytes)
+        # Parsing has cut a trailer, such as the send time, from the bytes before the value. So the
+        # frame's flags announce a trailer that does not follow the value.
         if len(frame.body) < offset:
             raise ProtocolError("a frame is too short for its moment of sending")
         # `BytesIO.getvalue` returns its buffer without copying it.
@@ -312,6 +318,8 @@ class FrameDecoder:
                 skipped.ids.append(request_id)
                 start = stop
                 continue
+            # A flag may announce a trailer after the body: the send time, or the ids of further
+            # requests that a reply answers. That flag is cleared, because it only concerns framing.
             sent_ms, other_ids, end_of_body = 0, _NO_IDS, stop
             if flags & _HAS_SEND_TIME:
                 end_of_body -= _SEND_TIME.size

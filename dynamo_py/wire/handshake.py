@@ -89,7 +89,8 @@ def hello_from_peer(
     ``member`` is the name of the member that this node expects at that address, or empty if it
     knows none. ``standing`` is this node's rank. Pass it only if the two nodes have removed each
     other, and the other node must shut down because its rank is lower. ``watermark`` is this node's
-    watermark for ``member``.
+    watermark for ``member``: the member's count of commits at its last tombstone collection or
+    withdrawal. A data directory with fewer commits may hold values that have since been deleted.
     """
     return Hello(
         PROTOCOL_VERSION,
@@ -139,6 +140,7 @@ def answer(
     _check(hello, identity, expected_role)
     if hello.node is not None and is_removed(hello.node):
         raise removed_error(identity.cluster, hello.name, identity.standing)
+    # The *terms* are the parameters that this side announces, including its protocol level.
     if hello.role == PEER:
         terms = encode_terms(address=remote, process=identity.process)
     else:
@@ -167,6 +169,7 @@ def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
             f"node {identity.name} belongs to cluster {identity.cluster!r}, not {hello.cluster!r}:"
             " give that name, or another address"
         )
+    # Two clusters can have the same name, so the ids are compared too.
     if _are_different_clusters(hello.cluster_id, identity.cluster_id):
         if hello.role == CLIENT:
             raise WrongState(

@@ -102,6 +102,7 @@ def group_by_bucket(
             buckets[bucket].append(index)
             continue
         try:
+            # This passes only for the first valid key of a bucket, so no list is overwritten.
             split_routing_key(routing)
             buckets[bucket] = [index]
         except InvalidRequest as error:

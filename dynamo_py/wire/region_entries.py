@@ -70,6 +70,7 @@ class HomeState(NamedTuple):
         opened = max(self.opened, other.opened)
         return HomeState(
             opened,
+            # A claim is a takeover in progress. It ends when its term, or a later one, has opened.
             tuple(sorted({term for term in self.claims + other.claims if term > opened})),
             max(self.wanted, other.wanted),
             max(self.ballot, other.ballot),

@@ -93,6 +93,7 @@ def time_text(moment: date) -> TimeText:
 
 def parse_text(text: str) -> TimeText | DecimalText | None:
     """Return the ISO 8601 time or the decimal number that a text holds, or None for other texts."""
+    # A cheap test that spares most texts the patterns. Its "I" is for "Infinity".
     if text[:1] not in _FIRST_CHARACTERS:
         return None
     if _DECIMAL.fullmatch(text):
@@ -107,6 +108,7 @@ def parse_text(text: str) -> TimeText | DecimalText | None:
 
 def term_of(value: object) -> bytes | None:
     """Return the index term of a value, or None if the value cannot be indexed."""
+    # The first byte names the type. A bool is tested before the numbers, because it is an int.
     if isinstance(value, str):
         return b"t" + value.encode(errors="surrogatepass")
     if isinstance(value, bool):
@@ -141,6 +143,8 @@ def paths_of(field: str) -> tuple[tuple[str, ...], ...]:
     string with a separator in it, as in ``labels."app.name"``.
     """
     literal = tuple(field.split("."))
+    # Split at the dots outside quotes. The added dot ends the last step, and ``each[0]`` is empty
+    # only for the extra match at the end of the text.
     texts = [each[1] for each in _STEP.finditer(f"{field}.") if each[0]]
     steps = tuple(step for text in texts for step in _unquoted(text))
     return (literal,) if steps == literal else (literal, steps)
@@ -198,6 +202,7 @@ def sorted_by_term(values: Collection[Any]) -> Iterator[list[Any]]:
         group: Iterable[Any] = values
         if len(kinds) > 1:
             group = (each for each in values if type(each) is kind)
+        # NaN has no term. For most types, Python's own order is the order of the terms.
         if kind is float:
             yield sorted({each for each in group if not math.isnan(each)})
         elif issubclass(kind, Decimal):
@@ -233,6 +238,8 @@ def _decimal(value: Decimal) -> bytes:
     if value.is_infinite():
         return _number(float(value))
     # Find ``below``, and return early if it represents the value exactly.
+    # The cases are: too large to convert to an integer in good time, too large for a float to have
+    # a fraction, and all other values.
     if value.copy_abs() > _INTEGER_MAX:
         below = _integer(_INTEGER_MAX) if value > 0 else -math.inf
     elif value.copy_abs() >= _EXACT_FLOAT_MAX:
@@ -250,6 +257,8 @@ def _decimal(value: Decimal) -> bytes:
     # Each digit is one byte, so every second character of the hexadecimal text is a digit.
     digits = bytes(value.as_tuple().digits).rstrip(b"\0").hex()[1::2]
     exponent = (value.adjusted() + 2**63).to_bytes(8, "big")  # The offset makes it unsigned.
+    # As in `_number`, the bytes are inverted for a negative value. The final "." sorts before all
+    # digits, which keeps the order right if one value's digits are a prefix of another's.
     size = exponent + digits.encode() + b"."
     return _number(below) + (size if value > 0 else size.translate(_INVERTED))
 

@@ -130,10 +130,13 @@ class Dialer:
         now = self._monotonic()
         self.is_busy = isinstance(error, HandshakeRefused)
         if self.is_busy:
+            # A busy node is up, so the first attempt counts as unfinished for up to `HANDSHAKE_S`.
+            # This backoff counts from now, so that the node gets a real pause.
             self.is_new = self.is_new and now < self._new_until_s
             self._pause(now, min(self._backoff_s * 4, REFUSED_MAX_S))
         else:
             self.is_new = False
+            # This backoff counts from the start of the attempt, so a timeout adds no pause.
             self._pause(self._started_s, min(self._backoff_s * 2, BACKOFF_MAX_S))
         self.reason = error.message
         # `NodeUnavailable` means that the node is unreachable or busy. Other errors are rejections.
@@ -178,6 +181,8 @@ class Dialer:
         if self.reason is None or self._is_looking_up or self.is_busy:
             return False
         after_s = FAR_OVERDUE_AFTER_S if self.is_far else OVERDUE_AFTER_S
+        # Each replacement doubles the time that the running attempt gets. Otherwise two slow nodes
+        # would restart each other's attempts forever.
         doublings = self._replaced if self.is_dialing else 0
         return self._monotonic() - self._started_s > after_s * (1 << doublings)
 
@@ -203,6 +208,7 @@ class HappyEyeballs(Generic[T]):
             self._running += 1
             self._next_at = self._monotonic() + NEXT_ENDPOINT_S
             return self._endpoints.pop(0)
+        # No endpoint is pending and none is left to try, so all have failed.
         if not self._running:
             # A plain `NodeUnavailable` is a connection error. It sorts last, because False < True.
             raise min(self._errors, key=lambda error: type(error) is NodeUnavailable)

@@ -99,6 +99,8 @@ class Handshake:
         send."""
         session = self.session
         try:
+            # With TLS, its handshake comes first. The node's reply to the `Hello` follows,
+            # encrypted.
             if session is not None and not self._is_encrypted:
                 if not data:
                     raise session.closed_early()
@@ -110,6 +112,7 @@ class Handshake:
             if (found := self._first.feed(data)) is not None:
                 self._result = self._accepted(*found)
         except DynamoError as error:
+            # `incoming` raises it later, so that the caller has one place to handle errors.
             self._result = error
         return b""
 
@@ -292,6 +295,7 @@ async def _first_message(
             found = first.feed(arrived or await connection.receive_some(HANDSHAKE_BYTES_MAX))
             if found is not None:
                 return found
+            # These bytes have been fed, so all further bytes come from the connection.
             arrived = b""
     raise no_handshake(connection.remote)
 

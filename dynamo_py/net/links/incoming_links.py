@@ -50,7 +50,11 @@ class IncomingLinks:
         self._echoes.pop(link, None)
 
     def set_echo(self, link: Link, number: int) -> None:
-        """Record that the peer has echoed a challenge on ``link``."""
+        """Record that the peer has echoed a challenge on ``link``.
+
+        A *challenge* is a number that a peer must repeat before this node accepts its records again
+        (see `dynamo_py.purging.neighbourhoods.fresh_links`).
+        """
         if link in self._nodes:
             self._echoes[link] = number
 
@@ -74,6 +78,7 @@ class IncomingLinks:
         Do nothing if ``link`` is unknown. O(links).
         """
         node = self._nodes.get(link)
+        # The dict is in the order of the handshakes, so the links before ``link`` are older.
         for older, its_node in list(self._nodes.items()):
             if older is link:
                 break
@@ -86,6 +91,8 @@ class IncomingLinks:
         Unread frames on these links are discarded. O(links).
         """
         for link, node in list(self._nodes.items()):
+            # ``processes`` maps a node's id to its current process. Unlisted nodes keep their
+            # links.
             if processes.get(node, link.process) != link.process:
                 link.close(NodeUnavailable("the node has restarted"))
 

@@ -91,6 +91,7 @@ class _Peer:
         elif own_s > LATENCY_S_MAX:
             own_s = LATENCY_S_MAX
         age_s = now - self.measured_s
+        # The first measurement, or the first after a long pause, replaces the average.
         if age_s >= STALE_S:
             self.latency_s = own_s
         else:
@@ -98,6 +99,7 @@ class _Peer:
             share = age_s / SMOOTHING_S
             self.latency_s += (own_s - self.latency_s) * (share if share < SHARE_MAX else SHARE_MAX)
         self.measured_s = now
+        # Nudge the estimate up or down. The steps cancel out if 5 % of the replies are slower.
         if took_s > self.p95_s:
             self.p95_s = min(self.p95_s * P95_UP, P95_S_MAX)
         elif self.p95_s > P95_S_MIN:
@@ -188,6 +190,7 @@ class Latencies(Generic[Name]):
         highest_s = 0.0
         for name in names:
             peer = self._peers.get(name)
+            # A peer that was never measured has only the initial guess, which does not count.
             if peer is not None and peer.measured_s > -math.inf and peer.p95_s > highest_s:
                 highest_s = peer.p95_s
         return highest_s

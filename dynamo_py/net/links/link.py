@@ -311,6 +311,7 @@ class LinkCore:
                 number,
                 body,
                 request_id=request_id,
+                # At least 1, because 0 would mean that the request has no timeout.
                 wait_ms=int(max(1, min(wait_s * 1000, _FIELD_MAX))),
                 timestamp=self._timestamps.now(),
                 sent_ms=moment_ms(now_s),
@@ -338,6 +339,7 @@ class LinkCore:
         now_s = self._monotonic()
         frames = None
         has_room = len(self._pending) + len(ids) <= REQUESTS_PER_LINK_MAX and not self._is_full
+        # The ids of a joint encoding are consecutive, so they must not wrap around.
         if self._lost is None and has_room and ids.stop <= _FIELD_MAX:
             with suppress(ProtocolError, MemoryError):
                 frames = encode_requests(
@@ -374,7 +376,10 @@ class LinkCore:
         self.reply_all(((asked.request_id, message, 0),))
 
     def reply_all(self, replies: Iterable[Reply]) -> None:
-        """Send each of ``replies`` in its own frame. Do nothing if the link is lost."""
+        """Send each of ``replies`` in its own frame. Do nothing if the link is lost.
+
+        A reply that cannot be encoded is replaced by an error.
+        """
         if self._lost is not None:
             return
         level = self.level
@@ -402,7 +407,10 @@ class LinkCore:
             self._send_reply(frames)
 
     def reply_shared(self, ids: Sequence[int], message: Message, flags: int) -> None:
-        """Answer several requests with one copy of ``message``, which may be large."""
+        """Answer several requests with one copy of ``message``, which may be large.
+
+        ``ids`` are the ids of the requests. Each frame answers up to `OTHER_IDS_MAX` of them.
+        """
         try:
             number, body = encode_body(message, self.level)
         except MemoryError as error:
@@ -417,6 +425,7 @@ class LinkCore:
         """Queue a large reply, or an error if the reply exceeds a limit."""
         error: DynamoError
         try:
+            # Half of the queue stays free for small replies, because a full queue closes the link.
             if self._outbound_bytes > OUTBOUND_BYTES_MAX // 2:
                 raise _too_much_unread()
             frame = encode_frame(
@@ -434,6 +443,7 @@ class LinkCore:
         else:
             self._send_reply(frame)
             return
+        # The reply was not queued, so each of its requests gets the error instead.
         self.reply_all((each, to_message(error), flags) for each in (request_id, *other_ids))
 
     def reply_batched(self, request_id: int, message: Message) -> None:
@@ -507,6 +517,7 @@ class LinkCore:
                 error = DeadlineExceeded(f"{self.connection.remote} did not answer in time")
                 _, on_reply = waiting
                 on_reply(error)
+        # Without a probe, a dead link looks like a slow request, so silence is not checked.
         if self._owner.probe is not None:
             self._check_silence(now)
             # Requests that have just timed out count too, because their callers may retry
@@ -599,6 +610,8 @@ class LinkCore:
                 frames = self._decoder.feed(data, refusal.skipped)
                 if refusal.skipped.ids:
                     self._refuse_skipped(refusal)
+            # A single frame suggests that requests go one at a time, so batching would gain
+            # nothing.
             self._was_alone = len(frames) == 1
             self._receive_frames(frames)
 
@@ -634,8 +647,10 @@ class LinkCore:
 
     def _with_delay(self, frame: Frame, delay_ms: int) -> Frame | None:
         """Return a request with its transit delay filled in, or reject it and return None."""
+        # A short delay is normal for a busy event loop, and does not count towards the timeout.
         if delay_ms < SHORT_MS:
             return replace(frame, delay_ms=delay_ms)
+        # `_receive_part` uses this delay to reject the next part of a backlog without decoding it.
         self._last_delay_ms = delay_ms
         if delay_ms >= frame.wait_ms:
             self.reply_batched(frame.request_id, _TOO_LATE)
@@ -671,6 +686,7 @@ class LinkCore:
         )
         if rejection is not None:
             self.shed += 1
+            # `_HELD_UP` is the same rejection, converted to a message in advance.
             self.reply_batched(frame.request_id, _HELD_UP)
         return rejection is not None
 
@@ -700,6 +716,7 @@ class LinkCore:
     def _take_outbound(self) -> bytes | memoryview:
         """Remove and return the next bytes to send: the whole queue, or one chunk of a long
         queue."""
+        # The equal replies that `reply_batched` has gathered have no frame yet.
         if self._batched_ids:
             self._queue_batched()
         outbound = self._outbound
@@ -733,6 +750,7 @@ class LinkCore:
                 # Pause between chunks, because the kernel would accept several MiB in a row.
                 is_much_left = self._outbound_bytes > SEND_CHUNK_BYTES
                 if sent < len(data) or (self.can_write_later and is_much_left):
+                    # Leave the rest to `_write_rest`. This ends the loop.
                     self.is_blocked = True
                     self._write_rest(is_about_to_wait=True)
                 elif not self._outbound:
@@ -756,6 +774,7 @@ class LinkCore:
     def _send(self, frame: bytes | memoryview | Segments) -> None:
         if self._batched_ids:
             self._queue_batched()  # Keep the frames in order.
+        # A frame with a large value stays in three parts, so that the value is not copied.
         if isinstance(frame, Segments):
             self._outbound += (frame.before, frame.value, frame.after)
         else:

@@ -63,6 +63,7 @@ class Links(OutgoingLinks[Link]):
         """
         super().__init__(
             owner,
+            # A generator of its own, so that drawing jitter does not affect other components.
             random.Random(environment.random.getrandbits(64)),
             lambda address: self._environment.look_up(address),
             on_made=on_made,
@@ -112,8 +113,8 @@ class Links(OutgoingLinks[Link]):
         if not self.is_reachable(address):
             return None
         destination = self._destination(address)
-        # `changes` counts the links made and lost, so it numbers the link that the replies start
-        # on.
+        # `changes` counts the links that were made or lost, and so gives each link a number.
+        # `unbroken_since` is the number of the first link since the last failure or restart.
         first_link = destination.changes
         if destination.link is None:
             first_link += 1  # Establishing the link will count as one more change.
@@ -171,6 +172,7 @@ class Links(OutgoingLinks[Link]):
             with scope:
                 await work()
 
+        # `Links.run` has not opened its nursery yet, and will start the task when it does.
         if self._nursery is None:
             self._unstarted.append(run)
         else:
@@ -198,6 +200,7 @@ class Links(OutgoingLinks[Link]):
             )
             incoming = await shake_hands(connection, handshake)
         except BaseException:
+            # Close the connection even if this task has been cancelled.
             with trio.CancelScope(shield=True):
                 await connection.aclose()
             raise

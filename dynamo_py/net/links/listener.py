@@ -127,6 +127,7 @@ class Listener:
         held_bytes = self._held_bytes()
         while held_bytes > bytes_max:
             largest = max(self._links, key=lambda link: link.held_bytes)
+            # Remove it now. Its task does so only later, and `max` would pick it again.
             self._links.remove(largest)
             held_bytes -= largest.held_bytes
             self._refused += 1
@@ -161,9 +162,12 @@ class Listener:
                 while True:
                     connection = await self._listening.accept()
                     arrived = self._precheck(connection)
+                    # None means that the first bytes were enough to reject the connection.
                     if arrived is None:
                         await connection.aclose()
                         continue
+                    # Evict the oldest handshake. A real client finishes quickly, so it is rarely
+                    # that one.
                     if len(self._handshakes) >= HANDSHAKES_MAX:
                         oldest = next(iter(self._handshakes))
                         self._handshakes.pop(oldest).cancel()
@@ -194,6 +198,7 @@ class Listener:
 
     def _record_failure(self, connection: Connection, error: Exception) -> None:
         """Count and log a connection that did not become a link."""
+        # These two errors mean that a limit was reached. They have their own counter.
         if isinstance(error, Overloaded | HandshakeRefused):
             self._refused += 1
             log.warning("connection refused", remote=connection.remote, reason=error.message)
@@ -261,6 +266,7 @@ class Listener:
         self._checks.check_connection(connection, self._role)
         self._checks.on_hello(hello)
         self._admitted.add(connection)
+        # From now on, `run` cannot evict this connection as an unfinished handshake.
         self._handshakes.pop(connection, None)
 
     def _refuse_slow(self, connection: Connection) -> Overloaded:
@@ -287,7 +293,9 @@ class Listener:
             await link.run()
         finally:
             self._links.discard(link)
+            # Keep the link's count of rejected requests, so that the metric never decreases.
             self._shed += link.shed
+            # The link was closed because the other side did not read its replies.
             if link.is_unread:
                 self._refused += 1
                 log.warning("connection closed", remote=connection.remote, reason=str(link.lost))

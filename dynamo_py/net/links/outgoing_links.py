@@ -177,6 +177,7 @@ class OutgoingLinks(Generic[L]):
             for index, message in enumerate(messages):
                 self.request(address, message, wait_s=wait_s, on_reply=partial(on_reply, index))
             return
+        # Tell the sweep that a request may time out, and keep the link from being closed as idle.
         self._has_sent = destination.usage.is_used = True
         if wait_s < self._next_sweep_s:
             self._sweep_sooner.set()
@@ -195,6 +196,7 @@ class OutgoingLinks(Generic[L]):
         else:
             destination.queue = destination.queue or DialQueue()
             destination.queue.append(queued)
+            # The sweep fails the message if the dial takes too long.
             self._sweep_sooner.set()
             return
         if queued.on_reply is not None:
@@ -219,6 +221,7 @@ class OutgoingLinks(Generic[L]):
                 failed.append((on_reply, "connected too late"))
             else:
                 self.request(destination.address, message, wait_s=deadline - now, on_reply=on_reply)
+        # Callbacks run last, so that a request which they send cannot overtake a waiting message.
         for on_reply, reason in failed:
             on_reply(no_connection(destination.address, reason))
 
@@ -239,6 +242,7 @@ class OutgoingLinks(Generic[L]):
         wanted = dict.fromkeys(addresses)
         if limits != self._limits:
             self._limits = limits
+            # The limits decide when the sweep closes idle links and fails waiting messages.
             self._sweep_sooner.set()
         for address in [each for each in self._destinations if each not in wanted]:
             self._drop(self._destinations.pop(address), "its address is no longer in use")
@@ -271,6 +275,7 @@ class OutgoingLinks(Generic[L]):
         destination = self._destination(address)
         if destination.is_busy:  # The backoff protects that node, and is not due to an outage.
             self._open(destination)
+        # Replace an attempt that seems stuck, or end the backoff between two attempts.
         elif destination.is_overdue or not (destination.is_dialing or destination.link):
             self._dial_now(destination)
 
@@ -289,6 +294,8 @@ class OutgoingLinks(Generic[L]):
 
     def is_reachable(self, address: str) -> bool:
         """Return whether ``address`` has a link, or lacks one only because none was needed."""
+        # Without limits, all links are kept open, so a missing link means a failure. An empty
+        # address belongs to a member that has moved, and never has a link.
         if self._limits is None or not address:
             return self.is_connected(address)
         found = self._destinations.get(address)
@@ -338,6 +345,7 @@ class OutgoingLinks(Generic[L]):
         for destination in found:
             self._open(destination)
         while not any(each.link for each in found):
+            # `is_new` is True until the first attempt to connect has ended.
             if not any(each.is_new for each in found):
                 return {each.address: str(each.reason) for each in found}
             await self._changed.wait()
@@ -366,6 +374,7 @@ class OutgoingLinks(Generic[L]):
             return
         if self.is_full():
             self._close_least_used()
+        # Without a recent failure, this counts as a first attempt, for which messages may wait.
         if not destination.is_failing:
             destination.renew()
         destination.usage.opened(self._monotonic(), is_far=destination.is_far)
@@ -384,6 +393,7 @@ class OutgoingLinks(Generic[L]):
             return  # Overloaded nodes would keep abandoning each other's slow handshakes.
         if not destination.is_given_up:
             self._stop(destination)
+            # The new task then finds an attempt in progress, and skips the backoff.
             destination.start_attempt()
             self._open(destination)
 
@@ -428,6 +438,7 @@ class OutgoingLinks(Generic[L]):
         after each wait, because a task may notice its cancellation late.
         """
         while destination.stops == stops:
+            # If `_dial_now` has already started the attempt, there is no backoff.
             if not destination.is_dialing:
                 # Sleep for the backoff. The new event is never set, so only the timeout ends the
                 # wait.
@@ -447,6 +458,7 @@ class OutgoingLinks(Generic[L]):
             try:
                 await self._run(link)
             finally:
+                # `_drop` and `_close_idle` have already unregistered a link that they closed.
                 if destination.link is link:
                     destination.lost(link.lost.message if link.lost else "closed")
                     destination.record_failure()
@@ -459,6 +471,7 @@ class OutgoingLinks(Generic[L]):
         destination.failed(error)
         # A destination stays new if its node was only too busy. Its messages then keep waiting.
         if not destination.is_new:
+            # With limits, links open on demand, so there is no retry in the background.
             if self._limits is not None:
                 self._stop(destination)  # The next message starts another attempt.
             destination.record_failure()
@@ -478,6 +491,7 @@ class OutgoingLinks(Generic[L]):
         self._notify_change()
         self._send_queued(destination, link)
         self._on_made(destination.address)
+        # With limits, links open on demand, so no other address is dialed without a need.
         if self._limits is not None:
             destination.usage.is_used = True
             self._sweep_sooner.set()  # The sweep also checks for idle links.
@@ -502,6 +516,7 @@ class OutgoingLinks(Generic[L]):
         changed, is_over = self._event(), False
         made: list[tuple[L, str]] = []
 
+        # Each endpoint is dialed in its own task. The first link to be ready goes into `made`.
         async def dial(endpoint: str) -> None:
             nonlocal is_over
             try:
@@ -509,6 +524,7 @@ class OutgoingLinks(Generic[L]):
             except DynamoError as error:
                 attempt.failed(error)
             except Exception as error:
+                # This is a bug. Count the endpoint as failed, so that the attempt still ends.
                 attempt.failed(refusal())
                 self._owner.on_unexpected(error)
             else:
@@ -524,6 +540,7 @@ class OutgoingLinks(Generic[L]):
         dialing: list[Cancel] = []
         try:
             while not made:
+                # `next` raises once all endpoints have failed.
                 while (endpoint := attempt.next()) is not None:
                     dialing.append(self._start(partial(dial, endpoint)))
                 await self._wait(changed, attempt.wait_s)
@@ -545,6 +562,7 @@ class OutgoingLinks(Generic[L]):
 
     def _on_silent(self, silent: L) -> None:
         """Test a link that has fallen silent. In a small cluster, test all other links too."""
+        # Only a small cluster has no limits, and keeps all of its links open.
         if self._limits is None:
             self._test_all_links(silent)
         elif self._monotonic() >= self._next_test_at:
@@ -574,6 +592,7 @@ class OutgoingLinks(Generic[L]):
 
         If the link is dead and ``is_first`` is set, test the other links too.
         """
+        # This counts the link's reads. If it has not risen at the end, the probe got no reply.
         received = link.received
         link.probe()
         try:
@@ -617,11 +636,13 @@ class OutgoingLinks(Generic[L]):
             link_due_s = None if destination.link is None else destination.link.sweep(now)
             if link_due_s is not None:
                 due_times.append(link_due_s)
+            # Messages are waiting for a dial, and can time out there too.
             elif destination.queue:
                 until_s = self._waits_until(destination)
                 # Once the dial has taken too long, all messages fail, whatever their deadlines are.
                 self._fail_queued(destination, now if now < until_s else math.inf)
                 due_times += (min(queued.deadline, until_s) for queued in destination.queue)
+        # Links that open on demand are also closed when they have been idle for too long.
         if self._limits is not None and self._active:
             if now >= self._idle_check_at:
                 self._idle_check_at = now + on_demand.IDLE_CHECK_S

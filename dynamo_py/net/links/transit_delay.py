@@ -82,6 +82,8 @@ class TransitDelay:
         # Wrap to within half a cycle of the first frame's offset, whatever the clocks' epochs are.
         offset = (offset - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
         # A frame's delay is its offset above the smallest offset of the last two windows.
+        # `at` raises each minimum by the possible clock drift, so that drift is not taken for
+        # delay.
         minimums = [minimum.at(now_s) for minimum in self._windows]
         delay_ms = offset - min(minimums, default=offset)
         if now_s - self._window_start_s > WINDOW_S:

@@ -61,6 +61,7 @@ class Link(LinkCore):
         except MemoryError as error:
             self.close(out_of_memory(self.connection.remote, error))
         except Exception as error:
+            # This is a bug. `refusal` is the error that points the pending requests to the log.
             self.close(refusal())
             self._owner.on_unexpected(error)
         else:
@@ -78,6 +79,7 @@ class Link(LinkCore):
                     # Let other tasks run between the chunks of a long queue.
                     if self._outbound_bytes > SEND_CHUNK_BYTES:
                         await trio.lowlevel.checkpoint()
+                # The queue is empty, so `_flush` does the sending again from now on.
                 self._is_scheduled = self.is_blocked = False
         except NodeUnavailable as error:
             self.close(error)

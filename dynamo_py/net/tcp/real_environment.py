@@ -98,6 +98,7 @@ async def in_thread(work: Callable[[], T]) -> T:
         token.run_sync_soon(trio.lowlevel.reschedule, waiting, outcome)
 
     def abort(raise_cancel: object) -> trio.lowlevel.Abort:
+        # A thread cannot be interrupted, so refuse the cancellation.
         return trio.lowlevel.Abort.FAILED
 
     try:
@@ -197,6 +198,7 @@ class TcpConnection:
         """See `dynamo_py.runtime.environment.Connection.gather`."""
         # On BSD systems, this option would also keep `recv` from returning fewer bytes.
         if sys.platform == "linux":
+            # `SO_RCVLOWAT` is the number of bytes from which a socket counts as readable.
             with suppress(OSError):  # The connection is lost, and the next read will report that.
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
 
@@ -208,6 +210,7 @@ class TcpConnection:
             return False
         except OSError:  # The connection is lost, and the next read will report that.
             return True
+        # If the peek is full, more bytes may follow, and ``text`` may be among those.
         return text in unread or len(unread) == PEEKED_BYTES
 
     def receive_now(self, max_bytes: int) -> bytes:
@@ -302,6 +305,7 @@ class TcpListening:
 
     async def accept(self) -> Connection:
         """Return the next connection. While file descriptors are scarce, close new ones instead."""
+        # A flood of connections must not starve their own tasks, or the requests on other links.
         if self._accepted % ACCEPTS_PER_TURN == 0:
             await trio.lowlevel.checkpoint()
         self._accepted += 1
@@ -318,6 +322,8 @@ class TcpListening:
                     raise trio.ClosedResourceError from None
                 is_limit = self._log_refusal(error)
                 has_client_left = getattr(error, "errno", None) == errno.ECONNABORTED
+                # A resource limit may pass, and a client that left is harmless. Both lead to a
+                # retry.
                 if not (is_limit or has_client_left):
                     raise
             if is_limit:
@@ -331,9 +337,12 @@ class TcpListening:
                 if remote is None:  # On macOS, the client has already disconnected.
                     connected.close()
                     continue
+                # The last descriptors are reserved, because the node must be able to open its
+                # files.
                 if has_spare_descriptors(connected.fileno()):
                     return TcpConnection(connected, _text(remote))
                 connected.close()  # The client can try another node immediately.
+                # Log it like the system's own error for too many open files.
                 self._log_refusal(OSError(errno.EMFILE, ""))
         return None
 
@@ -358,6 +367,7 @@ class TcpListening:
             await event_loop().wait_readable(first.fileno())
             return
 
+        # Watch each socket in its own task. The first to be readable ends all of them.
         async def wait(listening: socket.socket) -> None:
             await event_loop().wait_readable(listening.fileno())
             nursery.cancel_scope.cancel()
@@ -391,9 +401,11 @@ class TcpTransport:
     async def connect(self, address: str) -> Connection:
         """Open a connection to ``host:port``."""
         host, port = split_address(address)
+        # `look_up` has already resolved the name, and chosen one of its IP addresses.
         if isinstance(address, Endpoint):
             host = address.numeric_host
         try:
+            # The timeout has jitter, so that nodes do not all dial a dead host at the same moments.
             with trio.fail_after(random.uniform(CONNECT_S_MIN, CONNECT_S)), translated_errors(host):
                 stream = await trio.open_tcp_stream(host, port)
         except trio.TooSlowError:
@@ -428,6 +440,7 @@ async def _listen_on_both(port: int, host: str, other: str) -> list[trio.SocketL
     Raises `OSError`.
     """
     listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+    # If ``port`` is 0, the system has chosen one, and the second socket needs the same.
     bound = listeners[0].socket.getsockname()[1]
     try:
         listeners += await trio.open_tcp_listeners(bound, host=other, backlog=BACKLOG)

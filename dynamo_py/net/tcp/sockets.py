@@ -107,6 +107,7 @@ def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Endpoint]:
             count_by_family[family] += 1
     if not rank_in_family:
         raise NodeUnavailable("the host has no address")
+    # The order is the first address of each family, then the second of each, and so on.
     alternating = sorted(rank_in_family, key=rank_in_family.__getitem__)
     return [Endpoint(address, host) for host in alternating]
 
@@ -161,6 +162,7 @@ def set_tcp_options(connected: socket.socket, unacked_s: float = UNACKED_S) -> N
         "TCP_KEEPIDLE": KEEPALIVE_S,
         "TCP_KEEPALIVE": KEEPALIVE_S,  # The macOS name of TCP_KEEPIDLE.
         "TCP_KEEPINTVL": math.ceil(UNACKED_S),
+        # The kernel ends the connection if sent data stays unacknowledged for this many ms.
         "TCP_USER_TIMEOUT": int(unacked_s * 1000),
     }
     with suppress(OSError):  # The socket does not use TCP, or (on macOS) is already disconnected.
@@ -179,6 +181,7 @@ def reason_of(error: OSError) -> str:
     while isinstance(cause, OSError | ExceptionGroup):
         if isinstance(cause, socket.gaierror):
             return str(cause.strerror).lower()  # Its errno is a resolver code, not a system errno.
+        # A resource limit, such as that of open files, has a text that says how to raise it.
         if (limit := explanation(cause)) is not None:
             return limit
         if isinstance(cause, OSError) and cause.errno is not None:

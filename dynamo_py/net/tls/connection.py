@@ -98,12 +98,14 @@ class HandshakeTurns:
 
     def refuse_repeated(self, hello: bytes) -> None:
         """Raise `HandshakeRefused` if ``hello`` has the same random bytes as a recent handshake."""
+        # A client draws these bytes anew for each handshake, so they repeat only in a replay.
         random = hello[_RANDOM]
         if len(random) < _RANDOM.stop - _RANDOM.start:
             return  # Only a part of the record has arrived, as can happen with a slow client.
         if random in self._seen:
             raise HandshakeRefused("this TLS handshake was recorded, and is repeated")
         self._seen[random] = None
+        # Forget the oldest entry, which is the first in the dict.
         if len(self._seen) > SEEN_MAX:
             del self._seen[next(iter(self._seen))]
 
@@ -125,6 +127,8 @@ class HandshakeTurns:
     def record_failure(self, host: str) -> None:
         """Record that ``host`` started a handshake and did not complete it."""
         now_s = self._monotonic()
+        # Each failure adds `FAILED_S` to the host's penalty. Popping the entry moves the host to
+        # the end of the dict, so the host that failed longest ago is always first.
         until_s = max(now_s, self._failures_expire_s.pop(host, now_s)) + FAILED_S
         # Cap the penalty, so that a thousand idle handshakes that time out together do not extend
         # it.
@@ -146,6 +150,7 @@ class HandshakeTurns:
         if session.has_advanced:
             return await self._step(session, data)
         self.refuse_if_many(host)
+        # No new handshake is waiting, so the idle time since the last one must not count as a turn.
         if not self._new:
             self._turn_start_s = self._monotonic()
         self._new += 1
@@ -157,6 +162,7 @@ class HandshakeTurns:
                     return await self._step(session, data)
                 finally:  # Count failed steps too, because anyone can send handshakes that fail.
                     turn_s = self._monotonic() - self._turn_start_s
+                    # Update the moving average from which `refuse_if_many` estimates the queue.
                     self._turn_s += (turn_s - self._turn_s) / SMOOTHING
         finally:
             self._new -= 1
@@ -234,6 +240,7 @@ class TlsConnection:
                 if not data:
                     raise session.closed_early()
         except ProtocolError as error:
+            # Raise it only after the alert that explains it to the other side has been sent.
             failure = error
         if last := session.outgoing():  # The final handshake message, or an alert.
             await self._carrier.send_all(last)
@@ -295,6 +302,7 @@ class TlsConnection:
         self, take: Callable[[bytes | memoryview], None], max_bytes: int
     ) -> None:
         """Call ``take`` with each chunk of decrypted bytes, until the end of the stream."""
+        # First deliver the bytes that were decrypted earlier, but have not been read.
         ready, self._ready = self._ready, b""
         if ready:
             take(ready)
@@ -399,6 +407,7 @@ class AcceptedConnection:
                 self._turns.refuse_repeated(first)
                 self._turns.refuse_if_many(self._host)
             except HandshakeRefused:
+                # Without this TLS alert, the client would conclude that the node has no TLS.
                 self._carrier.send_now(REFUSAL)
                 raise
             self._first = first
@@ -454,6 +463,8 @@ class AcceptedConnection:
                 self._turns.refuse_repeated(first)
             with trio.move_on_after(HANDSHAKE_S) as limit:
                 await secure.shake_hands(first)
+        # The node has declined the handshake, which does not count as a failure of the host.
+        # `REFUSAL` is the TLS alert that tells the other side to retry.
         except HandshakeRefused:
             self._carrier.send_now(REFUSAL)
             raise
@@ -462,6 +473,7 @@ class AcceptedConnection:
             if isinstance(error, NodeUnavailable):
                 raise
             log.info("connection refused", remote=self.remote, reason=error.message)
+            # `NodeUnavailable` makes the listener close the connection without a reply of its own.
             raise NodeUnavailable(error.message) from error
         if limit.cancelled_caught:
             self._turns.record_failure(self._host)

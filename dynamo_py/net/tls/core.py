@@ -81,6 +81,7 @@ class TlsSession:
         # A client's background thread must not enter OpenSSL while the process exits.
         if process_exit.is_near:
             process_exit.end_thread()
+        # On the connecting side, the first byte of the reply shows whether the server speaks TLS.
         if not self._has_received and data:
             self._has_received = True
             if data[0] not in _FIRST_BYTES:
@@ -133,6 +134,7 @@ class TlsSession:
         """
         if sys.version_info >= (3, 13):
             return self._object.get_verified_chain()
+        # Before Python 3.13, the method exists only on the private object.
         chain = self._object._sslobj.get_verified_chain()  # type: ignore[attr-defined]
         return [each.public_bytes(_ssl.ENCODING_DER) for each in chain or ()]
 
@@ -145,6 +147,7 @@ class TlsSession:
         is corrupt or forged, or if the other side rejects this side's certificate. In TLS 1.3, that
         rejection arrives after the handshake.
         """
+        # A client's background thread must not enter OpenSSL while the process exits.
         if process_exit.is_near:
             process_exit.end_thread()
         incoming, read = self._incoming, self._object.read
@@ -195,6 +198,7 @@ class TlsSession:
                 return 0
             done = 1  # The unsent bytes included the first byte of `data`.
         if size_bytes > PIECE_BYTES:
+            # Slicing a view into chunks copies nothing.
             data = memoryview(data)
         while done < size_bytes:
             try:
@@ -204,6 +208,7 @@ class TlsSession:
             sent = send(sealed)
             if sent < len(sealed):
                 self._unsent = memoryview(sealed)[sent:]
+                # Report the chunk's last byte as unsent, so that the caller comes back.
                 return min(done + PIECE_BYTES, size_bytes) - 1
             done += PIECE_BYTES
         return size_bytes
@@ -223,6 +228,7 @@ class TlsSession:
         return self._outgoing.read()
 
     def _encrypt(self, data: bytes | memoryview) -> bytes:
+        # A client's background thread must not enter OpenSSL while the process exits.
         if process_exit.is_near:
             process_exit.end_thread()
         try:
@@ -256,10 +262,12 @@ class TlsSession:
         whose = f"the certificate of {self._remote}"
         match error.verify_code:  # The numbers of OpenSSL's X509_V_ERR constants.
             case 10:
+                # Only the accepting side has no ``_host``. There, the other side may be a client.
                 option = ", with --user NAME for a client" if self._host is None else ""
                 return f"{whose} has expired: renew it (dyn-cli security renew DIR{option})"
             case 9:
                 return f"{whose} is not valid yet: compare the clocks of both machines"
+            # The certificate or its chain is self-signed, or its issuer cannot be found.
             case 18 | 19 | 20 | 21:
                 return (
                     f"{whose} is from an authority that is unknown here: name its file by tls or"
@@ -268,6 +276,7 @@ class TlsSession:
             case 26:
                 kind = "a client's" if self._host is None else "a node's"
                 return f"{whose} is of the wrong kind: its extended key usage does not say {kind}"
+            # The host name or the IP address does not match.
             case 62 | 64:
                 return (
                     f"{whose} does not name {self._host}: connect by a name that it has, or renew"

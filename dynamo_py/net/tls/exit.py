@@ -58,6 +58,7 @@ def _wait_for_threads(module: dict[str, Any]) -> None:
         frames = sys._current_frames()
         if not any(_is_in(module, frame) for frame in frames.values()):
             return
+        # Do not keep the other threads' frames, and their variables, alive during the pause.
         del frames
         # The event is never set, so this only sleeps.
         pause.wait(0.001)

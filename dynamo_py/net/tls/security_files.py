@@ -76,6 +76,7 @@ def read_text(path: Path) -> str:
         text = content.decode().strip()
     except UnicodeDecodeError:
         raise _not_text(path) from None
+    # Control characters are valid UTF-8, but show a binary file or UTF-16 without its mark.
     if _BINARY.search(content):
         raise _not_text(path)
     if not text:
@@ -138,6 +139,7 @@ def _as_utf_8(path: Path, content: bytes) -> bytes:
 def _split_der(path: Path, content: bytes) -> Iterator[bytes]:
     """Yield each of the concatenated DER objects."""
     start = 0
+    # White space after the last object, such as a line end, is ignored.
     while content[start:].strip():
         if not _DER_START.match(content, start):
             raise InvalidRequest(f"{path} begins as DER, but has other data at byte {start}")
@@ -160,6 +162,7 @@ def _is_wanted(path: Path, block: re.Match[bytes], kind: str) -> bool:
     label = block[1].decode()
     if label == kind or (kind == CERTIFICATE and label in _CERTIFICATE_LABELS):
         return True
+    # A certificate's file often holds the private key too.
     if kind == CERTIFICATE and label.endswith(_KEY_LABELS):
         return False
     advice = "; a node reads revocation lists from crl.pem" if label == REVOCATION_LIST else ""
@@ -168,6 +171,7 @@ def _is_wanted(path: Path, block: re.Match[bytes], kind: str) -> bool:
 
 def _decode(path: Path, block: re.Match[bytes]) -> bytes:
     try:
+        # Group 1 of the match is the block's label, and group 2 is its base64 text.
         decoded = base64.b64decode(b"".join(block[2].split()), validate=True)
     except binascii.Error:
         decoded = b""

@@ -116,6 +116,7 @@ class EventLoop(trio.abc.Instrument):
                     # Shielded, so that queued work is finished even if `trio.run` is ending.
                     await trio.lowlevel.cancel_shielded_checkpoint()
                 elif self._poll_while_trio_is_idle():
+                    # A socket became readable while trio had nothing to do, so skip trio's turn.
                     continue
                 elif selector is None:
                     await trio.sleep(POLL_S)
@@ -174,6 +175,7 @@ class EventLoop(trio.abc.Instrument):
         up a connection. If no input is waiting, it returns immediately, without a checkpoint.
         """
         if self._has_input():
+            # Waiting tasks resume one at a time, so that requests get an iteration between them.
             async with self._yielding:
                 iteration = self.phases.iteration
                 while self._has_input():

@@ -48,6 +48,8 @@ def collect_young_objects_only() -> None:
     """Configure the garbage collector to scan each object only once, while it is new."""
     if not HAS_GENERATIONS:
         return
+    # Frozen objects are never scanned again. The two thresholds of 1000 make collections of the
+    # older generations rare.
     gc.freeze()
     gc.set_threshold(NEW_OBJECTS, 1000, 1000)
     if _freeze_survivors not in gc.callbacks:
@@ -88,6 +90,7 @@ class NewObjects:
         elapsed_s = self._monotonic() - self._collected_s
         if elapsed_s < NEW_S:
             return
+        # Generation 0 holds the new objects. Many of them mean that many requests are in flight.
         new_objects = gc.get_count()[0]
         if new_objects < FEW_OBJECTS or elapsed_s >= NEW_MAX_S:
             gc.collect(0)

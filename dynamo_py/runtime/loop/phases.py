@@ -88,6 +88,8 @@ class PhaseQueues:
         self.is_iterating = True
         try:
             self._read()
+            # New batches wait until all input is read, because it may hold replies for running
+            # requests.
             if self._to_begin and not self.readable:
                 self._begin()
             if self._to_commit:
@@ -191,6 +193,7 @@ class PhaseQueues:
         try:
             is_finished = call() is False
         except Exception as error:
+            # The call itself has ended the reader, so its ``on_end`` cannot take the error.
             if reader.has_ended:
                 raise
             self.end(reader, error)

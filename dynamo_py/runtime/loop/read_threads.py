@@ -71,6 +71,7 @@ class ReadThreads:
             read()
             self._finished.append(on_end)
             del job, read, on_end  # An idle thread must not keep the values alive.
+            # One byte wakes the event loop for all results that are added until it reads the pipe.
             if not self._is_signalled:
                 self._is_signalled = True
                 os.write(pipe, b"\0")
@@ -79,6 +80,8 @@ class ReadThreads:
         """Call ``on_end`` for each finished read. Runs in the event loop, if the pipe has data."""
         assert self._pipe is not None
         with suppress(BlockingIOError):
+            # The bytes carry no information. Reading them only keeps the pipe from staying
+            # readable.
             os.read(self._pipe[0], READS_MAX)
         self._is_signalled = False  # A result that is added from now on signals again.
         for _ in range(len(self._finished)):

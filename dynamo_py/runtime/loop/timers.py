@@ -46,6 +46,7 @@ class LoopLag:
     def record(self, late_s: float, now_s: float) -> None:
         """Record that a task woke up ``late_s`` after it was due. Waking early counts as 0.
         O(1)."""
+        # Time is divided into numbered spans, and only the largest lag of each span is kept.
         span = int(now_s // _LAG_SPAN_S)
         if not self._spans or self._spans[-1][0] != span:
             self._spans.append((span, max(0.0, late_s)))
@@ -128,6 +129,8 @@ class Timers:
                 await self._wake_sooner.wait()
             else:
                 now = self._monotonic()
+                # Sleep until the first timer is due, but at least one tick, so that timers fire in
+                # batches.
                 self._wakes_at = max(self._heap[0][0], now + TICK_S)
                 with trio.move_on_after(self._wakes_at - now):
                     await self._wake_sooner.wait()

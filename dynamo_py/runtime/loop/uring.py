@@ -49,6 +49,7 @@ def _ring() -> _Ring | None:
         return None
     try:
         native = _extension("caio._native")  # An optional dependency, for Linux only.
+        # The ring needs room for only one operation, because syncs run one at a time.
         return _Ring(native.RingContext(1), native.Operation)
     except (ImportError, AttributeError, OSError):
         return None
@@ -102,6 +103,7 @@ class _Ring:
         self._on_end = on_end
         operation = self._operations.fdsync(file)
         operation.set_callback(self._results.append)
+        # `submit` only queues the operation. `_try_flush` passes it to the kernel.
         self._context.submit(operation)
         if not self._try_flush():
             trio.lowlevel.spawn_system_task(self._retry_flush)
@@ -132,7 +134,9 @@ class _Ring:
         if self._results:
             result = self._results.pop()
             if result == -errno.ECANCELED:  # The kernel had no thread to start the sync.
+                # Sync in this thread instead, although that blocks the event loop.
                 result = _sync(self._file)
+            # A negative result is an errno.
             self._end(OSError(-result, os.strerror(-result)) if result < 0 else None)
 
     def _finish(self) -> None:

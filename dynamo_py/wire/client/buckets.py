@@ -78,7 +78,10 @@ class BucketProperties(NamedTuple):
         return _decode_http(self.http).get(name)
 
     def with_member(self, name: str, value: object) -> BucketProperties:
-        """Return a copy with a member of ``http`` set to ``value``, or removed if that is empty."""
+        """Return a copy in which the JSON object ``http`` maps ``name`` to ``value``.
+
+        An empty ``value`` removes the name.
+        """
         kept = dict(_decode_http(self.http))
         if not value and name not in kept:
             return self
@@ -185,6 +188,7 @@ def may_read_any(rights: Rights, bucket: str) -> bool:
     resolver.
     """
     prefix = bucket.encode() if bucket.endswith(TYPE_END) else _prefix(bucket)
+    # ``rights.read`` holds key prefixes. One may cover the whole bucket, or lie within it.
     may_read_all = prefix.startswith(rights.read)
     return may_read_all or any(scope.startswith(prefix) for scope in rights.read)
 
@@ -209,17 +213,20 @@ def _visible_counts(user: str, rights: Rights, asked: CountKeys, answer: KeyCoun
     is either a key within that scope or the start of the next scope. It therefore reveals neither
     other keys nor whether any keys lie between the scopes.
     """
+    # An incomplete reply has no counts, and so nothing to hide.
     if EVERYTHING in rights.read or not answer.complete:
         return answer
     # Ignore the scopes that cover only some keys of a bucket.
     scopes = sorted(scope for scope in rights.read if not scope.partition(SEPARATOR)[2])
     current_scope = next((scope for scope in scopes if asked.start.startswith(scope)), None)
     if current_scope is None:
+        # The page starts outside all scopes, so return no counts, and skip to the next scope.
         following = next((scope for scope in scopes if scope > asked.start), None)
         return KeyCounts([], following, further=asked.further)
     counts = [each for each in answer.counts if _prefix(each.bucket).startswith(current_scope)]
     next_start = answer.next_start
     if next_start is None or not next_start.startswith(current_scope):
+        # This scope is finished. Continue at the next scope that is not nested within it.
         beyond = (
             scope
             for scope in scopes

@@ -136,6 +136,7 @@ class Vitals(Message, frozen=True):
 
 
 def _visible_vitals(user: str, rights: Rights, asked: Message, answer: Vitals) -> Vitals:
+    """Hide the ``security`` and ``http`` settings, unless the user administers the cluster."""
     if EVERYTHING in rights.admin:
         return answer
 

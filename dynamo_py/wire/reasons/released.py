@@ -118,6 +118,7 @@ def has_cause(error: DynamoError, cause: Cause) -> bool:
     stated, _ = stated_cause(error)
     if stated:
         return stated == cause
+    # A release before 0.6 states no cause, so recognize the wording of its message.
     return cause in _CAUSES and _CAUSES[cause].search(error.message) is not None
 
 
@@ -126,6 +127,7 @@ def is_unknown_message(error: DynamoError, kind: type[Message]) -> bool:
     stated, subject = stated_cause(error)
     if stated:
         return stated == Cause.UNKNOWN_MESSAGE and subject == kind.__name__
+    # A release before 0.6 states no cause, so recognize the wording of its message.
     found = _UNKNOWN_MESSAGE.search(error.message)
     return found is not None and found[1] == kind.__name__
 
