@@ -51,6 +51,7 @@ def errors_in(source: str) -> Iterator[Error]:
     if has_yield_in_scope(tree):
         yield from Plugin.from_source(source).run()
         return
+    # This faster runner ignores suppressing comments, so apply them here.
     for error in Flake8AsyncRunner.run(tree, Plugin(tree, []).options):
         if error.code not in IGNORED.findall(lines[error.line - 1]):
             yield error

@@ -4,6 +4,8 @@
 
 The content under "## Messages" in these pages comes from the classes in `dynamo_py.wire`: their
 decorators, fields, class docstrings and field docstrings.
+
+A *level* is a version of the protocol. A *topic* is a module of messages, and becomes one section.
 """
 
 from __future__ import annotations
@@ -129,6 +131,7 @@ def _declaration_sentences(kind: type, declared: Declaration) -> Iterator[str]:
     elif changes:
         yield "It changes state."
     if declared.answer is not None:
+        # A node may answer a request with this field with `OtherPlacement`, if the digests differ.
         has_placement = "placement_digest" in kind.__annotations__
         alternative = " or `OtherPlacement`" if has_placement else ""
         yield f"The reply is `{declared.answer.__name__}`{alternative}."
@@ -140,6 +143,7 @@ def _need(need: Need) -> str:
     """Return the sentence that names the right which a request requires."""
     if not need.right:
         return "Any user may send this request."
+    # ``need.field`` is the request's field that names the keys to which the right must apply.
     where = f"the {need.field.replace('_', ' ')}" if need.field else "everything"
     more = f", or `write` if `{need.write_if}` is set" if need.write_if else ""
     more += f", and `read` on all {need.reads}" if need.reads else ""
@@ -161,6 +165,7 @@ def _rows(kind: type, node: ast.ClassDef, since: int) -> Iterator[str]:
             meaning = f"As in `{kind.__bases__[0].__name__}`"
         if level > since:
             meaning += f" (level {level})"
+        # The replacement removes the double space that an empty meaning leaves.
         yield f"| `{field.name}` | {_type(field)} | {meaning.strip()} |".replace("|  |", "| |")
 
 
@@ -202,9 +207,11 @@ def type_name(kind: inspect.Type) -> str:
         case inspect.ListType() | inspect.VarTupleType():
             return f"list of {type_name(kind.item_type)}"
         case inspect.LiteralType():
+            # All literals in messages are strings.
             return type_name(inspect.StrType())
         case inspect.TupleType():
             return f"[{', '.join(map(type_name, kind.item_types))}]"
+        # The pages define "fields" and "facts" as names for these two kinds of maps.
         case inspect.DictType(value_type=inspect.BytesType()):
             return "fields"
         case inspect.DictType(value_type=inspect.UnionType()):

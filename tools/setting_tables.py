@@ -24,10 +24,12 @@ ROW = re.compile(r"^\| `([\w.]+)` \|.*\n", re.M)
 
 def written(page: str) -> str:
     """Return the text of the page with an up-to-date row for each setting."""
+    # The tables from this heading on describe bucket properties, and are left as they are.
     node_part, buckets_heading, bucket_part = page.partition("\n## Buckets\n")
     texts = explanations()
     # The new text for each existing row: that row, followed by the rows of any new settings.
     replacements = dict.fromkeys(ROW.findall(node_part), "")
+    # A new setting that precedes all existing ones goes below the first row.
     last_existing = next(iter(replacements))
     for name, setting in SETTINGS.items():
         if name in replacements:

@@ -65,7 +65,7 @@ def analyst(addresses: Sequence[str], records: int, commands: Connection) -> Non
 
 
 async def read(commands: Connection, how: str) -> None:
-    """Let the analyst read the bucket once."""
+    """Let the analyst process read the bucket once. ``how`` is "dask" or "scan"."""
     commands.send(how)
     await trio.lowlevel.wait_readable(commands.fileno())
     commands.recv()
@@ -73,6 +73,7 @@ async def read(commands: Connection, how: str) -> None:
 
 async def measure_others(cluster: DevCluster, commands: Connection, turns: int) -> None:
     """Print the p99 latency of gets and puts with and without Dask, and the median ratio."""
+    # YCSB's workload "a" is half gets and half puts.
     plan = LoadPlan(workload=WORKLOADS["a"], records=SAMPLE, sample=SAMPLE, rate_per_s=RATE_PER_S)
 
     async def read_until(measured: trio.Event) -> None:
@@ -97,6 +98,7 @@ async def study(setup: ClusterSetup, records: int, turns: int) -> None:
     async with setup.started() as cluster:
         async with connect(*cluster.addresses, tls=False) as store:
             await fill(store.bucket("people", codec="json"), records)
+        # These are the records that the other clients use in `measure_others`.
         await run_command(cluster, "bench", "load", f"--records={SAMPLE}")
         context = multiprocessing.get_context("spawn")
         commands, other_end = context.Pipe()

@@ -147,7 +147,11 @@ async def _back_up_repeatedly(cluster: DevCluster, directory: str) -> None:
 
 
 async def measure_increment(cluster: DevCluster, plan: LoadPlan, folder: Path) -> None:
-    """Compare an increment with the full backup, and verify the chain against the cluster."""
+    """Compare the size and duration of an incremental backup with those of the full backup.
+
+    Between the two, some records change and a node joins. At the end, the *chain* (the full backup
+    plus its increment) is verified against the cluster.
+    """
     full_s = (await run_command(cluster, "backup", str(folder))).seconds
     full_bytes = _size_bytes(folder)
 
@@ -223,6 +227,7 @@ def main(
     --rate, --seconds and --turns apply to the other clients in the part `latency`.
     """
     plan = LoadPlan(
+        # YCSB's workload "a" is half gets and half puts.
         workload=WORKLOADS["a"],
         records=records,
         sample=min(records, SAMPLE),

@@ -42,6 +42,7 @@ WARM_UP = 200
 """Number of untraced requests that first fill the caches of all partitions."""
 REQUESTS = 10
 PAUSE_S = 0.5
+"""Pause before each traced request, so that the previous request's work is not counted."""
 TAIL_S = 0.02
 """Time after a reply in which the remaining replicas finish the request."""
 TOGETHER = 32
@@ -109,6 +110,7 @@ def called() -> Iterator[Counter[CodeType]]:
 
 async def path_of(request: Callable[[str], Awaitable[object]]) -> CallPath:
     """Call ``request`` with several keys, and return the code that ran every time."""
+    # For each request, the number of calls of each function.
     runs = []
     for number in range(REQUESTS):
         await trio.sleep(PAUSE_S)

@@ -38,6 +38,7 @@ from dynamo_py.runtime.loop.event_loop import run_alone
 
 DELAY_RATE_PER_S = 1000
 PUTS_PER_WAKE_UP = 5
+"""Number of puts that start together, so that the client does not sleep before each put."""
 READERS = 100
 READER_RATES_PER_S = (5, 100)
 STALLED_KEYS = 2000
@@ -90,6 +91,7 @@ async def delay(cluster: DevCluster, store: Store, timing: Timing) -> str:
             nursery.start_soon(put, f"k{number}")
         rate = total / (trio.current_time() - started_s)
     delays_s = [arrived[key] - at_s for key, at_s in acknowledged.items()]
+    # The list starts with p1, so index 49 is p50, and index 98 is p99.
     percentiles = quantiles(delays_s, n=100)
     return f"p50 {percentiles[49]:.3f} s, p99 {percentiles[98]:.3f} s at {rate:.0f} puts/s"
 
@@ -101,6 +103,7 @@ async def cost(cluster: DevCluster, store: Store, timing: Timing) -> str:
     """
     directory = cluster.directory.path
     generator = loadgen.built(directory)
+    # The generator keeps each record's context in the file, so that its puts create no siblings.
     options = {"records": 10_000, "in_flight": 64, "contexts": directory / "contexts"}
 
     async def read() -> None:
@@ -203,6 +206,7 @@ async def _cpu_per_write_s(
     bucket = store.bucket("tabs")
     events = _Countdown(readers)  # Each reader reports its start as an event.
 
+    # Makes ``total`` puts, waits until all readers have them, and returns the CPU time per put.
     async def write(nursery: trio.Nursery, total: int) -> float:
         events.restart(total * readers)
         started_s = trio.current_time()
@@ -294,7 +298,8 @@ class _Follower:
         while True:
             change = await anext(feed)
             key = change.key
-            value = max(change.values, default=None)  # None means that the key is deleted.
+            # Values only increase, so the largest sibling is the newest. None is a deleted key.
+            value = max(change.values, default=None)
             self.events += 1
             if key in self.states and self.states[key] == value:
                 self.duplicates += 1
@@ -308,6 +313,7 @@ class _Follower:
                 feed = self._bucket.changes(change.cursor)
 
     def has(self, values: dict[str | bytes, int]) -> bool:
+        """Return whether the copy, without its deleted keys, equals ``values``."""
         return {key: value for key, value in self.states.items() if value is not None} == values
 
 
@@ -330,6 +336,7 @@ async def churn(cluster: DevCluster, store: Store, timing: Timing) -> str:
     bucket = store.bucket("churn", codec="json")
     steady = _Follower(bucket)
     resuming = _Follower(bucket)
+    # Set once the membership changes are done.
     is_changed = trio.Event()
     numbers = count()
     done = 0
@@ -351,6 +358,7 @@ async def churn(cluster: DevCluster, store: Store, timing: Timing) -> str:
         is_changed.set()
 
     async with background() as nursery:
+        # This reader is never due to resume.
         nursery.start_soon(steady.run, lambda: 0)
         # Spread the resumptions evenly over the writes.
         nursery.start_soon(resuming.run, lambda: done * (CHURN_RESUMES + 1) // CHURN_WRITES)

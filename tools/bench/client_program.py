@@ -45,6 +45,7 @@ ACCOUNTS = [f"a{number:04}" for number in range(1000)]
 FILL_CONCURRENCY = 16
 VALUE = b"abcdefghij" * 10
 REPLICA_MS = 5_000
+"""Timeout of Valkey's ``WAIT`` for a replica's acknowledgement."""
 PERCENTS = (50, 99)
 
 SEEN: dict[Any, Any] = {}
@@ -114,7 +115,10 @@ def keys_of(number: int = 0, concurrency: int = 1) -> Iterator[str]:
 def in_threads(
     clients: Sequence[Operations], operation: str, concurrency: int, **times: float
 ) -> dict[str, Any]:
-    """Run a load in threads, and return its result."""
+    """Repeat ``operation`` in ``concurrency`` threads, and return the result of `Meter`.
+
+    The threads are spread over ``clients``. ``times`` holds ``warm_up_s`` and ``seconds``.
+    """
     meter = Meter(**times)
 
     def loop(number: int) -> None:
@@ -142,7 +146,11 @@ async def in_tasks(
     concurrency: int,
     **times: float,
 ) -> dict[str, Any]:
-    """Run a load in async tasks, and return its result."""
+    """Repeat ``operation`` in ``concurrency`` async tasks, and return the result of `Meter`.
+
+    ``run_all`` is `all_in_trio` or `all_in_asyncio`. The tasks are spread over ``clients``.
+    ``times`` holds ``warm_up_s`` and ``seconds``.
+    """
     meter = Meter(**times)
 
     async def loop(number: int) -> None:
@@ -238,7 +246,7 @@ def _store_transfers(store: sync.Store) -> Operations:
 
 
 def store_in_tasks(store: Any, way: str) -> Operations:
-    """Return the operations of the store's trio or asyncio client."""
+    """Return the operations of the store's async client. ``way`` is "trio" or "asyncio"."""
     bucket = store.bucket(way)
 
     async def put(key: str) -> None:
@@ -300,6 +308,8 @@ def etcd_in_threads(addresses: Sequence[str]) -> Operations:
     def swap(key: str) -> None:
         name = f"swapped/{key}"
         seen = SEEN.get(key, 0)
+        # etcd's version of a key is its number of puts, so this put requires that no other client
+        # has written. The lists are the conditions, and the steps on success and on failure.
         has_succeeded, _ = client.transaction([version(name) == seen], [put(name, VALUE)], [])
         if not has_succeeded:
             raise ValueError("somebody else has written")
@@ -314,10 +324,15 @@ def etcd_in_threads(addresses: Sequence[str]) -> Operations:
 
 
 def _etcd_transfers(client: Any) -> Operations:
-    """A transfer reads both accounts in one request, and then compares and writes in another."""
+    """A transfer reads both accounts in one request, and then compares and writes in another.
+
+    The three lists of an etcd transaction are its conditions, the steps to run if all of them hold,
+    and the steps to run otherwise.
+    """
     steps = client.transactions
 
     def open_accounts(key: str) -> None:
+        # By default, etcd allows at most 128 operations in one transaction.
         for at in range(0, len(ACCOUNTS), 100):
             client.transaction([], [steps.put(name, b"0") for name in ACCOUNTS[at : at + 100]], [])
 
@@ -414,7 +429,7 @@ async def run_in_tasks(system: str, way: str, addresses: Sequence[str]) -> None:
             return store_in_tasks(await stack.enter_async_context(opening), way)
 
         clients = [await connect()]
-        unwritten = iter(KEYS)
+        unwritten = iter(KEYS)  # All tasks share this iterator, so each key is written once.
 
         async def fill(_: int) -> None:
             for key in unwritten:

@@ -150,7 +150,10 @@ async def _started(
 
 
 def _cells(costs: Sequence[Cost], baselines: Sequence[Cost]) -> list[str]:
-    """Format the median CPU times, and then the median ratio of each field of `Cost`."""
+    """Format the median CPU times, and then each field's median ratio to the baseline.
+
+    ``costs`` and ``baselines`` have one `Cost` per turn.
+    """
     cells = [
         f"{median(cost.client_us for cost in costs):.0f}",
         f"{median(cost.servers_us for cost in costs):.0f}",

@@ -73,7 +73,7 @@ async def run_command(cluster: DevCluster, *arguments: str) -> CommandCost:
         process.returncode = os.waitstatus_to_exitcode(status)
         if process.returncode:
             raise SystemExit(f"dyn-cli {' '.join(arguments)} has failed")
-        return CommandCost(time.monotonic() - started_s, usage.ru_maxrss / 1024)
+        return CommandCost(time.monotonic() - started_s, usage.ru_maxrss / 1024)  # From KiB.
 
     return await trio.to_thread.run_sync(run)
 

@@ -163,7 +163,10 @@ class Side:
         }
 
     async def log_in(self) -> None:
-        """Create a user who may use only the generator's keys, and log in as that user."""
+        """Create a user who may use only the generator's keys, and let the generator log in.
+
+        The user reaches the other nodes with a delay, so this waits until a get is accepted.
+        """
         access = self._cluster.access
         async with connect(*self._cluster.addresses, **access) as store:
             await store.admin.add_user(USER)
@@ -263,6 +266,7 @@ async def running(
 
 async def compare(plan: CommitComparison, source: Path, generator: Path) -> None:
     """Measure the working tree and ``source``, and print a row for each load."""
+    # Scenarios with the same setup share their clusters, because filling a cluster takes time.
     for setup in dict.fromkeys(scenario.setup for scenario in plan.scenarios):
         start = partial(running, generator=generator, setup=setup, first_port=plan.first_port)
         scenarios = [scenario for scenario in plan.scenarios if scenario.setup == setup]
@@ -278,6 +282,7 @@ async def compare(plan: CommitComparison, source: Path, generator: Path) -> None
                 for (scenario, operation), turns in rows.items():
                     for results in await _take_turns([first, second], scenario, operation, plan):
                         turns.append(Turn(results[tree], results[commit]))
+                    # After the last run, the row has all its turns.
                     if number == plan.runs:
                         click.echo(row(f"{operation}s, {scenario.label}", turns))
 
@@ -339,6 +344,7 @@ def checked_out(root: Path, commit: str, directory: Path) -> Path:
     The files are kept for later runs. Raises `Refused` if the repository has no such commit.
     """
     git = ["git", "-C", str(root)]
+    # The suffix ``^{commit}`` makes git print the full hash, and reject other kinds of objects.
     verify = ["rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
     try:
         found = subprocess.run([*git, *verify], capture_output=True, text=True)
@@ -374,7 +380,11 @@ def compile_tree(source: Path) -> None:
 def prepared(
     scenarios: Sequence[ComparedLoad], directory: Path
 ) -> tuple[Path, Sequence[ComparedLoad]]:
-    """Compile the generator, and return it with the scenarios that it can run."""
+    """Compile the generator, and return its path and the scenarios that it can run.
+
+    Secure scenarios need a build with TLS. If that build fails, they are left out with a warning.
+    If no scenario would remain, the build's `Refused` is raised instead.
+    """
     generator = loadgen.built(directory)
     plain = [scenario for scenario in scenarios if not scenario.setup.is_secure]
     if len(plain) == len(scenarios):

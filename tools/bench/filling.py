@@ -68,6 +68,7 @@ def fill(
     before, after = _record_around_value()
     space = Space.RECORDS
     identity = read_identity(directory)
+    # The node's first start has recorded its storage engine in the identity file.
     assert identity is not None, "the node has been started once"
     tables, _ = open_tables(directory / STORE_NAMES[identity.engine], threading.Lock())
     with closing(tables), TemporaryDirectory(dir=directory.parent) as lists:
@@ -98,7 +99,11 @@ def _record_around_value() -> tuple[bytes, bytes]:
 
 
 def _list_by_partition(lists: Path, pattern: bytes, keys: int, partitions: int) -> None:
-    """Write the numbers of each partition's keys to a file, in order."""
+    """Write the numbers of each partition's keys, in ascending order, to a file in ``lists``.
+
+    ``pattern % number`` is a key's routing key. Each file is named after its partition.
+    """
+    # Run at least once, so that each partition gets a file even if there are no keys.
     for first in range(0, max(1, keys), HASHED_KEYS):
         numbers = range(first, min(keys, first + HASHED_KEYS))
         found = [array("I") for _ in range(partitions)]

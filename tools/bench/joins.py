@@ -84,7 +84,11 @@ class LightLoad:
 async def fill_nodes(
     cluster: DevCluster, partitions: int, records: int, bucket: str, group: str
 ) -> None:
-    """Give all nodes the same records, and wait until they are idle."""
+    """Give all nodes the same records, and wait until they are idle.
+
+    The nodes are stopped meanwhile, because `fill` writes directly into their tables. ``group`` is
+    the prefix of all keys in a sorted bucket, and is otherwise empty.
+    """
     for node in cluster.nodes:
         await cluster.stop(node.number)
     for node in cluster.nodes:
@@ -138,7 +142,10 @@ async def check_values(bucket: Bucket, group: str, records: int, node: str | Non
 
 
 async def move_group(setup: ClusterSetup, records: int, rest_s: float) -> None:
-    """Add nodes until a new node holds the group."""
+    """Add nodes until a new node holds the group, and check that node's copy of the records.
+
+    A group lies in a single partition, which a given join may or may not move.
+    """
     async with setup.started() as cluster:
         await fill_nodes(cluster, setup.partitions, records, SORTED_BUCKET, GROUP_PREFIX)
         async with connect(*cluster.addresses) as store:

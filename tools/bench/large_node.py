@@ -198,6 +198,7 @@ class UniformLoad:
 
     def _value(self, number: int, ahead: int = 0) -> bytes:
         """Return the key's last acknowledged value, or its value ``ahead`` writes later."""
+        # Each version of a key borrows the initial value of a later key, so versions differ.
         return value_of(number + (self._versions[number] + ahead) % 256)
 
     async def _verify(self, number: int) -> None:
@@ -247,6 +248,7 @@ async def study(node: LargeNode, keys: int, gets: int, puts: int, seed: int) -> 
     await trio.to_thread.run_sync(fill, node.directory, keys)
     took_s = time.monotonic() - started_s
     node.report(f"{keys:,} keys filled in {took_s:.0f} s, {node.evict() / 1e6:,.0f} MB")
+    # Each ``as load.bucket`` below gives the load the client of the newly started node.
     load = UniformLoad(keys, puts, seed)
     async with node.running() as load.bucket:
         await node.until_idle()

@@ -56,8 +56,10 @@ async def _back_up(store: Store) -> bool:
     scope = Scope((SMALL,))
 
     async def read_settings() -> SavedSettings:
+        # The second result only says whether the users were left out.
         return (await saved_settings(requests, scope))[0]
 
+    # The release and the time in the manifest stay empty, and progress reports are ignored.
     run = BackupRun(requests, scope, "", lambda: "", WAIT_S, lambda _: None)
     with TemporaryDirectory() as folder, patch("trio.to_thread.run_sync", _without_thread):
         manifest = await take_full(run, Folder(Path(folder)), read_settings)
@@ -94,6 +96,7 @@ def measure_calls(nodes: int, partitions: int, seed: int) -> dict[str, list[Inte
         values = {f"k{number}": VALUE for number in range(keys)}
         await sim.store.bucket(bucket).overwrite_many(values, timeout=WAIT_S)
         await trio.sleep(0.1)
+        # Complete the gossip about these writes now, so that no call is charged for it.
         finish_gossip(sim.nodes.values())
 
     async def run(sim: Simulation) -> None:
@@ -101,6 +104,7 @@ def measure_calls(nodes: int, partitions: int, seed: int) -> dict[str, list[Inte
         await trio.sleep(SETTLE_S)
         await fill(sim, LARGE, LARGE_KEYS)
         for _ in range(REPEATS):
+            # The last call, "drop", empties this bucket, so each repetition fills it again.
             await fill(sim, SMALL, SMALL_KEYS)
             for name, call in CALLS.items():
                 with meter.measuring() as work:

@@ -131,7 +131,11 @@ def _print_row(name: str, turns: Sequence[Sequence[float]]) -> float:
 
 
 def _compare_calls(nodes: int, partitions: Sequence[int], seeds: range) -> bool:
-    """Print the simulated rows, and return whether counting stays within its limit."""
+    """Print the cost of each call in simulated clusters, with one column per partition count.
+
+    Return whether the call "count" costs at most `COUNT_RATIO_MAX` times as much as in the first
+    cluster, in every cluster and every unit.
+    """
     silence_logs()
     # One row per seed, with one result per number of partitions.
     runs = [[measure_calls(nodes, count, seed) for count in partitions] for seed in seeds]
@@ -179,6 +183,7 @@ async def _compare(contenders: Sequence[_Contender], plan: RealPlan) -> None:
     await measure(f"{TURN_REQUESTS} puts", _Contender.put, plan.turns)
     await measure(f"{TURN_REQUESTS} gets", _Contender.get, plan.turns)
     await measure("counting the keys", _Contender.count, min(plan.turns, 3))
+    # Stop the node outside the measurement, so that the next row covers only its start.
     for each in contenders:
         await each.cluster.stop(RESTARTED)
     await measure("restart of a node", _Contender.start)
@@ -198,7 +203,7 @@ async def _measure_real(
             setup = ClusterSetup(nodes, count, base_port, data_parent=None)
             cluster = await stack.enter_async_context(setup.started())
             await trio.sleep(SETTLE_S)
-            formed_s.append(nodes_cpu_s(cluster))
+            formed_s.append(nodes_cpu_s(cluster))  # All CPU time so far went into forming.
             store = await stack.enter_async_context(connect(*cluster.addresses))
             contenders.append(_Contender(cluster, store, plan.records))
         _print_row("forming, CPU s", [formed_s])

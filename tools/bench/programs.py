@@ -68,10 +68,10 @@ class Program:
 async def running(
     system: str, way: str, addresses: Sequence[str], source: Path | None = None
 ) -> AsyncIterator[Program]:
-    """Run a client program for the duration of the block, which starts once its records are
-    written.
+    """Run `bench.client_program` during the block, which starts once its records are written.
 
-    If ``source`` is given, the program imports its packages from that source tree.
+    ``system`` is "store", "etcd" or "valkey", and ``way`` is "threads", "asyncio", "trio" or
+    "http". If ``source`` is given, the program imports its packages from that source tree.
     """
     program = str(Path(__file__).with_name("client_program.py"))
     # -P keeps the program's own folder out of the import path.
@@ -83,7 +83,7 @@ async def running(
     )
     try:
         running = Program(f"{system} in {way}", process)
-        await running.line(READY_S)
+        await running.line(READY_S)  # An empty line says that the records are written.
         yield running
     finally:
         with trio.CancelScope(shield=True):

@@ -102,6 +102,7 @@ async def compare_newest(orders: Bucket, valkey: redis.Redis, records: int, turn
     Valkey keeps the values in a separate hash.
     """
     keys = [f"ann/{number:09}" for number in range(records)]
+    # With equal scores, Valkey orders the members by name, as a sorted bucket orders its keys.
     valkey.zadd("keys", dict.fromkeys(keys, 0))
     valkey.hset("values", mapping={key: str(person(n)) for n, key in enumerate(keys)})
 

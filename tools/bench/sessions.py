@@ -57,6 +57,7 @@ def _disk_bytes(directory: Path) -> int:
     total = 0
     for file in directory.rglob("store*"):
         try:
+            # ``st_blocks`` counts the allocated space in units of 512 bytes.
             total += file.stat().st_blocks * 512
         except FileNotFoundError:  # A checkpoint has just deleted this segment of the log.
             continue
@@ -115,6 +116,7 @@ async def steady(
             await trio.sleep_until(started_s + report * interval_s)
             written_per_s = (writer.written - written_before) / interval_s
             written_before = writer.written
+            # ``pending`` and ``overdue_s`` describe the tombstones that still wait to be purged.
             keys, pending, overdue_s, log_bytes = await _metrics(cluster, *METRICS)
             usages = [usage for server in servers_of(cluster) if (usage := used(server.pid))]
             cpu_s = sum(usage.cpu_s for usage in usages)

@@ -83,6 +83,7 @@ async def compare_cpu(system: System, turns: int, seconds: float) -> None:
             lambda: plain.overwrite(choice(ACCOUNTS), 1),
         ]
         for tasks in (1, CONCURRENCY):
+            # One pair per turn: the CPU time of a transfer, and that of a put.
             pairs = [
                 [await node_cpu_us(system, call, tasks, seconds) for call in calls]
                 for _ in range(turns)
@@ -97,6 +98,7 @@ async def measure_contention(system: System, seconds: float) -> None:
     took_s: list[float] = []
     errors: list[DynamoError] = []
     async with AsyncExitStack() as stack:
+        # Each contender has its own client. A call takes one from this list, and returns it.
         idle = [
             await stack.enter_async_context(connect(*system.targets, codec="json"))
             for _ in range(CONTENDERS)

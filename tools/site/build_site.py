@@ -103,9 +103,12 @@ class Collector:
                 self._add_page(page)
 
     def _add_page(self, page: Path) -> None:
+        """Copy a page, with its links adjusted and its definitions marked for the search."""
         text = CODE_OR_LINK.sub(
             lambda match: self._follow_link(page, match), page.read_text(encoding="utf-8")
         )
+        # In the glossary, each row's first cell defines a term. Elsewhere, only a name in code font
+        # does.
         definition = FIRST_CELL if page.stem == "glossary" else CODE_IN_FIRST_CELL
         text = definition.sub(lambda cell: DEFINITION_MARK + cell[0] + DEFINITION_MARK, text)
         name = page.relative_to(self._root).as_posix()
@@ -113,7 +116,7 @@ class Collector:
 
     def _follow_link(self, page: Path, match: re.Match[str]) -> str:
         """Add the link's target to the site, and return the link as the site needs it."""
-        if match["target"] is None:
+        if match["target"] is None:  # The match is a piece of code, and not a link.
             return match[0]
         target = (page.parent / match["target"]).resolve()
         # A broken link stays as it is, because MkDocs reports it.
@@ -137,6 +140,7 @@ class Collector:
             )
         else:
             language = path.suffix.removeprefix(".") or "text"
+            # Six backticks, so that a code fence inside the file does not end the block.
             body = f"``````{language}\n{path.read_text(encoding='utf-8')}\n``````"
         # MkDocs skips files whose names start with a dot.
         page = f"source/{name.replace('/', '-').removeprefix('.')}.md"

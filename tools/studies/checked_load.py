@@ -163,4 +163,5 @@ class CheckedLoad(HistoryWorkload):
                 self.history.final[key] = writes_shown(found)
 
         await in_parallel(read, FINAL_IN_FLIGHT)
+        # `WITHIN_BOUNDS` lists all checkers, and ``is_lossless`` says that no write may be lost.
         return self.violations(WITHIN_BOUNDS, is_lossless=True)

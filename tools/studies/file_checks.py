@@ -50,7 +50,10 @@ class FileTally:
         self._report_at_s = time.monotonic() + REPORT_S
 
     def run(self, name: str, data: Callable[[], bytes], check: Callable[[], None]) -> None:
-        """Run one check. If it fails, save ``data`` under ``name``."""
+        """Run one check. If it fails, call ``data`` for the input, and save that under ``name``.
+
+        A `Violation` counts as an input with unaccounted rows, and any other error as a crash.
+        """
         self._inputs += 1
         try:
             check()
@@ -98,6 +101,7 @@ def _fuzz_with_coverage(
     corpus.mkdir()
     for number in range(CORPUS_FILES):
         (corpus / str(number)).write_bytes(checks.fuzz_input(random))
+    # Let the fuzzer see which branches of the readers each input reaches.
     for function in _reader_functions():
         atheris.instrument_func(function)
 
@@ -105,6 +109,7 @@ def _fuzz_with_coverage(
         tally.run("fuzz", partial(bytes, data), partial(checks.check_input, path, data))
         if time.monotonic() >= until_s:
             status = tally.report()
+            # `os._exit` skips all clean-up, so remove the temporary directory here.
             shutil.rmtree(path.parent)
             os._exit(status)
 

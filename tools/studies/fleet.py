@@ -42,6 +42,7 @@ BLOCKED_MARGIN = 1.5
 """Allows for the uneven spread of tokens and keys."""
 LOAD = Size(clients=8, own_keys=32, shared_keys=32, think_s=0.5)
 ESTABLISHED = "01"
+"""The code for an open connection in the state column of /proc/net/tcp."""
 
 
 async def _start(scene: Scene, nodes: range) -> None:
@@ -55,6 +56,7 @@ async def _start(scene: Scene, nodes: range) -> None:
     await scene.start()
     for first in range(0, len(staged), STARTING_MAX):
         await scene.launch(*staged[first : first + STARTING_MAX])
+    # `scene.admin` is the client of the admin user, and its `admin` is the administration API.
     admin = scene.admin.admin
 
     async def are_known() -> bool:
@@ -64,6 +66,7 @@ async def _start(scene: Scene, nodes: range) -> None:
         return status.converged and len(status.nodes) == len(nodes)
 
     await wait_until(are_known, "some nodes have not joined", within_s=SETTLE_S, poll_s=POLL_S)
+    # Staged joins move no data until `commit` applies all of them together.
     for node in staged:
         await admin.join(f"n{node}", staged=True)
     await wait_until(are_known, "the joins have not been staged", within_s=SETTLE_S, poll_s=POLL_S)
@@ -117,7 +120,10 @@ async def _unpurged(servers: Sequence[Server]) -> float:
 
 
 async def study(count: int, calm_s: float) -> list[Objective]:
-    """Run all steps with ``count`` nodes."""
+    """Run the steps in the module's docstring with ``count`` nodes, and return the objectives.
+
+    ``calm_s`` is the time for idle connections to close, before the nodes are measured at rest.
+    """
     nodes, keys = range(1, count + 1), [f"k{number}" for number in range(DELETES)]
     async with new_scene(PORT) as scene:
         await _start(scene, nodes)
@@ -145,8 +151,9 @@ async def study(count: int, calm_s: float) -> list[Objective]:
         returned = [key for key in keys if (await doomed.get(key, r="all")).exists]
     for line in (*violations, f"{load.statistics.acknowledged:,} requests were acknowledged"):
         click.echo(line)
-    # A node that is down blocks purging only where it may hold records. Assume that a key involves
-    # `SMALL_NODES_MAX` of the ``count`` nodes.
+    # A node that is down blocks the purging of only those keys that it may hold. Assume that each
+    # key may be on `SMALL_NODES_MAX` of the ``count`` nodes, the size up to which every node may
+    # hold every key. That gives the percentage of keys that one node may block.
     allowed = min(100, 100 * BLOCKED_MARGIN * SMALL_NODES_MAX / count)
     return [
         Objective("acknowledged writes lost or missed", len(violations), 0),

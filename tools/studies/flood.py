@@ -38,6 +38,9 @@ def request_of(workload: str, flood: bytes, number: int) -> Message:
     """Return a get for one of `KEYS` keys, or a put for a new key.
 
     ``flood`` is the unique ID of the `Flood` that sends the request.
+
+    Keys are routing keys: the bucket "flood", a NUL byte and the key. `Quorum()` selects the
+    default quorums, and ``ring=0`` says that the client has not used the ring to choose a node.
     """
     if workload == "get":
         return Get(b"flood\0%d" % (number % KEYS), Quorum(), ring=0)
@@ -59,6 +62,7 @@ class _Connection:
     def __init__(self, address: str, now_s: Callable[[], float]) -> None:
         self.socket = socket.create_connection(split_address(address))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # None accepts a cluster of any name.
         self.socket.sendall(hello_frame(hello_from_client(None, "flood"), now_s()))
         first = FirstMessage(address, now_s)
         answer = None
@@ -127,6 +131,7 @@ class Flood:
             due = int((now_s - self._first_s) * self._rate)
         for number in range(len(self._started_s) - 1, due):
             self._queue(self._connections[number % CONNECTIONS], now_s)
+        # Poll without waiting. ``key.data`` is the `_Connection` that has responses to read.
         for key, _ in self._selector.select(0):
             for frame in key.data.receive():
                 if now_s >= self.counts_from_s:
@@ -152,6 +157,7 @@ class Flood:
         )
 
     def _count(self, frame: Frame, now_s: float) -> None:
+        """Count a response as refused, in time or late. `ANSWERS` are the successful kinds."""
         if frame.number not in ANSWERS:
             # One error frame may answer several requests.
             self.refused += 1 + len(frame.other_ids)

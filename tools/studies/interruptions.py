@@ -46,9 +46,11 @@ class Study:
         self._folder = folder
         self._environment = os.environ | {
             "DYN_NODES": ",".join(addresses),
+            # Make the commands keep their progress files in ``folder``.
             "XDG_STATE_HOME": str(folder),
         }
         self._good = {f"key{number}": b"%d" % number for number in range(keys)}
+        """The bucket's contents in the backup and in the export."""
         items = list(self._good.items())
         self._bucket.overwrite_many(dict(items[::2]))
         self._bucket.overwrite_many(dict(items[1::2]), ttl=86_400)
@@ -89,6 +91,7 @@ class Study:
             first.kill()
             first.wait()
         wanted = self._good | self._disturb(command, event, chance)
+        # A run that fails has not claimed success, so the bucket may have any contents.
         if status := self._start(command).wait():
             return f"status {status}"
         found = {each.key: each.values for each in self._bucket.scan(values=True)}
@@ -105,6 +108,7 @@ class Study:
             for note in (*self._folder.glob("dyn-cli/*"), *self._folder.glob("*.importing*")):
                 note.unlink()
         else:
+            # The event is "foreign writes": another client deletes, overwrites and adds keys.
             self._bucket.delete_many(chance.sample(list(self._good), FOREIGN_KEYS))
             written = dict.fromkeys(chance.sample(list(self._good), FOREIGN_KEYS), b"foreign")
             extra = {"extra": b"foreign"}

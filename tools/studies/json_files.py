@@ -6,6 +6,10 @@ encodings, damages some of them, and compares the result of an import with the r
 
 *Annotations* are the type wrappers of MongoDB and DynamoDB exports, such as ``{"N": "7"}``, and
 ``unwrap`` names their kind. A *page* is a DynamoDB response, whose rows are in the array ``Items``.
+
+In each list of random choices, a value is repeated to make it more likely. The ``content`` of a row
+that was read is `Fields` for an ordinary row, `Saved` for a row that `dyn-cli export` wrote, and a
+string with the reason for a rejected row.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ _BAD_VALUES = ("NaN", "-Infinity", "tru", "01", "'x'", '"\\ud800"', '"\\x"', '"a
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]')
 _NUMBER_MARK = re.compile(r'"#([^"]+)"')
 _BETWEEN = re.compile(rb"(?:[ \t\r\n,\[\]\x1e]|\xef\xbb\xbf)*")
+"""Matches the text that may lie between two rows: spaces, separators and byte order marks."""
 
 
 class Generated(NamedTuple):
@@ -52,6 +57,7 @@ class Generated(NamedTuple):
     damaged: set[str]
     """The keys of the rows that are damaged or cut off."""
     is_incomplete: bool
+    """Whether the file is cut off, or is a page that announces further pages."""
     is_exact: bool
     """Whether the start of each row is still unambiguous despite the damage."""
     unwrap: Any
@@ -62,6 +68,7 @@ def _value(random: Random, depth: int) -> Any:
     """Return a random JSON value. From ``depth`` 3 on, it is never a list or an object."""
     match random.randrange(8 if depth < 3 else 5):
         case 0 | 1:
+            # One string in 31 is repeated to make it very long.
             return random.choice(_STRINGS) * random.choice((1,) * 30 + (900,))
         case 2 | 3:
             return Decimal(random.choice(_NUMBERS))
@@ -125,6 +132,7 @@ def generate(seed: int) -> Generated:
     shape = random.choice(SHAPES)
     unwrap = random.choice(("none", "none", "mongodb", "dynamodb"))
     is_page = unwrap == "dynamodb" and "array" in shape
+    # DynamoDB's exports wrap each row in an object with the single field "Item".
     has_item = unwrap == "dynamodb" and not is_page and random.random() < 0.5
     rows, texts = _rows_and_texts(random, shape, unwrap, has_item=has_item)
     damaged, is_exact = _damage_some(random, texts, shape)
@@ -134,6 +142,7 @@ def generate(seed: int) -> Generated:
     tail = random.choice(("", "\n"))
     is_incomplete = is_page and random.random() < 0.2
     if "array" in shape:
+        # The margin is the line break and indentation before each row of the array.
         margin = "" if shape == "compact array" else random.choice(("\n", "\n  "))
         texts = {key: text.replace("\n", margin) for key, text in texts.items()}
         between = f",{margin}"
@@ -148,6 +157,8 @@ def generate(seed: int) -> Generated:
 
     if not damaged and random.random() < 0.15:  # Cut off the tail, and part of the last row.
         last = list(rows)[-1]
+        # An array is incomplete even if only its tail is missing. Other files must lose part of a
+        # row.
         cut = random.randrange(0 if head else 1, len(texts[last]))
         text = text[: len(text) - len(tail) - cut]
         damaged = {last} if cut else set()
@@ -169,6 +180,7 @@ def _rows_and_texts(
     for key, row in rows.items():
         written = _annotated(row, unwrap)
         if unwrap == "dynamodb":
+            # A row itself has no annotation, so remove the "M" that marks it as a map.
             written = {"Item": written["M"]} if has_item else written["M"]
         text = json.dumps(written, indent=indent, separators=separators, ensure_ascii=is_ascii)
         # Turn the strings that `_annotated` has marked with "#" back into numbers.
@@ -211,16 +223,17 @@ def _require(condition: object, fault: str) -> None:
 
 
 def check_generated(path: Path, seed: int) -> None:
-    """Import the file for a seed. Raises `Violation` if the result differs from the generated
-    rows."""
+    """Import the file for a seed. Raises `Violation` unless it gives the generated rows."""
     generated = generate(seed)
     random = Random(-seed)
     encoding = random.choice(ENCODINGS)
     data = generated.text.encode(encoding)
     path.write_bytes(gzip.compress(data, 1) if random.random() < 0.2 else data)
     is_intact = not (generated.damaged or generated.is_incomplete)
-    # The reader must detect the annotations itself, unless the file is damaged.
+    # The value "." stores the whole row. The reader must detect the annotations itself, unless the
+    # file is damaged.
     wishes = ImportOptions(key="_id", value=".", unwrap=None if is_intact else generated.unwrap)
+    # This is the only encoding here besides UTF-8 that Python writes without a byte order mark.
     if encoding == "utf-16-be":
         wishes = wishes._replace(encoding=encoding)
     try:
@@ -272,6 +285,7 @@ def _compare(made: Generated, imported: _Imported) -> None:
     stored, rejected, is_rest_rejected = imported
     has_damage = bool(made.damaged or made.is_incomplete)
     _require(bool(rejected) == has_damage, f"{rejected} rows are rejected")
+    # If the damage hides no row's start, exactly the damaged rows must be missing.
     if made.is_exact:
         _require(stored.keys() == made.rows.keys() - made.damaged, f"stored: {sorted(stored)}")
         _require(made.is_incomplete or rejected == len(made.damaged), f"{rejected} are rejected")
@@ -282,6 +296,7 @@ def _compare(made: Generated, imported: _Imported) -> None:
     # message must then say so.
     missing = made.rows.keys() - made.damaged - stored.keys()
     _require(is_rest_rejected or len(missing) <= len(made.damaged), f"missing: {sorted(missing)}")
+    # Every nested object has the ID "inner".
     _require("inner" not in stored, "an inner object is stored as a row")
 
 
@@ -297,9 +312,11 @@ def _checked_rows(path: Path, plan: ReadingPlan, random: Random) -> list[SourceR
     assert plan.json is not None
     previous_end = 0
     for row in rows:
+        # Reading cannot resume after this row, which only a final rejection may cause.
         if not isinstance(row.end, int):
             _require(row is rows[-1] and isinstance(row.content, str), "a row has no end")
             continue
+        # A row that has any text must end after the previous row.
         end_min = previous_end + 1 if row.text else previous_end
         _require(row.end >= end_min, f"line {row.line} overlaps the row before it")
         if not isinstance(row.content, str):
@@ -334,6 +351,8 @@ def check_input(path: Path, data: bytes) -> None:
     rows = _checked_rows(path, plan, Random(0))
     for row in rows:
         if isinstance(row.content, Fields):
+            # An accepted row must be valid JSON. Python's own limits on nesting and on the length
+            # of integers are no fault of the reader.
             with suppress(RecursionError):
                 json.loads(row.content.document, parse_int=str)
         # Converting a row may reject it, but any other exception is a crash.
@@ -342,6 +361,7 @@ def check_input(path: Path, data: bytes) -> None:
                 if isinstance(row.content, Saved):
                     values_of(row.content, codec)
                 elif isinstance(row.content, Fields):
+                    # Try the whole row as the value, and then a nested value with a combined key.
                     key_and_value(row.content, Columns("_id", None), codec)
                     key_and_value(row.content, Columns("_id", "kids._id", ("a.b",)), codec)
     if not plan.json.shape.has_pages and (count := _objects_in_array(path, plan)) is not None:
@@ -349,8 +369,7 @@ def check_input(path: Path, data: bytes) -> None:
 
 
 def _objects_in_array(path: Path, plan: ReadingPlan) -> int | None:
-    """Return the array's length according to Python's `json`, if the file is an array of
-    objects."""
+    """Return the number of objects that Python's `json` finds, if the file is an array of them."""
     with open_text(path, plan.encoding) as stream, suppress(ValueError, RecursionError):
         array = json.loads(stream.read().decode())
         if isinstance(array, list) and all(isinstance(each, dict) for each in array):
@@ -379,6 +398,8 @@ def fuzz_input(random: Random) -> bytes:
     """Return an export, an annotated file or a generated file after a few random edits."""
     generated = generate(random.getrandbits(32)).text.encode()[:INPUT_BYTES_MAX]
     data = random.choice((_EXPORTED, _ANNOTATED, *[generated] * 6))
+    # Each edit replaces the bytes from ``start`` to ``end`` with nothing, a random byte, a repeated
+    # token, or a copy of another part of the data.
     for _ in range(random.choice((1, 1, 2, 3, 8))):
         start, source = random.randint(0, len(data)), random.randint(0, len(data))
         end = start + random.choice((0, 0, 1, 1, 2, 10, 100, len(data)))

@@ -177,6 +177,7 @@ def run_many(arguments: Sequence[str], folder: Path) -> bytes:
     )
     if done.returncode == INTERRUPTED:
         raise KeyboardInterrupt
+    # The status 1 is a regular result: a seed or a test has failed.
     if done.returncode not in (0, 1) or not done.stdout:
         lines = done.stderr.decode(errors="replace").strip().splitlines()
         raise DoesNotApply(lines[-1] if lines else "the program printed nothing")
@@ -311,8 +312,7 @@ def main(
 
 
 def line_of(finding: MutantFinding) -> str:
-    """Format a table row: the name, the number of failing seeds, the first one and its
-    violation."""
+    """Format a table row: the name, the share of failing seeds, the first one and its violation."""
     share = "-" if finding.trouble else f"{finding.found} of {finding.seeds}"
     what = shorten(finding.trouble or finding.violation, SHOWN_MAX, placeholder="…")
     return f"{finding.name:<40}  {share:>9}  {finding.seed or '-':>6}  {what}".rstrip()

@@ -84,6 +84,7 @@ class NodeTime(trio.abc.Clock, trio.abc.Instrument):
             now_s = self.monotonic()
             self.flood.step(now_s)
             self._excluded_s += self.monotonic() - now_s
+        # With a timeout of 0, the loop only polls, and the CPU clock already counts that time.
         self._waits_since_s = time.perf_counter() if timeout > 0 else math.nan
 
     def after_io_wait(self, timeout: float) -> None:
@@ -132,8 +133,9 @@ async def _nodes(count: int, parent: Path | None) -> AsyncIterator[list[str]]:
             node = await stack.enter_async_context(Node(config, environment, storage).running())
             await node.wait_ready()
             addresses.append(node.addresses["client"])
-            seeds = seeds or (node.addresses["peer"],)
+            seeds = seeds or (node.addresses["peer"],)  # All later nodes join the first.
         async with connect(*addresses) as store:
+            # Wait until the joins are complete.
             await Waiting([pending_changes]).until_met(store)
         yield addresses
 
@@ -151,6 +153,7 @@ class _Study:
         flood = await trio.to_thread.run_sync(
             Flood, self._addresses, workload, clock.monotonic, rate
         )
+        # The clock drives the flood in each iteration of the event loop, while `flood` is set.
         flood.counts_from_s = clock.monotonic() + WARM_UP_S
         clock.flood = flood
         await trio.sleep(WARM_UP_S + self._seconds)

@@ -61,15 +61,21 @@ class SentValue(NamedTuple):
 
 
 def random_value(random: Random) -> SentValue:
-    """Return a sibling with random metadata, index terms and content."""
+    """Return a sibling with random metadata, index terms and content.
+
+    Its ``fields`` are named as the store names them: "ct" is the content type, "ce" the content
+    encoding, "m:" starts user metadata, and "i:" starts an index.
+    """
     kind = random.choice(_CONTENT_TYPES)
     headers = [(b"Content-Type", kind), (b"Link", b'</buckets/b>; rel="up"'), (b"Etag", b"1")]
     fields = {"ct": kind}
     if random.random() < 0.2:
         headers.append((b"Content-Encoding", b"gzip"))
         fields["ce"] = b"gzip"
+    # 120 headers are more than Python's own HTTP client accepts.
     for number in range(random.choice((0, 0, 1, 3, 120))):
         text = random.choice(("Köln", "à", "a: b", "", "=?utf-8?q?x?=", "a,\tb")).encode()
+        # Riak sends metadata without the prefix if it was written over Protocol Buffers.
         prefix = random.choice((b"X-Riak-Meta-", b""))
         headers.append((b"%sName%d" % (prefix, number), text))
         fields[f"m:name{number}"] = text
@@ -129,8 +135,11 @@ def _unless_refused(read: Callable[[bytes], T], response: bytes) -> T | None:
 
 
 def _read_object(response: bytes) -> tuple[list[bytes], list[tuple[bytes, object]], str]:
-    """Parse a response into its siblings' bodies, the values and fields to store, and any data
-    loss."""
+    """Parse a response for an object.
+
+    Return the bodies of all siblings, the value and fields of each sibling that an import stores,
+    and a description of any data that the import would lose.
+    """
     stream = io.BytesIO(response)
     head = read_head(stream)
     body = read_body(stream, head, _BODY_BYTES_MAX)
@@ -167,6 +176,7 @@ def check_object(random: Random) -> None:
         # response.
         cut = body[: random.randrange(len(body) - 2)]
         assert _unless_refused(_read_object, _response(random, status, lines, cut)) is None
+        # A damaged body in a valid response must be refused, or read as the naive parser reads it.
         body = _damaged(random, body)
         found = _unless_refused(_read_object, _response(random, status, lines, body))
         assert found is None or found[0] == _naive_bodies(body)
@@ -182,6 +192,7 @@ def _naive_keys(body: bytes) -> list[str]:
     """Return the keys in a series of ``{"keys": [...]}`` objects, using Python's JSON parser."""
     text, keys = body.decode(), []
     while text := text.lstrip(" \t\r\n"):
+        # Decode objects as lists of pairs, so that a repeated name is not silently dropped.
         pairs, end = json.JSONDecoder(object_pairs_hook=list).raw_decode(text)
         ((name, more),) = pairs
         assert name == "keys"
@@ -209,10 +220,12 @@ def check_listing(random: Random) -> None:
     response = _response(random, 200, b"", body)
     assert _read_listing(response) == [key for page in pages for key in page]
     assert _unless_refused(_read_listing, response[: random.randrange(len(response))]) is None
+    # If a listing times out, Riak has already sent the status 200, and appends an error object.
     timed_out = _response(random, 200, b"", start + b'{"error":"timeout"}')
     assert _unless_refused(_read_listing, timed_out) is None
     # A response that is damaged anywhere may give any result, but must not crash the parser.
     _unless_refused(_read_listing, _damaged(random, response))
+    # A damaged body in a valid response must be refused, or read as the naive parser reads it.
     body = _damaged(random, body)
     found = _unless_refused(_read_listing, _response(random, 200, b"", body))
     assert found is None or found == _unless_invalid(body), f"{body[:500]!r} is read as {found[:9]}"

@@ -139,6 +139,7 @@ def _stored_bytes(cluster: DevCluster) -> int:
         for file in cluster.directory.data_of(node).iterdir():
             if file.name != FILLER:
                 with suppress(FileNotFoundError):  # Log segments can be deleted at any time.
+                    # ``st_blocks`` counts the allocated space in units of 512 bytes.
                     stored_bytes += file.stat().st_blocks * 512
     return stored_bytes
 
@@ -160,7 +161,10 @@ def _medians(samples: Iterable[Sample]) -> Sample:
 
 
 def objectives(usage: Usage, *, from_s: float, to_s: float, lost: int) -> tuple[Objective, ...]:
-    """Return the study's objectives. Each growth limit applies to the node that grew most."""
+    """Return the study's objectives. Each growth limit applies to the node that grew most.
+
+    Only samples from ``from_s`` on count. ``lost`` is the number of lost or missed writes.
+    """
     pairs = [first_and_last(each, from_s, to_s) for each in usage.nodes.values()]
     memory = max(last.memory_mib / first.memory_mib for first, last in pairs)
     files = max(last.files - first.files for first, last in pairs)
@@ -295,6 +299,7 @@ async def _fill_up(directory: Path, seconds: float) -> None:
 async def _running(parent: Path | None) -> AsyncIterator[tuple[DevCluster, Path]]:
     """Run the cluster, and yield it with the data directory that is on the small disk."""
     async with temporary_cluster(nodes=NODES, parent=parent) as cluster:
+        # Restart the node `FULL` with an empty data directory on the small disk.
         data = cluster.directory.data_of(cluster.node(FULL))
         await cluster.stop(FULL)
         shutil.rmtree(data)
@@ -308,6 +313,7 @@ async def _running(parent: Path | None) -> AsyncIterator[tuple[DevCluster, Path]
 async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
     """Run the load and the faults for ``minutes``, check the data, and return objectives."""
     load = MixedLoad()
+    # A second checked workload, whose clients add elements to sets.
     sets = Sets(keys_count=16)
     usage = Usage()
     lost: list[str] = []
@@ -342,6 +348,7 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
         lost += [*await load.find_violations(store), *sets.violations((), is_lossless=True)]
     for violation in lost[:VIOLATIONS_SHOWN_MAX]:
         click.echo(violation)
+    # Leave out the warm-up, but at most a third of a short run.
     from_s = started_s + min(SETTLED_S, seconds / 3)
     _print_growth(usage, from_s, ended_s)
     done = sum(each.statistics.operations for each in (load, sets))

@@ -86,6 +86,7 @@ def _kinds(authorities: str) -> dict[str, _Kind]:
         write_private(file, signed.certificate + signed.key)
         return _Kind(HELLO, context=connecting_context(authorities, str(file)))
 
+    # Start a TLS handshake only to get the bytes of a real ClientHello.
     session = TlsSession(context, remote="", host="localhost")
     session.advance()
     hello = session.outgoing()
@@ -158,8 +159,7 @@ def _connect_all(address: tuple[str, int], clients: Sequence[_Unauthenticated]) 
 def _send_waves(
     pipe: Connection, kind: str, authorities: str, address: str, count: int, is_low_priority: bool
 ) -> None:
-    """Send a wave of connections each time that the parent process requests one through
-    ``pipe``.
+    """Send a wave of connections whenever the parent process requests one through ``pipe``.
 
     A *wave* is ``count`` concurrent connections. For each wave, this process reports that it is
     ready, waits for the parent's message, and replies with the longest lifetime of a connection.
@@ -189,8 +189,7 @@ class _WaveProcess:
         await trio.to_thread.run_sync(self._pipe.recv)
 
     async def send_wave(self) -> float:
-        """Send a wave, wait until all its connections are closed, and return the longest
-        lifetime."""
+        """Send a wave, wait until its connections are closed, and return the longest lifetime."""
         self._pipe.send(None)
         slowest_s: float = await trio.to_thread.run_sync(self._pipe.recv)
         return slowest_s
@@ -256,6 +255,7 @@ def _apart_from(node: int) -> Iterator[None]:
     cores = os.sched_getaffinity(0)
     if len(cores) < 2:
         raise Failed("this takes two cores: one for the node, one for its client")
+    # In these calls, the process id 0 means this process.
     os.sched_setaffinity(node, {min(cores)})
     os.sched_setaffinity(0, cores - {min(cores)})
     try:

@@ -109,7 +109,8 @@ class Answers(Recorder):
             return
         if isinstance(error, WriteExpired) and error.outcome == "not_applied":
             return  # The client retries with a new write ID, so the call has not failed.
-        # This is allowed while one of the key's replicas is moving (see the module's docstring).
+        # A quorum may be missing while one of the key's replicas is moving. The study cannot tell
+        # whether one was, so it reports these errors but does not fail on them.
         if isinstance(error, QuorumNotMet):
             self.without_majority += 1
         else:
@@ -155,8 +156,10 @@ async def _change_members(cluster: DevCluster, store: Store) -> None:
 async def _load(
     cluster: DevCluster, workloads: Iterable[Workload], seconds: float, failures: list[NodeFailure]
 ) -> None:
-    """Run the clients for ``seconds`` with fixed members, and as long again while members
-    change."""
+    """Run the clients for ``seconds`` with fixed members, and as long again while members change.
+
+    Nodes fail in turn during both halves, and each failure is added to ``failures``.
+    """
     async with AsyncExitStack() as stack:
         for workload in workloads:
             clients = [
@@ -173,7 +176,7 @@ async def _load(
         async with background() as nursery:
             nursery.start_soon(fail_in_turn, cluster, numbers, failures)
             await trio.sleep(seconds)
-        await cluster.up()
+        await cluster.up()  # The last failure may have been cancelled before its node returned.
         numbers.remove(LEAVING)
         async with background() as nursery:
             nursery.start_soon(fail_in_turn, cluster, numbers, failures)
@@ -186,6 +189,7 @@ async def _load(
 async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
     """Run the load under failures for ``minutes``, check the history, and return the objectives."""
     answers, failures = Answers(), list[NodeFailure]()
+    # From now on, every client in this process reports its requests to ``answers``.
     set_recorder(answers)
     registers = StrongRegisters(keys_count=KEYS)
     workloads = (registers, Locks())
@@ -199,6 +203,7 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
 
             for workload in workloads:
                 await workload.read_final(read)
+    # These workloads choose their own checkers, so the list of checkers is empty.
     wrong = [line for each in workloads for line in each.violations((), is_lossless=True)]
     for line in wrong[:SHOWN_MAX]:
         click.echo(line)
@@ -212,6 +217,7 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
         click.echo(f"{workload.name}: {workload.statistics}")
     click.echo(f"{len(failures)} failures; {answers.without_majority} calls found no majority")
     return (
+        # These are violations of linearizability, and locks with two holders.
         Objective("answers that fit no order, and second holders", len(wrong), 0),
         Objective("calls that failed though a majority was up", answers.errors.total(), 0),
         *(_recovery_objective(kind, answers, failures) for kind in RECOVERY_S_MAX),

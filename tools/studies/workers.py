@@ -100,6 +100,7 @@ async def _study(ways: Sequence[str], additions: int, parent: Path | None) -> Se
         }
         async with connect(*cluster.addresses, **cluster.access) as store:
             for name in ways or (*PROGRAMS, *SERVERS):
+                # `studies.workers_app` takes the key of its counter from this variable.
                 environment["COUNTER"] = name
                 if name in PROGRAMS:
                     run = partial(run_program, name, additions, environment)

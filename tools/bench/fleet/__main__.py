@@ -35,7 +35,11 @@ HEADING = (
 def measure(
     nodes: int, partitions: int, names: Collection[str], seed: int, show: Callable[[str], None]
 ) -> dict[str, FleetRow | None]:
-    """Measure and show the named rows and `rest`. A row that has failed is None."""
+    """Run one simulated cluster, and measure and show the operations in ``names``.
+
+    The row `rest` is always measured, because the other rows subtract it. In the result, a row that
+    has failed is None.
+    """
     clock = WorkClock()
     rows: dict[str, FleetRow | None] = {}
 
@@ -84,6 +88,7 @@ def _per_node(row: FleetRow, nodes: int) -> dict[str, str]:
 
 def _lines(name: str, row: FleetRow, nodes: int) -> str:
     """Format a row's costs below `HEADING`, its largest kinds of messages, and its figures."""
+    # Dividing by one node gives the cost for the whole cluster.
     total = _per_node(row, nodes=1)
     cells = [total["bytes"], _number(row.cost.direct_bytes), total["messages"], total["CPU ms"]]
     cells += _per_node(row, nodes).values()

@@ -17,6 +17,7 @@ from dynamo_py.wire.frames import HEAD, REPLY
 from dynamo_py.wire.messages import DECLARED
 
 LENGTH_BYTES = 4
+"""Size of a frame's length field, which the length itself does not include."""
 NEW_OBJECTS = 200_000
 """The number of new objects after which Python collects garbage."""
 NOISE_SHARE = 0.25
@@ -76,7 +77,11 @@ class OperationCost(NamedTuple):
 
 
 def cost_above(rest: Interval, work: Interval, operations: float) -> OperationCost:
-    """Return the cost of one operation, without the work that a cluster does at rest."""
+    """Return the cost of one operation, without the work that a cluster does at rest.
+
+    ``work`` was measured during ``operations`` operations, and ``rest`` in the idle cluster. The
+    cost at rest is scaled to the duration of ``work``, and then subtracted.
+    """
     scale = work.virtual_s / rest.virtual_s
 
     def excess(counts: Counter[str], at_rest: Counter[str]) -> dict[str, float]:
@@ -102,10 +107,12 @@ class TrafficMeter:
         self._interval = Interval()
         self._kinds = {declared.number: kind.__name__ for kind, declared in DECLARED.items()}
         self._asked: dict[tuple[str, str, int], str] = {}
+        """The kind of each unanswered request, by its source, its target and its request id."""
         self._incomplete: dict[tuple[str, str], bytes] = {}
+        """The start of a frame whose end has not been sent yet, by source and target."""
 
     def on_send(self, source: str, target: str, data: bytes) -> None:
-        """Count the frames that a segment completes."""
+        """Count the frames that ``data`` completes, which ``source`` is sending to ``target``."""
         data = self._incomplete.pop((source, target), b"") + data
         start = 0
         while start + HEAD.size <= len(data):
@@ -116,7 +123,7 @@ class TrafficMeter:
                 break
             if flags & REPLY:
                 kind = self._asked.pop((target, source, request_id), kind)
-            elif request_id:
+            elif request_id:  # The id 0 marks a message that gets no reply.
                 self._asked[source, target, request_id] = kind
             self._interval.bytes[kind] += size
             self._interval.messages[kind] += 1

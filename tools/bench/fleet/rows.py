@@ -1,4 +1,10 @@
-"""The operations that `bench.fleet` measures, one after the other in the same cluster."""
+"""The operations that `bench.fleet` measures, one after the other in the same cluster.
+
+Each public method of `Fleet` measures one row of the results. Its docstring is that row's line in
+``--help``, and so only names the operation. *Rest* is the work of an idle cluster, which
+`cost_above` subtracts from every other row. `Fleet._calm` completes all pending gossip at once, so
+that a measurement does not include the gossip about earlier work.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +78,9 @@ class Fleet:
         """One second without requests."""
         await self._fill(self._keys)
         with self._meter.measuring() as work:
-            await trio.sleep(STAGGER_S)
-        cost = cost_above(self._rest, work, STAGGER_S)  # `_rest` is still empty.
+            await trio.sleep(STAGGER_S)  # Most background work repeats at this interval.
+        # Each second counts as one operation. `_rest` is still empty, so nothing is subtracted.
+        cost = cost_above(self._rest, work, STAGGER_S)
         self._rest = work
         return FleetRow(cost, await self._sockets())
 
@@ -100,6 +107,7 @@ class Fleet:
         for seconds in (1, BUSY_S):  # The first pass lets the gossip build up.
             with self._meter.measuring() as work:
                 for _ in range(seconds):
+                    # One new key per node. The time in its name makes it new.
                     values = {
                         f"{key} at {self._sim.now}": VALUE for key in self._keys[::KEYS_PER_NODE]
                     }
@@ -119,6 +127,7 @@ class Fleet:
                 await trio.sleep(AFTERMATH_S)
             costs.append(cost_above(self._rest, work, DELETES))
         first, cost = costs
+        # "Direct" bytes are in kinds of messages that an idle cluster never sends.
         totals = {
             "bytes of all nodes": cost.bytes,
             "direct bytes of all nodes": cost.direct_bytes,
@@ -168,6 +177,7 @@ class Fleet:
         async def write_and_read() -> None:
             nonlocal feed
             key = next(keys)
+            # Write to all replicas, so that the feed has the change whichever replica it reads.
             await bucket.put(key, VALUE, w="all")
             feed = bucket.changes(feed.cursor, follow=False, timeout=TIMEOUT_S)
             changed = {change.key async for change in feed}
@@ -184,6 +194,7 @@ class Fleet:
         """Restarting one node."""
         await self._calm()
         host = self._sim.hosts[-1]
+        # A stall is one step of a task, during which the node's event loop is blocked.
         stalls = StallMeter(host.name, self._clock)
         boots = host.boots
         trio.lowlevel.add_instrument(stalls)
@@ -202,8 +213,9 @@ class Fleet:
         """A join, including a load of 100 requests per second."""
         await self._calm()
         sim = self._sim
+        # One of the existing nodes shows how the placement changes.
         observer = sim.nodes[1]
-        outcomes: list[bool] = []
+        outcomes: list[bool] = []  # For each request of the load, whether it succeeded.
         done = trio.Event()
         # Record every placement, because a replica that is moved only temporarily counts too.
         placements = [observer.view.placement]
@@ -219,6 +231,7 @@ class Fleet:
         changes = (change for later in placements for change in placements[0].changes_to(later))
         moved = {(change.partition, node) for change in changes for node in change.gainers}
         ring = observer.view.ring
+        # The fair share is the number of partition replicas that an average node holds.
         share = ring.partitions * ring.replicas / len(sim.hosts)
         figures = {
             "requests": len(outcomes),
@@ -243,6 +256,8 @@ class Fleet:
         lost = await self._lose_nodes()
         with self._meter.measuring() as work:
             await self._bucket.delete_many(keys, timeout=TIMEOUT_S)
+            # Wait until all tombstones are purged, or until none has been for `STALLED_S`. There is
+            # one key per sampled partition, so the remaining keys show the blocked partitions.
             remaining = len(keys)
             last_purge_s = self._sim.now
             while remaining and self._sim.now < last_purge_s + STALLED_S:
@@ -276,7 +291,9 @@ class Fleet:
         return len(hosts) - len(self._sim.nodes)
 
     async def _strong(self, name: str) -> FleetRow:
-        # A cluster's first transaction changes the cluster state once, which `bucket` measures.
+        """Measure the calls of `StrongWork` in a new strong bucket called ``name``."""
+        # A cluster's first transaction sets `has_transactions` in the cluster state. Set it on all
+        # nodes in advance, because the row `bucket` already measures such a change.
         for state in (node.membership.state for node in self._sim.nodes.values()):
             state.merge_table(replace(state.message(), entries=[], has_transactions=True))
         await trio.sleep(POLL_S)
@@ -310,7 +327,11 @@ class Fleet:
         raise Failed(f"{what} has not finished after {TIMEOUT_S:g} virtual seconds")
 
     async def _load(self, nursery: trio.Nursery, outcomes: list[bool], done: trio.Event) -> None:
-        """Get and put keys at a fixed rate. Prefer the keys that the last node takes over."""
+        """Get and put keys at a fixed rate until ``done`` is set.
+
+        Each request adds to ``outcomes`` whether it has succeeded. As soon as the joining node
+        knows which partitions it will own, the load uses only the keys in those partitions.
+        """
 
         async def request(key: str) -> None:
             try:
@@ -324,6 +345,7 @@ class Fleet:
         moving: list[str] = []
         while not done.is_set():
             if not moving and (joiner := self._sim.hosts[-1].node):
+                # The owner of each token after the join. Token n starts partition n.
                 target = await joiner.background.target_ring.owners() or ()
                 tokens = {token for token, owner in enumerate(target) if owner == joiner.view.me}
                 moving = [key for key in self._keys if self._partition(key) in tokens]
@@ -338,7 +360,10 @@ class Fleet:
         return self._sim.hosts[0].config.partitions
 
     def _key_per_partition(self) -> list[str]:
-        """Return a key for each of evenly spaced partitions."""
+        """Return one key in every ``step``-th partition, by trying keys until each has one.
+
+        The step keeps the number of keys near `SAMPLED_PARTITIONS_MAX` in large clusters.
+        """
         step = max(1, self._partitions // SAMPLED_PARTITIONS_MAX)
         found: dict[int, str] = {}
         keys = (f"sample-{number}" for number in count())
@@ -370,6 +395,7 @@ class Fleet:
         return len(boot.connections) if boot else 0
 
     async def _sockets(self) -> dict[str, float]:
+        """Count the open connections of the nodes, and those of a new client after one get."""
         counts = [self._sockets_of(host.machine) for host in self._sim.hosts]
         async with self._sim.client("visitor") as store:
             await store.bucket(BUCKET).get(self._keys[0])

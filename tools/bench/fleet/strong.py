@@ -1,4 +1,9 @@
-"""The gets, puts, locks and transactions of the rows for strong buckets."""
+"""The gets, puts, locks and transactions of the rows for strong buckets.
+
+A node coordinates a partition under a Paxos *ballot*, whose lifetime on that node is a *term*. The
+first call in a partition has to obtain the ballot, and so costs more than later calls. In each
+operation, ``sample`` selects the keys, and ``use`` is 0 for the first call and 1 for the later one.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,11 @@ class StrongWork:
         self.calls = 0
 
     async def run(self, work: Interval, at_rest: Collection[str]) -> dict[str, float]:
-        """Return the traffic of each operation. ``work`` is the interval being measured."""
+        """Return the bytes and messages per call of each operation, for first and later calls.
+
+        ``work`` is the interval being measured, whose counters grow during the calls. ``at_rest``
+        names the kinds of messages that an idle cluster sends, which are not counted.
+        """
         figures: dict[str, float] = {}
         left_out = BACKGROUND.union(at_rest)
 
@@ -64,7 +73,11 @@ class StrongWork:
         return figures
 
     async def get(self, sample: int, use: int) -> None:
-        """Get a key that is new to the ballot. This writes unless the survey has succeeded."""
+        """Get a key that has not been used under the current ballot.
+
+        Such a get must write, unless the coordinator has finished its *survey*, which is its search
+        of other nodes for proposals that it does not know.
+        """
         await self._bucket.get(self._pairs[sample][use])
 
     async def put(self, sample: int, use: int) -> None:
@@ -87,7 +100,7 @@ class StrongWork:
         await self._sim.store.transaction(replace)
 
     def _pairs_of_keys(self) -> list[tuple[str, str]]:
-        """Return two keys for each of several partitions."""
+        """Return two keys for each of up to `SAMPLES` partitions, by trying keys in order."""
         first_keys: dict[int, str] = {}
         pairs: dict[int, tuple[str, str]] = {}
         keys = map(str, count())

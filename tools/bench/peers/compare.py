@@ -70,6 +70,7 @@ OPEN_LOOP = "open-loop"
 PARTS = (*CLOSED_LOOPS, OPEN_LOOP)
 FILL_CONNECTIONS = 64
 OTHERS_CORES_MAX = 0.2
+"""If other programs use more cores than this during a run, the user is asked to repeat it."""
 
 
 class PeerComparison(NamedTuple):
@@ -100,7 +101,10 @@ class Subject:
         self._programs: dict[str, Program] = {}
 
     async def prepare(self, stack: AsyncExitStack, clients: Collection[str]) -> None:
-        """Write the records of ``clients``. The Python clients run until ``stack`` is closed."""
+        """Write the records that each of ``clients`` ("C" or "Python") will use.
+
+        The Python programs write their own records when they start, and run until ``stack`` closes.
+        """
         if "C" in clients:
             await self._generate("put", fill=1, connections=FILL_CONNECTIONS)
         for way in ("threads", "asyncio") if "Python" in clients else ():
@@ -122,6 +126,7 @@ class Subject:
             raise Failed(f"{self.system.name}: all requests have failed: {answer.failure}")
         # The client reports its CPU time without the warm-up, so extrapolate it.
         client_s = answer.cpu_s / answer.operations * answer.ended
+        # The rest of the machine's busy time went to other programs, which disturb the result.
         others_s = max(0.0, _busy_s() - machine_before_s - servers_s - client_s)
         return Measurement(
             system=self.system.name,
@@ -138,6 +143,7 @@ class Subject:
         )
 
     async def _answer(self, load: Load, turn: int) -> LoadResult:
+        """Run a load in the C generator or in a Python program, and return its raw result."""
         if load == DIRECT_READS:
             is_direct = self.system.name == "store"
             return await self._generate("get", direct=int(is_direct), **self._times, seed=turn)
@@ -147,6 +153,7 @@ class Subject:
         return await self._programs[way].run(load.operation, concurrency, **self._times)
 
     async def _generate(self, operation: str, **options: Any) -> LoadResult:
+        # The generator's name for this option differs from the Python programs' name.
         options["warm_up"] = options.pop("warm_up_s", 0)
         targets = self.system.targets
         return await loadgen.run(
@@ -185,6 +192,7 @@ async def _measure_turns(
     """Start the systems, measure them alternately, and stop them."""
     found = []
     async with AsyncExitStack() as stack:
+        # In this file, the generator keeps each record's context from one load to the next.
         contexts = Path(stack.enter_context(TemporaryDirectory())) / "contexts"
         subjects = []
         for name in plan.systems:
@@ -266,6 +274,8 @@ def main(
     """Benchmark the store against etcd and Valkey, and print the results."""
     times = {"seconds": seconds, "warm_up_s": warm_up}
     options = {"records": records, "value_bytes": value_bytes}
+    # The published tables and the open loop compare these two systems. If one is missing, skip the
+    # open loop, unless that leaves nothing to measure.
     if not {"store", "etcd"} <= set(names):
         if publish or set(parts) == {OPEN_LOOP}:
             raise click.UsageError("--publish and the open loop need the systems store and etcd")

@@ -40,7 +40,11 @@ CHECKPOINTS = "dynamo_checkpoints_total"
 async def measure_latencies(
     generator: Path, seconds: float, first_port: int | None, options: dict[str, int]
 ) -> list[OpenLoopResult]:
-    """Run the open loops on etcd and then on the store. ``options`` go to the generator."""
+    """Run the open loops on etcd and then on the store. ``options`` go to the generator.
+
+    In an *open loop*, requests start at a fixed rate, whether or not earlier ones have finished.
+    etcd runs first, because half of its capacity is the rate for both systems.
+    """
     rates: dict[str, float] = {}
     found = []
     for name in ("etcd", "store"):
@@ -49,6 +53,7 @@ async def measure_latencies(
                 contexts = Path(directory, "contexts")
                 generate = partial(_generate, generator, system, contexts=contexts, **options)
                 await generate("put", fill=1)
+                # Fill most of the commit log, so that the measurement includes a checkpoint.
                 if name == "store":
                     puts = PRELOADED_LOG_BYTES // (options["value_bytes"] + PUT_OVERHEAD_BYTES)
                     # Writing the records has already filled a part of the log.

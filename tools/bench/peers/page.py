@@ -63,7 +63,7 @@ def table(runs: Sequence[Run], client: str) -> str:
 
 
 def _cells(runs: Sequence[Run], load: Load) -> list[str]:
-    """Return one row of `table`."""
+    """Return one row of `table`. The last argument of `cell` is the number of decimal places."""
 
     def cell(system: str, name: str, digits: int) -> str:
         return number(figure(runs, load, system, FIGURES[name]), digits)
@@ -75,6 +75,7 @@ def _cells(runs: Sequence[Run], load: Load) -> list[str]:
         f"**{number(_ratio(runs, load, 'per_second'), 2)}**",
         cell("store", "p99", 1),
         cell("etcd", "p99", 1),
+        # The client's name selects the CPU time that its table shows (see `FIGURES`).
         cell("store", load.client, 0),
         cell("etcd", load.client, 0),
         cell("valkey", "per_second", 0),
@@ -153,6 +154,7 @@ def tables(runs: Sequence[Run]) -> dict[tuple[Path, str], str]:
     found = {(PERFORMANCE, f"from {client}"): table(runs, client) for client in clients}
     if any(run.open_loops for run in runs):
         found[PERFORMANCE, "open loop"] = open_loop_table(runs)
+    # The README's table has rows for both the C and the Python clients.
     if len(clients) == len(CPU_OF):
         found[README, "headline"] = headline(runs)
     return found

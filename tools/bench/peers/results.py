@@ -89,9 +89,10 @@ def figure(runs: Sequence[Run], load: Load, system: str, of: Figure) -> float | 
 
 
 def ratio(runs: Sequence[Run], load: Load, of: Figure, system: str, to: str) -> float | None:
-    """Return the ratio of a metric for ``system`` to the same metric for the system ``to``.
+    """Return the figure ``of`` for ``system``, divided by the same figure for the system ``to``.
 
-    Ratios are computed within each turn, and then combined as in `figure`.
+    Ratios are computed within each turn. The result is the median of the runs' median ratios, or
+    None if the two systems never ran this load in the same turn.
     """
     medians = []
     for run in runs:

@@ -54,6 +54,7 @@ def _p99(samples: Samples) -> float:
 
 
 async def _timed(work: Callable[[], Awaitable[object]]) -> float:
+    """Return the duration of ``work``. Raises `Failed` if its result is marked as degraded."""
     started_s = trio.current_time()
     if getattr(await work(), "degraded", False):
         raise Failed("a request was degraded")
@@ -84,6 +85,7 @@ async def _scan(store: Store) -> object:
 
 
 async def _one_by_one(work: Callable[[Store], Awaitable[object]], store: Store) -> Samples:
+    """Repeat ``work`` for `TURN_S`, and return its latencies. `_p99` needs at least two."""
     samples = [await _timed(partial(work, store))]
     while sum(samples) < TURN_S or len(samples) < 2:
         samples.append(await _timed(partial(work, store)))
@@ -91,6 +93,7 @@ async def _one_by_one(work: Callable[[Store], Awaitable[object]], store: Store) 
 
 
 async def _steady_puts(store: Store, rate_per_s: int, seconds: float) -> Samples:
+    """Start puts at a fixed rate, without waiting for their replies. Return their latencies."""
     samples: list[float] = []
 
     async def put() -> None:
@@ -99,6 +102,7 @@ async def _steady_puts(store: Store, rate_per_s: int, seconds: float) -> Samples
     async with trio.open_nursery() as nursery:
         started_s = trio.current_time()
         for number in range(int(rate_per_s * seconds)):
+            # Start five puts at a time, so that the client does not sleep before each put.
             if number % 5 == 0:
                 await trio.sleep_until(started_s + number / rate_per_s)
             nursery.start_soon(put)
@@ -129,6 +133,10 @@ async def latency(start: Start) -> None:
 
 
 async def _compare_latency(start: Start, us_data: Path) -> None:
+    """Time each operation in ``eu`` with and without a second region, and print the ratios.
+
+    ``single`` has only ``eu``. ``cluster`` also has ``us``, which keeps its data in ``us_data``.
+    """
     async with start() as single, start() as cluster:
         cluster.data["us"] = us_data
         await cluster.add_us()
@@ -143,7 +151,10 @@ async def _compare_latency(start: Start, us_data: Path) -> None:
 
 
 async def remote(start: Start) -> None:
-    """Time strong puts in ``us``, and the arrival there of ordinary puts under load."""
+    """Time strong puts from ``us``, and how long ordinary puts in ``eu`` take to reach ``us``.
+
+    ``eu`` is the home region, which carries out all requests for strong buckets.
+    """
     async with start() as cluster:
         await cluster.add_us()
         async with connect(*cluster.addresses("us")) as us, background() as nursery:
@@ -151,11 +162,13 @@ async def remote(start: Start) -> None:
             strong = [await _timed(overwrite) for _ in range(50)]
             click.echo(f"strong put away from the home: p50 {median(strong) * 1000:.0f} ms")
 
+            # Polls each node of ``us`` until its own replica has the key.
             async def arrival(key: str) -> None:
                 for node in cluster.nodes_in("us"):
                     while not await us.bucket("b").get(key, node=f"n{node}"):  # noqa: ASYNC110
                         await trio.sleep(0.003)
 
+            # The background load is cancelled at the end of the block, long before its hour ends.
             nursery.start_soon(_steady_puts, cluster.eu, CATCH_UP_RATE_PER_S, 3600)
             delays = []
             for number in range(200):
@@ -171,7 +184,7 @@ async def traffic(start: Start) -> None:
     async with start() as cluster:
         await cluster.add_us()
         await _load(cluster.eu, range(KEYS))
-        await trio.sleep(REST_S / 2)
+        await trio.sleep(REST_S / 2)  # Keep the traffic of these writes out of the measurement.
         total = cluster.link.total_bytes
         total.value = 0
         await trio.sleep(REST_S)
@@ -197,6 +210,7 @@ async def slow(start: Start) -> None:
         more_mb = (max(cluster.memory_bytes()) - max(single.memory_bytes())) / 1e6
         click.echo(f"puts with a slow link ÷ one region: {ratios}; {more_mb:.0f} MB more per node")
         async with connect(*cluster.addresses("us")) as us:
+            # The puts have ended, so any further records come from the backlog of the slow link.
             before = await us.bucket("new").count()
             await trio.sleep(REST_S)
             arrived = await us.bucket("new").count() - before
@@ -218,11 +232,13 @@ async def catch_up(start: Start, records: int) -> None:
         while not await _is_us_down(cluster):  # noqa: ASYNC110
             await trio.sleep(1)
         async with background() as nursery:
+            # The background load is cancelled at the end of the block, long before its hour ends.
             nursery.start_soon(_steady_puts, cluster.eu, CATCH_UP_RATE_PER_S, 3600)
             link.total_bytes.value = 0
             link.is_cut.value = False
             took_s = await _timed(cluster.wait_caught_up)
-        # The new puts also cross the link, and are not part of the backlog.
+        # Express the traffic as a number of values. Subtract the new puts, which also cross the
+        # link but are not part of the backlog.
         values = link.total_bytes.value / len(VALUE) - took_s * CATCH_UP_RATE_PER_S
         click.echo(f"catch-up: {took_s:.0f} s, {values / len(changed):.2f} times the changed bytes")
 
@@ -234,7 +250,11 @@ async def _is_us_down(cluster: TwoRegions) -> bool:
 
 
 async def _write_and_check(store: Store, name: str, seen: Counter[str]) -> None:
-    """Write increasing numbers, and count the reads that miss an acknowledged write."""
+    """Read and write increasing numbers in the bucket ``name``, until cancelled.
+
+    ``seen`` counts each read as "stale" if it misses an acknowledged write, and otherwise as
+    "degraded" or "fresh". A get or put that raises an error counts as "failed".
+    """
     bucket = store.bucket(name, codec="json")
     acknowledged: defaultdict[str, int] = defaultdict(int)
     for number in count(1):
@@ -259,6 +279,7 @@ async def replicas(start: Start) -> None:
         seen = {name: Counter[str]() for name in ("plain", "strong/b")}
         for name, counts in seen.items():
             nursery.start_soon(_write_and_check, cluster.eu, name, counts)
+        # Each step has the new N, and the number of the node to kill during the change, if any.
         for target, victim in ((3, None), (5, 1), (3, 2)):
             started_s = trio.current_time()
             await cluster.eu.admin.set_replicas(target)

@@ -65,6 +65,7 @@ class TwoRegions:
         """Start a node's process."""
         region = self._regions[node]
         remote = self.nodes_in("us" if region == "eu" else "eu")
+        # Connections to the other region go to the link's relay ports instead of the peer ports.
         redirects = {self._address(each, PEER): self._address(each, RELAY) for each in remote}
         command = [sys.executable, "-m", "bench.regions.node", json.dumps(redirects), "node", "run"]
         command += ["--name", f"n{node}", "--region", region]
@@ -85,7 +86,7 @@ class TwoRegions:
             threads = [int(task.name) for task in Path(f"/proc/{pid}/task").glob("*")]
             for each in threads or [pid]:
                 with suppress(ProcessLookupError):
-                    os.setpriority(os.PRIO_PROCESS, each, 19)
+                    os.setpriority(os.PRIO_PROCESS, each, 19)  # The lowest priority.
 
     def kill(self, node: int) -> None:
         """Kill a node's process."""
@@ -116,10 +117,11 @@ class TwoRegions:
                     self.kill(node)
 
     async def add_us(self) -> None:
-        """Start the second region, and wait until it is filled."""
+        """Start the nodes of ``us``, add them as a region, and wait until they have all records."""
         for node in self.nodes_in("us"):
             self.start(node)
 
+        # The nodes of a new region are listed, but wait until `add_region` admits the region.
         async def are_waiting() -> bool:
             regions = await self.eu.admin.regions()
             return sum(len(region.nodes) for region in regions) == len(self._regions)
@@ -133,6 +135,7 @@ class TwoRegions:
 
         async def is_settled() -> bool:
             status = await self.eu.admin.status()
+            # Tombstones that cannot be purged yet do not keep the cluster from counting as settled.
             waits = [wait_line(n) for n in waits_of(status) if n.kind != Kind.TOMBSTONES_BLOCKED]
             return len(status.nodes) == len(self._processes) and not waits
 

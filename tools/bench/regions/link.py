@@ -43,6 +43,8 @@ class LongLink:
             process.join()
 
     def _run(self, ports: Mapping[int, int]) -> None:
+        """Serve the relay's ports in the child process, until the parent process exits."""
+
         async def serve() -> None:
             for port, target in ports.items():
                 await asyncio.start_server(partial(self._relay, target), HOST, port)
@@ -55,6 +57,7 @@ class LongLink:
     async def _relay(
         self, target: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        """Connect an accepted connection to the port ``target``, and forward both directions."""
         try:
             far_reader, far_writer = await asyncio.open_connection(HOST, target)
         except OSError:

@@ -2,6 +2,11 @@
 
 ``wishes`` are the import options that a user gives. *Guesses* are the reader's messages about the
 options that it has detected itself.
+
+A *plan* is the reader's description of a file: its encoding, dialect and columns. A row's
+``content`` is `Fields` for an ordinary row, `Saved` for a row that `dyn-cli export` wrote, and a
+string with the reason for a rejected row. A row's ``end`` is the offset at which reading can
+resume.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ from studies.file_checks import Violation
 _RESUMES_MAX = 4
 """Maximum number of positions in each file at which resuming is tested."""
 _FORMULA = re.compile(r"[\t\r]|[\s\0]*[-=+@\uff1d]")
+"""Matches the start of a cell that a spreadsheet may run as a formula."""
 _NEGATIVE = re.compile(r"-[\d.]+")
 
 
@@ -92,6 +98,7 @@ def _check_coverage(path: Path, reading: Reading) -> None:
     """Check that every byte after the header belongs to exactly one row, or to a blank line."""
     with open_text(path, reading.plan.encoding) as stream:
         text = stream.read()
+    # The reader skips lines that have only spaces, NUL bytes, quotes and delimiters.
     blank = b' \t\r\n\v\f\0"' + reading.layout.dialect.delimiter.encode()
     covered_to = reading.layout.begin
     for row in reading.rows:
@@ -112,6 +119,7 @@ def _check_coverage(path: Path, reading: Reading) -> None:
 def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
     """Check that a stored row has the same cells as Python's `csv` module finds in its text."""
     dialect = layout.dialect
+    # Keep the numbers as text, so that they can be compared with the cells digit by digit.
     stored = list(json.loads(fields.document, parse_int=str, parse_float=str).values())
     # Python's `csv` module does not decode escapes such as \N, so there is nothing to compare with.
     if dialect.quoting == "backslash":
@@ -122,6 +130,7 @@ def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
         skipinitialspace=dialect.has_spaces,
         quoting=csv.QUOTE_MINIMAL if dialect.quoting == "double" else csv.QUOTE_NONE,
     )
+    # The reader removes NUL bytes that pad a cell, except in exports, where they are data.
     cells = [cell if layout.is_exported else cell.rstrip("\0") for cell in next(reader)]
     # Write the cells of numeric columns as JSON does: "1.250,5" becomes "1250.5".
     for at in layout.numbers:
@@ -137,8 +146,12 @@ def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
 
 
 def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
-    """Check a generated table, both with explicit options and with detection."""
+    """Check a generated table twice: with all options given, and with only those that it needs.
+
+    In the second pass, the reader detects the other options itself.
+    """
     path.write_bytes(table.data)  # The study saves this file if a check fails.
+    # The reader takes a hint about the delimiter from the file's suffix.
     path = path.with_name(f"table{table.suffix}")
     path.write_bytes(table.data)
     for wishes in (table.explicit, table.needed):
@@ -161,6 +174,7 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
     """Check that each intact row is stored as written, rejected, or covered by a reported guess."""
     documents = reading.documents
     guesses = " ".join(reading.guesses)
+    # An intact table must be read exactly if it is ordinary, or if no option had to be guessed.
     if table.is_ordinary or (is_explicit and table.damage is None):
         _require(documents == table.rows and not reading.rejected, "an intact table is changed")
         return
@@ -171,6 +185,7 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
         key = str(row["id"])
         if key in table.damaged:
             continue
+        # A missing row must have been rejected, or have become part of a cell of another row.
         if key not in by_key:
             is_rejected = any(key.encode() in each.text for each in reading.rejected)
             # Two stray quotes can form a valid cell. Only automatic detection warns about this.
@@ -209,12 +224,12 @@ def exported(keys: list[Saved], delimiter: str = ",") -> bytes:
 
 
 def check_export(path: Path, keys: list[Saved], random: Random) -> None:
-    """Check that an export contains no spreadsheet formula, and imports unchanged without
-    guesses."""
+    """Check that an export has no spreadsheet formula, and imports unchanged without guesses."""
     delimiter = delimiter_of(path) or ","
     path.write_bytes(data := exported(keys, delimiter))
     for cells in csv.reader(io.StringIO(data.decode(), newline=""), delimiter=delimiter):
         for cell in cells:
+            # A negative number starts like a formula, but is harmless.
             _require(not _FORMULA.match(cell) or _NEGATIVE.fullmatch(cell), f"formula: {cell!r}")
     reading = check_file(path, ImportOptions(), random)
     _require(not reading.guesses, f"an export needs guesses: {reading.guesses}")

@@ -1,4 +1,7 @@
-"""Generates inputs for the fuzzer. The first bytes of an input select the import options."""
+"""Generates inputs for the fuzzer. The first bytes of an input select the import options.
+
+In each tuple of choices, a value is repeated to make it more likely.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +45,7 @@ def seed_input(random: Random) -> bytes:
 
 def mutated(data: bytes, random: Random) -> bytes:
     """Return ``data`` with a few random insertions, deletions and repetitions."""
+    # Each edit replaces the bytes from ``start`` to ``stop``, which may be none, with ``new``.
     for _ in range(random.choice((1, 2, 4, 12))):
         start = random.randint(0, len(data))
         stop = start + random.choice((0, 0, 1, 1, 4, 40))

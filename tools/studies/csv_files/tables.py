@@ -1,4 +1,8 @@
-"""Generates tables, and writes them in random dialects and encodings with random damage."""
+"""Generates tables, and writes them in random dialects and encodings with random damage.
+
+In each list of random choices, a value is repeated to make it more likely. Row n has the key
+``R{n}K``, which occurs nowhere else in the file.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ class Style:
     encoding: str
     has_header: bool
     titles: int
+    """Number of title lines above the header."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +90,7 @@ def generate_table(random: Random) -> GeneratedTable:
     if style.has_header:
         lines.insert(0, [_written(name, style) for name in names])
     data = _file_of(random, lines, style, damage)
+    # No reader can guess the key column, or the column names of a file without a header.
     needed = ImportOptions(key="id", columns=None if style.has_header else tuple(names))
     explicit = needed._replace(
         encoding=style.encoding,
@@ -116,6 +122,7 @@ def _file_of(random: Random, lines: list[list[str]], style: Style, damage: str |
     for line in lines:
         line_breaks = random.choice((1,) * 9 + (2,))
         text += style.delimiter.join(line) + style.line_break * line_breaks
+    # A file that was cut off has no final line break, and neither have some intact files.
     if damage == "cut" or random.random() < 0.2:
         text = text.rstrip(style.line_break)
     data = text.encode(style.encoding).replace(_INVALID.encode(), b"\xff")
@@ -159,6 +166,7 @@ def generate_ordinary_table(random: Random) -> GeneratedTable:
     if is_pivot:
         header = ["", *names[1:]]
     else:
+        # Spreadsheets may write delimiters for unused columns at the end of the header.
         empty_columns = random.choice((0, 0, 30))
         header = names + [""] * empty_columns
     lines = [*above, header] if has_header else []
@@ -195,7 +203,7 @@ def _lines_above_header(random: Random, columns: int) -> list[list[str]]:
 
 
 def _style(random: Random) -> Style:
-    """Return a random style. A value that is repeated in a list of choices is more likely."""
+    """Return a random style. Only tab and bar delimiters also get unusual kinds of quoting."""
     delimiter = random.choice(",,;\t\t|")
     quotings: tuple[Quoting, ...] = ("double", "none", "backslash")
     has_header = random.random() < 0.8
@@ -217,6 +225,7 @@ def _cell(random: Random, kind: str, style: Style) -> Cell:
         return random.randint(-5000, 5000)
     if kind == "float":
         return random.randint(-99_999, 99_999) / random.choice((10, 1000))
+    # Only this style can write a null cell, as ``\N``.
     if style.quoting == "backslash" and random.random() < 0.1:
         return None
     pieces = random.choices((*_PIECES, *_ENCODINGS[style.encoding]), k=random.randint(0, 5))
@@ -255,6 +264,7 @@ def _damage(random: Random, damage: str | None, lines: list[list[str]], style: S
             cells.append("extra")
         case "open quote":
             cells[column] = '"open'
+        # A reader may take these stray quotes, and all rows between them, for one cell.
         case "two quotes":
             later = random.randrange(at, len(lines))
             cells[column], lines[later][column] = '"open', 'inches 12"'
@@ -279,6 +289,7 @@ def generate_keys(random: Random) -> list[Saved]:
         return random.choice(starts) + "".join(random.choices(pieces, k=random.randint(0, 4)))
 
     def value() -> Saved:
+        # A value is text, bytes that are not UTF-8, JSON or CBOR.
         saved = random.choice(
             (
                 Saved(text=text()),
@@ -289,11 +300,14 @@ def generate_keys(random: Random) -> list[Saved]:
             )
         )
         if random.random() < 0.2:
+            # "ct" is the field for the content type.
             saved.expires_ms, saved.fields = random.randrange(2**42), {"ct": text()}
         return saved
 
     keys = [value() for _ in range(random.randint(1, 8))]
     for saved in keys:
+        # A bucket's name cannot be empty or contain NUL. The byte 0xff makes a key that is not
+        # text.
         saved.bucket = text().replace("\0", "") or "b"
         saved.key = data_of(text().encode() + random.choice((b"k", b"k", b"\xff")))
         saved.siblings = [value() for _ in range(random.choice((0, 0, 0, 2)))]

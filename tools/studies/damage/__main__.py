@@ -77,12 +77,14 @@ def main(trials: int, cluster_trials: int, first: int, directory: Path | None) -
     """Damage the files of nodes at random, and check that the damage is reported or healed."""
     logging.getLogger().addHandler(errors := _UnexpectedErrors())
     objectives = []
+    # Spend less time on garbage collection: skip the existing objects, and collect less often.
     gc.freeze()
     gc.set_threshold(GC_ALLOCATIONS)
     for kind, count in ((SingleTrials, trials), (ClusterTrials, cluster_trials)):
         if count:
             with TemporaryDirectory(dir=directory) as parent:
                 totals = _run(kind(Path(parent)), range(first, first + count), parent, errors)
+            # `COUNTS` are only reported, whereas each finding in `LIMITS` must be 0.
             for name in sorted(totals.keys() & COUNTS):
                 print_progress(f"{COUNTS[name]}: {totals[name]}")
             objectives += [Objective(text, totals[name], 0) for name, text in LIMITS[kind].items()]

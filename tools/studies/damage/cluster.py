@@ -1,7 +1,8 @@
 """Damages one node of three, which have real files, but a simulated network and virtual time.
 
-Odd seeds damage a stopped node, and even seeds a running node. No node has seeds. The only help
-that a node gets is a request to scrub, which stands for the daily scrub.
+A trial with an odd random seed damages a stopped node, and one with an even seed a running node.
+The damaged node is given no addresses of other nodes. The only help that a node gets is a request
+to scrub, which stands for the daily scrub.
 """
 
 from __future__ import annotations
@@ -86,10 +87,11 @@ class ClusterTrials:
         random = Random(sim.seed)
         values = dict(self._values)
         host = random.choice(sim.hosts)
+        # The node must find its cluster again without configured seed addresses.
         host.config = replace(host.config, seeds=())
         # Starting has emptied the commit log, so give it some batches that can be damaged.
         await _write_some(sim, values, random)
-        if sim.seed % 2:
+        if sim.seed % 2:  # Half of the trials damage a stopped node, and half a running node.
             await _stop(host)
         what = damage(directory / host.name, self._older_tables[host.name], random)
         host.start()
@@ -104,6 +106,7 @@ class ClusterTrials:
             # Stop another node, so that every read quorum includes the healed node.
             await _stop(next(each for each in sim.hosts if each is not host))
             found["misread"] += await _wrong_reads(sim, values)
+        # A node that replaces its store keeps the damaged file under this name.
         found["replaced"] = int(any((directory / host.name).glob(f"{DATABASE_FILE}.damaged-*")))
         return f"{what} of {host.name}", +found  # The plus drops the counts that are 0.
 

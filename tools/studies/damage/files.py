@@ -42,6 +42,7 @@ def changes(share: float, random: Random) -> Iterator[tuple[str, str, object]]:
     for name in BUCKETS:
         for key in random.sample(KEYS, int(share * len(KEYS))):
             value = {"n": random.randrange(2), "s": random.randbytes(90).hex()}
+            # The first round writes every key, and only the later rounds also delete.
             is_delete = share < 1 and random.random() < 0.2
             yield name, key, None if is_delete else value
 
@@ -63,10 +64,14 @@ def records_in(engine: Engine) -> dict[bytes, bytes]:
 
 
 def damage(directory: Path, older_tables: bytes, random: Random) -> Damage:
-    """Flip a bit, zero a block, undo the last write of a page, or truncate a file."""
+    """Flip a bit, zero a block, undo the last write of a page, or truncate a file.
+
+    ``older_tables`` is an earlier content of the database file, from which an old page is taken.
+    """
     path = directory / DATABASE_FILE
     kind = random.choice(["flip"] * 5 + ["zeros", "zeros", OLD_PAGE, OLD_PAGE, "truncation"])
     if kind != OLD_PAGE and random.random() < LOG_SHARE:
+        # Damage the fullest segment of the commit log instead of the tables.
         path = max(segment_paths(path), key=lambda each: _used_bytes(each.read_bytes()))
     content = path.read_bytes()
     at = random.randrange(_used_bytes(content) or 1)

@@ -73,6 +73,8 @@ class SingleTrials:
                         bucket.delete(key)
                     else:
                         bucket.overwrite(key, value)
+            # The last round stays in the commit log. The tables from before the last checkpoint are
+            # kept, so that a trial can undo the write of a page.
             if share != ROUNDS[-1]:
                 self._older_tables = checkpoint(self._original)
         healthy = Path(shutil.copytree(self._original, directory / "healthy"))
@@ -120,6 +122,8 @@ class SingleTrials:
         }
         found = Counter(name for name, is_true in observed.items() if is_true)
         found += Counter(self._needless_losses(records, damaged, what))
+        # These records are intact, but their page no longer lists them. ``--unlisted`` must find
+        # them all, and may also bring back outdated records.
         if found["unlisted"]:
             status_of("salvage", "--unlisted", damaged, directory / "searched")
             more = _records_of(directory / "searched")
@@ -147,6 +151,7 @@ class SingleTrials:
 
         for key, record in self._records.items() - salvaged.items():
             if what.file == DATABASE_FILE:
+                # Find each copy of the row in the file, and the list of rows in that copy's page.
                 places = [found.span() for found in re.finditer(re.escape(key + record), before)]
                 rows = [slice(at - ROW_HEAD_BYTES, end + ROW_TAIL_BYTES) for at, end in places]
                 lists = [_list_of_rows(before, at - at % PAGE_BYTES) for at, _ in places]
@@ -159,7 +164,8 @@ class SingleTrials:
 
 def _list_of_rows(tables: bytes, page_at: int) -> slice:
     """Return the place of a page's header, and of the offsets of its rows."""
-    # In SQLite's format, the header has at most 12 bytes, and each row's offset has two.
+    # In SQLite's format, bytes 3 and 4 of a page hold its number of rows. The header has at most 12
+    # bytes, and each row's offset has two.
     rows_count = int.from_bytes(tables[page_at + 3 : page_at + 5])
     return slice(page_at, page_at + 12 + 2 * rows_count)
 

@@ -25,6 +25,7 @@ from studies.incidents.scene import PARTITIONS, SETTLE_S, PacedLoad, Scene
 
 VALUE = b"v" * 200
 BACKGROUND_KEYS = 499
+"""Number of keys in ann's load. It is odd, so that each key gets both gets and puts in turn."""
 BACKGROUND_PER_S = 40
 WARM_UP_S = 3.0
 """The duration of normal operation before a fault."""
@@ -89,6 +90,7 @@ async def _hot_key(scene: Scene) -> Effect:
     async def step(number: int) -> None:
         await (carts.get("alice") if number % 20 else carts.overwrite("alice", VALUE))
 
+    # The fault is in effect once 1,000 requests have succeeded.
     return partial(_has_run, scene.load(step, per_s=1000, in_flight=16), 1000)
 
 
@@ -157,6 +159,7 @@ async def _noisy_writer(scene: Scene) -> Effect:
 
 
 async def _noisy_scanner(scene: Scene) -> Effect:
+    """Make bob count a bucket's keys as fast as possible, with 64 counts in flight."""
     await _start(scene)
     await _fill(scene.admin, "reports", "k", 1000)
     reports = (await scene.connect("bob")).bucket("reports")
@@ -246,6 +249,7 @@ async def _keep_full(scene: Scene, disk: SmallDisk) -> None:
 
 
 async def _disk_full(scene: Scene) -> Effect:
+    """Fill the disk of n3 completely."""
     disk = scene.use_small_disk(3)
     await _start(scene)
     await _keep_full(scene, disk)
@@ -253,6 +257,7 @@ async def _disk_full(scene: Scene) -> Effect:
 
 
 async def _blocked_leave(scene: Scene) -> Effect:
+    """Let n4 leave while the disk of n3 is full, so that n3 cannot take over its data."""
     disk = scene.use_small_disk(3)
     await _start(scene, nodes=4)
     await _keep_full(scene, disk)
@@ -284,6 +289,7 @@ async def _region_behind(scene: Scene) -> Effect:
         scene.options[node] += ["--region", "us" if node in us else "eu"]
     await _start(scene)
     await scene.launch(*us)
+    # The last argument would receive progress reports.
     await add_region(scene.admin, "us", len(us), lambda _: None)
     await scene.wait_settled(6)
     network.limit(kbit_per_s=400)
@@ -307,6 +313,7 @@ async def _region_behind(scene: Scene) -> Effect:
 
 
 async def _wrong_clock(scene: Scene, offset_s: float) -> Effect:
+    """Move the clock of n3 by ``offset_s``."""
     scene.allow_faults(3)
     await _start(scene)
     scene.disturb(3, clock_offset_s=offset_s)
@@ -314,6 +321,7 @@ async def _wrong_clock(scene: Scene, offset_s: float) -> Effect:
 
 
 async def _node_down(scene: Scene) -> Effect:
+    """Kill n3, and then delete keys whose tombstones cannot be purged without it."""
     await _start(scene)
     keys = await _fill(scene.admin, "sessions", "k", 2300)
     scene.kill(3)
@@ -338,6 +346,7 @@ async def _blocked_join(scene: Scene) -> Effect:
 
 
 async def _expiring_certificate(scene: Scene, owner: str, days: float) -> Effect:
+    """Give the node or user ``owner`` a certificate that expires in ``days``."""
     scene.certificate_days[owner] = days
     await _start(scene)
     carts = (await scene.connect("bob")).bucket("carts")
@@ -359,6 +368,7 @@ async def _settings_differ(scene: Scene) -> Effect:
 
 
 async def _no_backup(scene: Scene) -> Effect:
+    """Cause no fault: a new cluster that has data has never been backed up."""
     await _start(scene)
 
     async def effect() -> tuple[bool, str]:

@@ -60,6 +60,7 @@ class Truth(NamedTuple):
         return (
             first.code == self.code
             and all(_mentions(first.culprit, name) for name in self.culprits)
+            # Every node name in the finding, such as n2, must be a true culprit.
             and set(re.findall(r"\bn\d+\b", first.culprit)) <= set(self.culprits)
             and (not self.writer or _mentions(f"{first.culprit} {first.evidence}", self.writer))
         )

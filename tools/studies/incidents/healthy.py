@@ -84,7 +84,11 @@ async def _watch(scene: Scene, keep: Path | None, diagnoses: list[DoctorOutput])
 async def run_healthy(
     minutes: float, in_flight: int, port: int, keep: Path | None
 ) -> list[Objective]:
-    """Run the load for this time, or until the leave is complete if that takes longer."""
+    """Run doctor repeatedly on a busy, healthy cluster, and count its warnings as false alarms.
+
+    The load lasts for ``minutes``, or until the leave is complete if that takes longer. If ``keep``
+    is a directory, doctor's output is saved there.
+    """
     diagnoses: list[DoctorOutput] = []
     async with new_scene(port) as scene, background() as tasks:
         await scene.start()

@@ -94,7 +94,8 @@ class Bridges:
     def __init__(self, near: range, far: range, cleanup: ExitStack) -> None:
         """Create the bridges "near" and "far", and attach the nodes with these numbers to them.
 
-        All links are veth pairs. Closing ``cleanup`` removes everything.
+        Each link is a veth pair, which is a virtual cable with a device at each end. One pair
+        connects the bridges. Closing ``cleanup`` removes everything.
         """
         _require_isolation()
         _run("ip link add name near-end type veth peer name far-end")
@@ -112,6 +113,7 @@ class Bridges:
                 _run(f"ip -n n{node} address add {self.host(node)}/24 dev eth0")
                 _run(f"ip -n n{node} link set eth0 up")
                 _run(f"ip -n n{node} link set lo up")
+        # This is the study's own address, from which its clients reach the nodes.
         _run(f"ip address add {SUBNET}.254/24 dev near")
 
     @staticmethod

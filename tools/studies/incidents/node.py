@@ -47,6 +47,7 @@ def _install_faults(path: Path, study: int) -> None:
         return call
 
     sys.modules["caio"] = None  # type: ignore[assignment]  # io_uring would bypass the delay.
+    # Not every platform has both functions.
     for name in {"fsync", "fdatasync"} & vars(os).keys():
         setattr(os, name, delayed(getattr(os, name)))
     time.time_ns = lambda: true_time_ns() + int(clock_offset_s() * 1e9)

@@ -79,6 +79,7 @@ class Scene:
     """The nodes n1, n2 and so on. Prepare their options, disks and network before `start`."""
 
     admin: Store
+    """The client of the admin user. Its own `admin` attribute is the administration API."""
 
     def __init__(self, directory: Path, port: int, cleanup: ExitStack, tasks: trio.Nursery) -> None:
         self._directory = directory
@@ -91,6 +92,7 @@ class Scene:
         files.create([Bridges.host(node) for node in range(1, NODES_MAX + 1)], ADMIN)
         key = (files.directory / "ca.key").read_bytes()
         self._authority = Authority.load(files.authorities.read_bytes(), key, datetime.now(UTC))
+        # The caller's `DYN_` variables must not configure these nodes and commands.
         self._environment = {k: v for k, v in os.environ.items() if not k.startswith("DYN_")}
         self.partitions = PARTITIONS
         self.options: defaultdict[int, list[str]] = defaultdict(list)
@@ -186,6 +188,7 @@ class Scene:
         if directory.exists():
             return directory
         shutil.copytree(self._files.nodes, directory)
+        # The certificate covers the usual host and node names, and the node's address on a bridge.
         names = {*self._files.hosts(), *(directory / NODE_NAMES).read_text().split()}
         names.add(Bridges.host(node))
         days = self.certificate_days.get(f"n{node}", DAYS)
@@ -198,6 +201,7 @@ class Scene:
         """Return the command line that runs a node through `studies.incidents.node`."""
         faults = self._path(node, "faults")
         command = self._network.prefix(node).split() if self._network else []
+        # That module takes this process's id and the faults file, and passes the rest to `dyn-cli`.
         command += [sys.executable, "-P", "-m", "studies.incidents.node", str(os.getpid())]
         command.append(str(faults) if faults.exists() else "")
         command += ["node", "run", "--name", f"n{node}"]
@@ -228,6 +232,7 @@ class Scene:
         if not path.exists():
             write_private(path, signed.certificate + signed.key)
 
+        # A background task owns the client, so that the client outlives this call.
         async def hold(task_status: trio.TaskStatus[Store]) -> None:
             address = self._address(1, CLIENT)
             async with connect(address, region="", tls=tls, credential=f"cert:{path}") as store:

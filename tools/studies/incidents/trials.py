@@ -36,7 +36,10 @@ class _Row(NamedTuple):
 
 
 async def _confirm(effect: Effect) -> str:
-    """Return the proof that the fault is in effect, or raise `NotRun`."""
+    """Poll ``effect`` until the fault is in effect, and return its description of the proof.
+
+    Raises `NotRun` if that does not happen within `EFFECT_S`.
+    """
     text = "no answer"
     with trio.move_on_after(EFFECT_S):
         while True:

@@ -94,6 +94,7 @@ async def _load(
     print_progress(_listed(counts + Counter(audits=len(totals))))
     if not totals:
         raise Failed("no audit has seen a transfer: lower --rate, or raise --minutes")
+    # Accounts start at 0 and may be overdrawn, so their sum must always be 0.
     changed = [total for total in totals if total != 0]
     return Objective("audits with a changed total", len(changed), 0)
 
@@ -117,6 +118,7 @@ async def _check(store: Store, journals: Path) -> list[Objective]:
     if not any(each.outcome is Outcome.ACKNOWLEDGED for each in transfers):
         raise Failed("no transfer was acknowledged")
     await trio.sleep(TIMEOUT_S)  # The commit of a killed client may run until its deadline.
+    # Each transfer also adds 1 to its own receipt key, which shows how often it was applied.
     receipts = await _read_numbers(store, RECEIPTS, (each.receipt for each in transfers))
     accounts = {key for each in transfers for key in each.changes}
     return reconcile(transfers, receipts, await _read_numbers(store, ACCOUNTS, accounts))

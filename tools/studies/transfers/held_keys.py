@@ -70,7 +70,10 @@ async def measure_holds(
 async def _trial(
     cluster: DevCluster, store: Store, journals: Path, kind: str, anchor: str
 ) -> tuple[float, float]:
-    """Return the time from the failure until ``shared`` and ``apart`` were read."""
+    """Kill or freeze a teller and the coordinator of the key ``anchor``, according to ``kind``.
+
+    Return the times from that failure until ``shared`` and ``apart`` could be read.
+    """
     await cluster.wait_for(CONVERGED, within_s=MEMBERS_S)
     await trio.sleep(STEADY_S)
     coordinator, shared, apart = await _choose_keys(store, anchor)
@@ -103,7 +106,11 @@ async def _trial(
 
 
 async def _choose_keys(store: Store, anchor: str) -> tuple[str, str, str]:
-    """Return the anchor's coordinator, and the accounts ``shared`` and ``apart``."""
+    """Return the anchor's coordinator, and the accounts ``shared`` and ``apart``.
+
+    Their names extend the anchor's name, so they sort after it. A transaction's first key in sort
+    order is its anchor.
+    """
     coordinator = (await store.admin.explain(ACCOUNTS, anchor)).coordinator
     shared, apart, numbers = "", "", count()
     while not (shared and apart):

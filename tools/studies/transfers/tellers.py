@@ -67,6 +67,7 @@ async def running_teller(plan: TellerPlan, journals: Path) -> AsyncIterator[trio
 
 
 async def _transfer(store: Store, entry: JournalEntry, transaction: Transaction) -> None:
+    """Add 1 to the transfer's receipt, and apply its changes to the accounts."""
     for name, changes in ((RECEIPTS, {entry.receipt: 1}), (ACCOUNTS, entry.changes)):
         bucket = store.bucket(name, codec="json")
         numbers = await transaction.read_many(bucket, changes, default=0)
@@ -90,6 +91,7 @@ async def _work(name: str, plan: TellerPlan) -> None:
             changes = {key: generator.randint(1, 1000) for key in targets}
             changes[source] = -sum(changes.values())
             entry = JournalEntry(f"{name}-{next(numbers)}", changes)
+            # Record the transfer before it starts, because this process may be killed during it.
             _record(entry)
             try:
                 await store.transaction(partial(_transfer, store, entry))
