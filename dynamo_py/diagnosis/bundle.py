@@ -22,11 +22,13 @@ def inputs_of(found: Situation, salt: bytes) -> dict[str, object]:
 
     def plain(value: object) -> object:
         match value:
+            # The only bytes in the reports are routing keys: a bucket name, a NUL and a key.
             case bytes():
                 bucket = value.partition(SEPARATOR)[0].decode(errors="replace")
                 return f"{bucket}/#{hmac.digest(salt, value, 'sha256')[:6].hex()}"
             case ErrorCount():
                 return {"kind": value.kind, "errors": value.errors, "age_ms": value.age_ms}
+            # A large cluster has thousands of replica pairs, so the equal ones are only counted.
             case Sync():
                 differing = [pair for pair in value.pairs if pair.problem]
                 return {"pairs": len(value.pairs), "differing": plain(differing)}

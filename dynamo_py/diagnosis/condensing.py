@@ -45,7 +45,10 @@ def condensed_lines(lines: Iterable[str], names: Container[str]) -> list[str]:
 
 
 def summed_token_waits(waits: Iterable[Reason]) -> list[str]:
-    """Return the lines of the status, with only one line for each obstacle that blocks tokens."""
+    """Return one line of text for each reason why the cluster has not settled yet.
+
+    The nodes that cannot hand over tokens because of the same obstacle share one line.
+    """
     others: list[str] = []
     tokens: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for wait in waits:
@@ -63,7 +66,10 @@ def summed_token_waits(waits: Iterable[Reason]) -> list[str]:
 
 
 def condensed_findings(findings: Iterable[Finding], names: Collection[str]) -> list[Finding]:
-    """Merge the findings that many of the nodes in ``names`` have in common. The order stays."""
+    """Merge the findings that many of the nodes in ``names`` have in common.
+
+    The result keeps the order of severity that ``findings`` has.
+    """
     # Map each text such as "node n1" or "disk of n1" back to its node.
     node_culprits = {
         describe([name]): _NodeCulprit(name, describe)
@@ -72,6 +78,7 @@ def condensed_findings(findings: Iterable[Finding], names: Collection[str]) -> l
     }
 
     def likeness(each: Finding) -> Hashable:
+        """Return a key that is equal for findings which differ only in their node and figures."""
         if (culprit := node_culprits.get(each.culprit)) is None:
             return each  # It is like no other finding.
         texts = _pattern(each.evidence, names), _pattern(each.remedy, names)
@@ -100,7 +107,10 @@ def _pattern(text: str, names: Container[str]) -> str:
 
 
 def _groups(items: Iterable[T], likeness: Callable[[T], Hashable]) -> list[list[T]]:
-    """Group the items that are alike, but only if there are more than `NAMED_MAX` of them."""
+    """Group the items whose ``likeness`` is equal, if there are more than `NAMED_MAX` of them.
+
+    Every other item is returned as a group of one.
+    """
     alike: dict[Hashable, list[T]] = {}
     for item in items:
         alike.setdefault(likeness(item), []).append(item)

@@ -105,7 +105,10 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
 async def _with_second_opinion(
     probe: Callable[[], Awaitable[list[NodeVitals]]],
 ) -> list[NodeVitals]:
-    """Probe again if a disk seems slow, because a busy machine can delay a few commits."""
+    """Probe again if a disk seems slow, because a busy machine can delay a few commits.
+
+    The result then has the second probe's vitals, with each node's lower commit time of the two.
+    """
     first = await probe()
     if not any(each.disk.commit_ms >= SLOW_COMMIT_MS and not each.is_probing for each in first):
         return first
@@ -123,7 +126,11 @@ async def _with_second_opinion(
 async def situation_with(
     status: Status, vitals: Sequence[NodeVitals], ask: ReportSource
 ) -> Situation:
-    """Collect the other reports. Each costs work on every node, so irrelevant ones are left out."""
+    """Collect the remaining reports, and return them with ``status`` and ``vitals``.
+
+    Each report costs work on every node, so it is requested only if it can matter. A report that
+    gets no answer is replaced by an empty one.
+    """
     unanswered: list[str] = []
 
     async def report(message: Request[M], default: M) -> M:
@@ -163,6 +170,7 @@ async def probed(ask: Callable[[GetVitals], Awaitable[Vitals]], wait_s: float) -
     """Start probes, and return each node's last vitals when all have ended or after ``wait_s``."""
     started_s = trio.current_time()
     backoff = Backoff(POLL_S, POLL_S_MAX)
+    # An age of 0 accepts no earlier probe, and so makes the nodes start a new one.
     latest = {each.node: each for each in (await ask(GetVitals(probe_age_ms=0))).nodes}
     asked_s = started_s
     while asked_s < started_s + wait_s and any(each.is_probing for each in latest.values()):
@@ -170,7 +178,8 @@ async def probed(ask: Callable[[GetVitals], Awaitable[Vitals]], wait_s: float) -
         backoff.double()
         asked_s = trio.current_time()
         # A node starts a probe unless it has started one within this age. So this starts a probe
-        # only on a node that has missed the first request.
+        # only on a node that has missed the first request. `DIRECT_S` allows for the time that the
+        # request takes to arrive.
         asked = GetVitals(probe_age_ms=round((asked_s - started_s + DIRECT_S) * 1000))
         found = {each.node: each for each in (await ask(asked)).nodes}
         # Keep the last vitals of a node that has not answered only if its probe had finished.
@@ -188,6 +197,7 @@ async def _ask_all(
     with suppress(*_UNANSWERED):
         found += (await ask_for(requests, asked, timeout_s=timeout_s)).nodes
     answered = {each.node for each in found}
+    # With `is_local`, a node reports only its own vitals, and waits for no other node.
     own = GetVitals(asked.probe_age_ms, is_local=True)
 
     async def ask_directly(address: str) -> None:

@@ -91,6 +91,7 @@ class Situation:
         reports = self.vitals_of
         # For each member, the number of nodes whose probes could not reach it.
         misses = Counter(name for each in reports.values() for name in each.unreachable)
+        # In a small cluster every node probes every member, so all of them must have missed it.
         misses_needed = min(len(reports), MISSES_MIN) if is_large(self.nodes) else len(reports)
 
         def answers_nobody(node: NodeStatus) -> bool:

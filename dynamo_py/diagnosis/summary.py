@@ -65,7 +65,10 @@ def summarize(found: Situation) -> Summary:
 
 
 def _tone(found: Situation, tasks: Sequence[Finding]) -> Tone:
-    """``tasks`` are sorted by urgency."""
+    """Return the tone for the most urgent task, which is the first of ``tasks``.
+
+    Without tasks, the tone says whether the cluster is at rest.
+    """
     if tasks:
         return Tone.DANGER if tasks[0].severity is Severity.CRITICAL else Tone.WARNING
     is_calm = _moving(found) == NOTHING_MOVES and _replicas(found) == _fully_replicated(found)
@@ -76,9 +79,11 @@ def _tone(found: Situation, tasks: Sequence[Finding]) -> Tone:
 def _is_task(finding: Finding, found: Situation) -> bool:
     """Return whether a finding belongs in the operators' list of tasks."""
     if finding.severity is Severity.NOTE:
+        # These two notes describe something that only an operator can complete.
         return finding.code in (Code.CHANGE_STAGED, Code.TOO_FEW_NODES)
     if finding.code is Code.NODE_DOWN and finding.severity is Severity.WARNING:
-        # The sentence names the node, which is enough while it may just be restarting.
+        # The summary's sentence names the node, which is enough while it may just be restarting.
+        # The outage of a whole region is a task from the start.
         is_region = any(set(each.nodes) == set(finding.nodes) for each in found.regions)
         down_ms = max(outage_ms(found.status_of[name]) for name in finding.nodes)
         return is_region or down_ms >= BRIEF_OUTAGE_MS
@@ -117,6 +122,7 @@ def _replicas(found: Situation) -> str:
     if loss.gone:
         return f"{share(loss.gone, loss.partitions)} of {keys} have no reachable replica"
     lost = found.lost_majority([node for node in found.local if found.is_down(node)])
+    # `lost` also counts the replicas that are up but not in sync, so it can be the worse figure.
     if lost and lost.partitions > loss.newest:
         part = share(lost.partitions, found.status.partitions)
         return f"{part} of {keys} have no majority of replicas that are up and in sync"
@@ -132,6 +138,7 @@ def _replicas(found: Situation) -> str:
     if differing:
         return f"replicas of {counted(differing, 'key')} differ and are being repaired"
     remote = {node.name for node in found.nodes} - {node.name for node in found.local}
+    # `sync.silent` names the members that have not reported on their comparisons.
     silent_here = set(found.sync.silent) - remote
     if silent_here or any(pair.problem for pair in found.sync.pairs):
         return "replicas are still being compared"
@@ -190,8 +197,10 @@ def left_to_move(found: Situation) -> tuple[int, float | None]:
     down. Partitions whose transfer has not started are assumed to have the average size.
     """
     transfers = found.transfers.transfers
+    # A node that has sent no stats has a negative size.
     stored_bytes = sum(max(0, node.bytes) for node in found.local)
     replica_bytes = stored_bytes / max(1, found.status.partitions * found.copies)
+    # Handing over a token moves one replica of one partition.
     tokens_left = sum(count for _, count in found.transfers.left)
     not_started = max(0, tokens_left - len(transfers))
     left_bytes = sum(max(0, each.bytes_total - each.bytes) for each in transfers)

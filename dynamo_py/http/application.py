@@ -61,12 +61,14 @@ def server_of(node: NodeApi) -> HttpServer:
             is_health_open=lambda: node.config.http.open_health,
         )
     server = HttpServer(
+        # If tracing is on, this wraps the routes so that each request is traced.
         recorder().routes(routes),
         clock=environment.clock,
         offload=environment.offload,
         check=guard.check,
         logins=logins,
         upload_quota=lambda: node.requests.upload_quota if node.has_cluster else None,
+        # A random prefix keeps the generated request ids unique across nodes and restarts.
         process=f"{environment.random.getrandbits(48):012x}",
     )
     for kind in RESOURCES:

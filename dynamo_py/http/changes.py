@@ -126,6 +126,7 @@ class _LocalRequests:
     """Sends a feed's requests to the local node, while the HTTP request's login remains valid."""
 
     ring_digest = 0
+    """0 tells the node that no ring was used to choose it."""
 
     def __init__(self, node: NodeApi, request: HttpRequest) -> None:
         self._node = node
@@ -197,6 +198,7 @@ class _Events:
         self._requests = requests
         self._follow = follow
         self._has_values = has_values
+        # When the next comment is due. The first is sent immediately.
         self._comment_at_s = -math.inf
         self._sent_cursor = ""
         self._is_ended = False
@@ -219,10 +221,12 @@ class _Events:
         reader = self._reader
         wait_s = self._comment_at_s - trio.current_time()
         if wait_s > 0:
+            # `fill` ends its wait with a sweep, which may delay the comment by at most `LATE_S`.
             with trio.CancelScope(deadline=self._comment_at_s + LATE_S):
                 await reader.fill(wait_s)
         events = self._take_change_events()
         self._is_ended = reader.is_caught_up and not self._follow
+        # The feed can advance without an event, and the client should resume from there.
         if reader.cursor != self._sent_cursor:
             events.append(cursor_event(reader.cursor, is_dispatched=self._is_event_source))
             self._sent_cursor = reader.cursor

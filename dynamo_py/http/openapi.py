@@ -34,6 +34,7 @@ class OpenApi(Resource):
     @route("GET", "/openapi.json", {200: DOCUMENT | {"description": "An OpenAPI 3.1 document."}})
     async def get_description(self, request: HttpRequest) -> HttpResponse:
         """Get this OpenAPI document."""
+        # A node that has no cluster yet assumes the default N.
         replicas = self.node.view.ring.replicas if self.node.has_cluster else 3
         return json_response(document_of(self.server.routes, replicas))
 
@@ -71,6 +72,7 @@ def document_of(routes: Routes, replicas: int) -> dict[str, Any]:
                 "token": {"type": "http", "scheme": "bearer"},
             },
         },
+        # The empty entry means that a request may also have no credential.
         "security": [{}, {"password": []}, {"token": []}],
     }
 
@@ -86,6 +88,7 @@ def _operation_of(path: str, method: str, handler: Any) -> dict[str, Any]:
     summary = handler.__doc__.partition("\n")[0].removesuffix(".")
     if method != declaration.methods[0]:  # For example, `store_object` becomes `post_object`.
         name = f"{method.lower()}_{name.partition('_')[2]}"
+    # An additional path is either Riak's old form `/riak/…`, or the form with a bucket type.
     is_additional_path = path != declaration.paths[0]
     is_legacy = is_additional_path and path.startswith("/riak")
     if is_additional_path:

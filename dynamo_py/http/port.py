@@ -38,6 +38,7 @@ async def serve_http(
     """
     with trio.move_on_after(START_S):
         await started.wait()
+    # Load the modules in a thread, so that the import statement does not block the event loop.
     await trio.to_thread.run_sync(import_module, "dynamo_py.http.application")
     from dynamo_py.http.application import server_of
 

@@ -58,6 +58,7 @@ class _LocalRequester:
         self._user = request.user
         self._wait_s = timeout_s_of(request.query, PAGE_S)
         self.partitions = view_of(node).ring.partitions
+        # 0 tells the node that no ring was used to choose it.
         self.ring_digest = 0
         self.partition_of = view_of(node).partition_of
         self.monotonic = node.environment.clock.monotonic
@@ -178,6 +179,7 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
     end: dict[str, str] = {}
     try:
         async for found in scan:
+            # A scan without values yields bare keys.
             if not isinstance(found, dict):
                 found = {"key": found if isinstance(found, str) else text_of(found)}
             text += separator + msgspec.json.encode(found)
@@ -206,6 +208,7 @@ def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
     The item has a ``value``, or ``values`` if the key has siblings (a GET would return status 300).
     """
     key = text_of(found.key)
+    # Present the record as the reply to a get, to show the same values as a GET would.
     reply = Fetched(found.record, found.now_ms, replied=[], degraded=False, primaries=0)
     values = [json_value(value) for value in found_in(reply, properties).values]
     return {"key": key, "value": values[0]} if len(values) == 1 else {"key": key, "values": values}
@@ -220,6 +223,7 @@ def json_value(value: RiakValue) -> Any:
     kind = value.content_type.partition(";")[0].strip().lower()
     with suppress(InvalidRequest, TypeError, ValueError, OverflowError, *UNREADABLE):
         if kind == "application/cbor" and is_cheap_to_display(body):
+            # Types that JSON lacks become strings. `Raw` embeds the encoded JSON unchanged.
             return msgspec.Raw(msgspec.json.encode(codec_named("cbor").decode(body), enc_hook=str))
         text = body.decode()
         if kind != "application/json":

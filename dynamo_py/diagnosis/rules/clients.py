@@ -111,6 +111,7 @@ def _hot_keys(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
     with_many_siblings = {
         key for node in nodes for key, n in node.siblings if n >= SIBLINGS_WARNING
     }
+    # The keys or groups that already have a finding as a hot key.
     explained = set()
     for key, rate in _highest(_rates(nodes, lambda node: node.hot)):
         total = _requests_per_s(node for node in nodes if key in dict(node.hot))
@@ -186,6 +187,8 @@ def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
     loads = (load for node in nodes for load in _foreground(node))
     its_loads = [load for load in loads if client(load.user, load.host) == name]
     main = max(its_loads, key=lambda load: load.busy_ms)
+    # The client is judged by its busiest entry. It counts as a scanner if its pages and the rows in
+    # them outnumber its other requests.
     is_scanner = main.scans + main.rows > main.gets + main.puts + main.commits
     is_heavy = in_flight >= (NOISY_SCANS if is_scanner else NOISY_REQUESTS)
     if is_heavy and busy_ms[name] >= NOISY_SHARE * sum(busy_ms.values()):

@@ -100,8 +100,10 @@ def _growing_buckets(found: Situation) -> Iterator[Finding]:
     for each in (bucket for node in found.activity for bucket in node.buckets):
         sizes[each.bucket] += each.bytes
         gains[each.bucket] += each.growth_bytes
+        # A node that has just started has measured for almost no time, so assume at least a second.
         gains_per_hour[each.bucket] += each.growth_bytes * 3_600_000 // max(1000, each.growth_ms)
     for bucket, rate in gains_per_hour.most_common(NAMED_MAX):
+        # `rate` is in bytes per hour, and an hour has 3,600 seconds.
         doubles_soon = rate * DOUBLING_S_MAX >= sizes[bucket] * 3600
         if gains[bucket] >= GROWTH_BYTES_MIN and doubles_soon:
             yield Finding(

@@ -42,6 +42,7 @@ def findings(found: Situation) -> Iterator[Finding]:
 
 
 _Symptoms = Iterator[tuple[Code, Severity, str, str]]
+"""The code, severity, evidence and remedy of each finding about a disk."""
 
 
 def _damage(vitals: NodeVitals) -> _Symptoms:
@@ -73,6 +74,7 @@ def _speed(vitals: NodeVitals) -> _Symptoms:
             f"a write has been waiting for the disk for {span(disk.wait_ms / 1000)}",
             f"check the disk of {name} with `dmesg`, and stop no other node until it works again",
         )
+    # A lagging event loop also makes commits slow, and then the disk is not at fault.
     elif commit_ms >= max(SLOW_COMMIT_MS, LAG_FACTOR * vitals.lag_ms):
         yield (
             Code.SLOW_DISK,
@@ -94,6 +96,7 @@ def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
     if left_s is not None and not disk.is_full:
         facts.append(f"it will be full in {span(left_s)}")
     if name in found.activity_of and (buckets := found.activity_of[name].buckets):
+        # A node reports its buckets with the largest first.
         facts.append(f"the largest bucket is {buckets[0].bucket}, with {size(buckets[0].bytes)}")
     is_soon_full = left_s is not None and left_s < FULL_IN_S_MIN
     used_share_max = 0.5 if is_soon_full else USED_SHARE_MAX

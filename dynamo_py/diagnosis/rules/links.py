@@ -48,7 +48,8 @@ def findings(found: Situation) -> Iterator[Finding]:
     faults = _faults(found)
     behind = list(_regions_behind(faults, found))
     yield from behind
-    # A region that is behind has the faults of its links to other regions as evidence.
+    # The finding about a region that is behind already cites a bad link to another region, so such
+    # links get no findings of their own.
     explained = {name for each in behind for name in each.nodes}
     faults = {
         pair: fault
@@ -104,6 +105,7 @@ def _sides(members: set[str], broken: set[Pair], found: Situation) -> list[set[s
                 small, large = sorted((side_of[name], side_of[peer]), key=len)
                 large |= small
                 side_of |= dict.fromkeys(small, large)
+    # Remove the duplicates by identity, because sets cannot be hashed.
     sides = {id(side): side for side in side_of.values()}
     return sorted(sides.values(), key=lambda side: (len(side), min(side)))
 
@@ -114,6 +116,8 @@ def _without_majority(faults: Mapping[Pair, _Fault], found: Situation) -> set[st
     stranded: set[str] = set()
     for region, members in Counter(node.region for node in found.nodes).items():
         running = [n.name for n in found.nodes if n.region == region and not found.is_down(n)]
+        # If a running node has no broken link, only nodes that are down can cost it the majority,
+        # and another rule reports those.
         are_all_affected = all(broken_links[name] for name in running)
         # The most nodes that any node reaches, including itself.
         most_reached = max((len(running) - broken_links[name] for name in running), default=0)
@@ -160,7 +164,9 @@ def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]
         if lost >= max(LOST_MIN, LOST_SHARE_MIN * packets):
             evidence = f"{name} loses {share(lost, packets)} of its packets to {peer}"
             yield peer, _Fault(Code.LOSSY_LINK, evidence)
+        # Links between regions are slow by nature, so only local links are judged by speed.
         elif peer in found.vitals_of and _is_local((name, peer), found):
+            # A round trip includes the waits for both event loops, which are no fault of the link.
             lag_ms = vitals.lag_ms + found.vitals_of[peer].lag_ms
             if round_trip_ms >= max(SLOW_MS, LAG_FACTOR * lag_ms):
                 evidence = f"a round trip from {name} to {peer} takes {round_trip_ms:,} ms"
@@ -168,7 +174,11 @@ def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]
 
 
 def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple[str, list[Pair]]:
-    """Return the culprit that explains the most faults, and the links of these faults."""
+    """Return the culprit that explains the most faults, and the links of these faults.
+
+    The *suspect* is the node with the most bad links, and its *peers* are at their other ends. The
+    suspect's network is blamed, unless one of the explanations below fits better.
+    """
     bad_links = Counter(name for pair in faults for name in pair)
     suspect, suspect_count = bad_links.most_common(1)[0]
     own = [pair for pair in faults if suspect in pair]
@@ -192,7 +202,7 @@ def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple
         culprit = f"network from {listed(sorted(side))} to {listed(sorted(peers))}"
         return culprit, [pair for pair in faults if side.intersection(pair)]
 
-    # The suspect is no worse than its peers.
+    # Each peer has as many bad links as the suspect, so no single node stands out.
     if all(bad_links[peer] == suspect_count for peer in peers):
         names = sorted({name for pair in links_of_peers for name in pair})
         return f"network between {listed(names)}", links_of_peers
@@ -206,6 +216,7 @@ def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) ->
     ``stranded`` are the nodes of the regions in which no node reaches a majority.
     """
     codes = {each.code for each in faults.values()}
+    # The finding is named after the worst kind of fault.
     code = min(codes, key=_WORST_FIRST.index)
     if code is Code.BROKEN_LINK:
         remedy = f"repair the {culprit}, and test the peer ports both ways with `nc -vz HOST PORT`"

@@ -52,6 +52,7 @@ def findings(found: Situation) -> Iterator[Finding]:
         if down and not region.is_local:
             yield _down_elsewhere(down, region, found)
     for lost in found.status.lost_majorities:
+        # If a node that is down contributes to the loss, the finding about that node mentions it.
         if lost.out_of_sync and not lost.down:
             yield _catching_up(lost, found)
     for node in found.nodes:
@@ -96,7 +97,9 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
     sizes = Counter(n.region for n in found.nodes if n.weight and n.membership != "leaving")
     nodes = max(sizes.values(), default=0)
     partitions = found.status.partitions
+    # A small cluster only needs one partition per node.
     needed = nodes * EVEN_TOKENS_MIN if nodes > LISTED_MAX else nodes
+    # With no more nodes than replicas, every node stores everything, so the load is even.
     if nodes <= found.copies or partitions >= min(needed, PARTITIONS_MAX):
         return
     next_power_of_two = 1 << (nodes * ADVISED_TOKENS - 1).bit_length()
@@ -119,6 +122,7 @@ def outage_ms(node: NodeStatus) -> int:
 
 
 def _outage(down: Sequence[NodeStatus]) -> str:
+    """Say for how long the nodes have been silent, and name any that failed much earlier."""
     shortest_ms, longest_ms = min(map(outage_ms, down)), max(map(outage_ms, down))
     since = f" for {span(shortest_ms / 1000)}" if shortest_ms >= 1000 else ""
     if longest_ms - shortest_ms >= BRIEF_OUTAGE_MS:
@@ -131,7 +135,10 @@ def _described(lost: LostMajority, found: Situation) -> str:
 
 
 def _catching_up(lost: LostMajority, found: Situation) -> Finding:
-    """This is only a note, because other findings report a bootstrap that is stuck."""
+    """Report the partitions that lack a majority only until running nodes are in sync.
+
+    This is only a note, because other findings report a bootstrap that is stuck.
+    """
     remedy = f"wait for {listed(lost.out_of_sync)}; `dyn-cli cluster status` shows the progress"
     culprit = nodes_named(lost.out_of_sync)
     return Finding(Code.NO_MAJORITY, Severity.NOTE, culprit, _described(lost, found), remedy)
@@ -143,7 +150,8 @@ def _down_here(down: Sequence[NodeStatus], found: Situation) -> Finding:
     loss = found.loss
     lost = found.lost_majority(down)
     evidence = _outage(down)
-    # `gone` counts the partitions with all replicas down, and `newest` those with most of them.
+    # `loss.gone` counts the partitions with all replicas down, and `loss.newest` those with most of
+    # them down. `lost` also takes into account the replicas that are up but not in sync.
     if loss.gone:
         evidence += f", so {share(loss.gone, loss.partitions)} of the keys have no replica"
     elif loss.newest and not lost:
@@ -173,6 +181,7 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
     members = [node for node in found.nodes if node.region in regions]
     running = [node for node in members if not found.is_down(node)]
     # A bootstrap that waits for a lost node never ends, and blocks every removal without --force.
+    # The status lists a bootstrap as a job of the kind "refill".
     is_awaited = any(
         names.intersection(job.waits_for)
         for node in running
@@ -196,7 +205,8 @@ def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
         return f"{advice}; this gives up the writes that no other node has"
     if are_several_down:
         return f"{advice}; while another node is down, this may need --force, and can lose writes"
-    # Earlier releases do not report the nodes that a bootstrap waits for.
+    # Earlier releases do not report the nodes that a bootstrap waits for. They only count the
+    # replicas that are not in sync (`incomplete`).
     older = [node for node in running if is_release_known_to_lack(node.release, LEVEL_WITH_VITALS)]
     if unknown := [node.name for node in older if node.incomplete > 0]:
         return (
@@ -215,6 +225,7 @@ def _down_elsewhere(down: Sequence[NodeStatus], region: Region, found: Situation
     is_silent = len(down) == len(region.nodes)
     if lost := found.lost_majority(down):
         evidence += f"; in region {region.name}, {_described(lost, found)}"
+    # The home region decides the requests of strong buckets for all regions.
     if lacks_majority and region.is_home:
         remedy += ", because strong buckets and locks need that region"
     elif lost and not lacks_majority:
@@ -247,7 +258,9 @@ def _of_running_node(node: NodeStatus, found: Situation) -> Iterator[Finding]:
             culprit,
             vitals.why_not_serving,
             f"read the log of {name}, which serves no requests",
-            () if node.starting else (name,),  # A starting node waits for the other nodes.
+            # A starting node waits for the other nodes. With no nodes listed here, an outage of
+            # any node explains this finding, and hides it.
+            () if node.starting else (name,),
         )
     if vitals.open_files_max:
         yield from _file_limit(vitals, len(found.nodes))
@@ -261,6 +274,7 @@ def _file_limit(vitals: NodeVitals, members: int) -> Iterator[Finding]:
     """Yield a finding if a node has run out of file descriptors, or may soon do so."""
     name, used, limit = vitals.node, vitals.open_files, vitals.open_files_max
     evidence = f"it uses {used:,} of its {limit:,} file descriptors"
+    # A node keeps a few descriptors in reserve, and rejects connections instead of using them.
     if is_exhausted := used >= unreserved_files(limit):
         evidence += ", and rejects new connections"
     elif limit < (needed := FILES_PER_MEMBER * members):

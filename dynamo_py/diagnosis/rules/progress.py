@@ -44,12 +44,14 @@ def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
     """Describe the work that cannot finish during an outage of ``nodes``."""
     change = _change(found)
     work = [change.description] if change else []
-    # These members may have records of any partition, so every purge needs them.
+    # A purge needs an answer from every member that may have a record of the key. The members in
+    # `everywhere` may have records of any partition, so every purge needs them.
     everywhere = {each.node for each in found.waits if each.kind == Kind.ALL_PURGING_BLOCKED}
     if blocking := [name for name in nodes if name in everywhere]:
         work.append(f"all purging ({listed(blocking)} may have records of any partition)")
     elif any(each.kind == Kind.TOMBSTONES_BLOCKED for each in found.waits):
         work.append("the purging of deleted keys")
+    # A node may store a new partition only after other members have admitted it.
     if entering := [each.node for each in found.warnings if each.kind == Kind.NOT_ADMITTED]:
         work.append(f"the admission of {listed(entering)} to new partitions")
     if hints := sum(kept.hints for kept in found.hints.kept if kept.target in nodes):
@@ -69,6 +71,7 @@ def _change(found: Situation) -> _Change | None:
     if leaving := [node.name for node in found.nodes if node.membership == "leaving"]:
         return _Change(f"the leave of {listed(leaving)}", leaving)
     joining = _short_of_tokens(found)
+    # `transfers.left` lists the nodes that still have tokens to hand over.
     if joining and (found.transfers.left or found.down):
         return _Change(f"the join of {listed(joining)}", joining)
     return _Change("the rebalancing", []) if found.transfers.left else None
@@ -142,7 +145,8 @@ def _purge_backlog(found: Situation) -> Iterator[Finding]:
     ]
     if behind:
         worst = max(behind, key=lambda each: each.purge_overdue_s)
-        # Purging is expected to wait while members or regions change.
+        # Purging is expected to wait while members change, or while a new region copies the data
+        # ("filling").
         is_filling = any(each.state == "filling" for each in found.regions)
         yield Finding(
             Code.PURGE_BACKLOG,
@@ -179,6 +183,7 @@ def _backups(found: Situation) -> Iterator[Finding]:
     if not ages_s:
         evidence = "no complete backup has been recorded"
         yield Finding(Code.NO_BACKUP, Severity.NOTE, "cluster", evidence, remedy)
+    # Compare the latest backup that any node knows of with the strictest limit.
     elif min(ages_s) > min(limits_s):
         evidence = (
             f"the last complete backup ended {span(min(ages_s))} ago, and backup_age_s_max allows"

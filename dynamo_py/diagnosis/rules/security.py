@@ -18,6 +18,7 @@ URGENT_S = 7 * 86_400
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about security."""
     yield from _certificates(found)
+    # A node is exposed if anyone on the network can use it.
     exposed = {
         name: concern
         for name, vitals in found.vitals_of.items()
@@ -42,6 +43,7 @@ def exposure(names: list[str], concern: Concern) -> Finding:
 
 def _certificates(found: Situation) -> Iterator[Finding]:
     """Yield one finding for each certificate, however many nodes report it."""
+    # For each subject and kind of certificate, the report of each node.
     alike: defaultdict[tuple[str, bool], dict[str, ExpiringCertificate]] = defaultdict(dict)
     for name, vitals in found.vitals_of.items():
         for each in vitals.certificates:

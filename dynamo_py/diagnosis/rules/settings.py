@@ -50,10 +50,11 @@ def _as_typed(value: object) -> str:
 def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
     """Blame the nodes that differ from the most common value, or in a tie from the default."""
     counts = Counter(by_node.values())
-    # A tie over security.mode must not end in the advice to weaken it.
+    # "required" is the strictest value of security.mode, which a tie must not advise to weaken.
     preferred = (_as_typed(SETTINGS[name].default), "required")
     usual = max(counts, key=lambda value: (counts[value], value in preferred))
     odd = [node for node, value in by_node.items() if value != usual]
+    # A running node can apply some settings immediately. The others need a restart.
     if SETTINGS[name].change.when == "now":
         change = command("config", "set", "NODE" if odd[1:] else odd[0], f"{name}={usual}")
         remedy = f"run {change}, or change the other nodes too"
@@ -67,6 +68,7 @@ def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
 
 def _other_warnings(found: Situation) -> Iterator[Finding]:
     """Yield the status's warnings about the whole cluster, and the nodes' notes."""
+    # For each text, the nodes that have reported it.
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for warning in found.warnings:
         if warning.node not in found.status_of:  # It is about the whole cluster.

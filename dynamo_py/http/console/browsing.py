@@ -76,8 +76,11 @@ class _Listing:
         """The routing key at which the page ends, or None while the page is not full."""
 
     def add(self, partition: int, asked_start: bytes, page: KeyCounts) -> None:
-        """Merge one partition's buckets into the page, and queue the partition again if it may have
-        more buckets for this page."""
+        """Merge one partition's buckets into the page, and record where to continue reading.
+
+        ``page`` is the reply to a request that began after the routing key ``asked_start``. A
+        partition stays in `waiting` only if it may have more buckets for this page.
+        """
         if self.waiting.get(partition) != asked_start:
             return  # A concurrent request has already added these buckets.
         arc = range(partition, partition + 1 + page.further)
@@ -94,6 +97,7 @@ class _Listing:
         # These partitions are finished if they have no more keys with the prefix.
         if start is None or not start.startswith(self._prefix):
             return
+        # Buckets beyond the end of a full page belong to the next page.
         if self._end is None or start < self._end:
             self.waiting |= dict.fromkeys(covered, start)
 
@@ -131,6 +135,7 @@ class Browser(Resource):
         arc_length = max(1, partitions // PARTITIONS_IN_FLIGHT_MAX)
         arc_starts = iter(range(0, partitions, arc_length))
 
+        # The ring is split into arcs, and each of the concurrent tasks reads one of them.
         async def read_arc() -> None:
             first = next(arc_starts, partitions)  # A small ring has fewer arcs than tasks.
             stop = first + arc_length
@@ -160,6 +165,7 @@ class Browser(Resource):
         if listing is None or now_s - listing.advanced_s > LISTING_S:
             partitions = self.node.view.ring.partitions
             listing = _Listing(key_of(prefix), _from_hex(cursor), partitions, now_s)
+        # Each use reinserts a page, so the first entry is the least recently used.
         while len(self._listings) >= LISTINGS_MAX:
             del self._listings[next(iter(self._listings))]
         self._listings[key] = listing
@@ -252,6 +258,7 @@ class Browser(Resource):
         if asked.is_in_group:  # All keys of a group are in one partition.
             partition = view.partition_of(asked.prefix)
             end = partition + 1
+        # A listing of the keys of a sorted bucket shows each group as one entry, like a folder.
         lists_groups = is_sorted(bucket) and not (asked.is_in_group or with_records)
         # This is a template. Each request sets its own partition, start and limit.
         scan = Scan(0, asked.prefix, b"", 0, Quorum(), view.client_digest)
@@ -267,6 +274,8 @@ class Browser(Resource):
                 page = _groups_in(scanned) if lists_groups else scanned
                 pages.append(page)
                 wanted -= len(page.keys)
+                # If this partition has more keys, they come next. The pages of later partitions are
+                # then discarded, and read again later.
                 if page.next_start is not None:
                     start = page.next_start
                     break
@@ -312,6 +321,7 @@ def _groups_in(page: ScanPage) -> ScanPage:
     start = page.next_start
     if start is not None and groups and groups[-1].endswith(GROUP_END):
         size_left = KEY_BYTES_MAX - len(groups[-1].partition(SEPARATOR)[2])
+        # A scan begins after `start`, so continue after the greatest key that the group can have.
         last_possible_key = groups[-1] + b"\xff" * size_left
         start = max(start, last_possible_key)
     return replace(page, keys=groups, next_start=start)
@@ -324,6 +334,7 @@ def _group_of(routing: bytes) -> bytes:
 
 
 def _read_cursor(cursor: str) -> tuple[int, bytes]:
+    """Split a cursor of the form ``PARTITION.HEX`` into its partition and its start key."""
     partition, _, start = (cursor or "0.").partition(".")
     if not partition.isdecimal() or len(partition) > PARTITION_DIGITS_MAX:
         raise _no_cursor()

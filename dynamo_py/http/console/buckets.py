@@ -49,7 +49,9 @@ class BucketPage(Resource):
         view = view_of(self.node)
         bucket_type = type_of(bucket)
         entry = view.buckets.get(bucket)
+        # A built-in bucket type can have properties before any are stored.
         own = INITIAL_PROPERTIES.get(bucket, NO_PROPERTIES) if entry is None else entry.properties
+        # A bucket type is stored under its own prefix, such as `maps/`, and inherits nothing.
         has_type = bucket_type not in ("", bucket)
         inherited = view.buckets.properties_of(bucket_type) if has_type else NO_PROPERTIES
         quorums = [*map(str, range(1, view.ring.replicas_in_force + 1)), "quorum", "all"]

@@ -88,6 +88,7 @@ class ClusterPage(ConsolePage):
             "left_s": left_s,
             "cleaning": sum(count for _, count in situation.transfers.cleaning),
             "sync": _sync(situation.sync),
+            # The members that seem to be up, but are missing from a report.
             "silent": sorted(
                 {*situation.hints.silent, *situation.sync.silent, *situation.transfers.silent}
                 - {node.name for node in situation.down}
@@ -107,12 +108,14 @@ class ClusterPage(ConsolePage):
     async def _situation(self, request: HttpRequest) -> Situation:
         """Collect the reports that describe the cluster's state, without waiting for probes."""
         status = await self.ask_cached(request, GetStatus(), Status, age_s=STATUS_AGE_S)
+        # Transfers change quickly only while a node joins, leaves or bootstraps.
         is_moving = any(node.membership != "member" or node.incomplete > 0 for node in status.nodes)
         slowly_changing: tuple[type[Message], ...] = (GetSync, GetActivity)
         if not is_moving:
             slowly_changing += (GetTransfers,)
 
         async def ask(message: Request[M], /) -> M:
+            # Look up the type of the reply to this request.
             kind = cast(type[M], DECLARED[type(message)].answer)
             age_s = REST_AGE_S if isinstance(message, slowly_changing) else STATUS_AGE_S
             return await self.ask_cached(request, message, kind, age_s=age_s)
@@ -155,6 +158,7 @@ def _moves(transfers: list[TransferFigures]) -> list[dict[str, Any]]:
     """Summarize the transfers for each pair of sending and receiving node, across partitions."""
     moves = []
     for (giver, receiver), group in _grouped(transfers, lambda t: (t.giver, t.receiver)).items():
+        # A transfer can send more bytes than its expected total.
         total = sum(max(each.bytes_total, each.bytes) for each in group)
         done = sum(each.bytes for each in group)
         rate = sum(map(bytes_per_second, group))
@@ -200,6 +204,7 @@ def _sync(report: Sync) -> dict[str, Any]:
     return {
         "pairs": len(report.pairs),
         "equal": len(report.pairs) - len(unequal),
+        # The pairs that have not been compared yet.
         "new": len(unequal) - len(compared),
         "oldest_s": oldest_ms / 1000,
         "problems": problems[:ROWS_MAX],

@@ -43,6 +43,7 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
         if not all(self.field) or is_map != has_path:
             raise InvalidRequest("a field of a map needs a name")
         name = PATH_SEPARATOR.join(self.field)
+        # Each part of an operation is keyed by the path of the field, or by "" outside a map.
         return Operation(
             dropped=frozenset([name] if self.drop else []),
             amounts={} if self.amount is None else {name: self.amount},

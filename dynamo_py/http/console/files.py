@@ -54,6 +54,7 @@ def file_response(name: str, request: HttpRequest) -> HttpResponse:
     if file is None:
         raise HttpError(404, "the console has no such file")
     headers = {**_HEADERS, "ETag": file.tag, "Content-Type": _TYPES[name.rpartition(".")[2]]}
+    # The browser may have cached the compressed response, whose ETag has a suffix.
     cached_tags = request.headers.get("if-none-match", "").replace(GZIP_TAG, "")
     is_known = file.tag in cached_tags
     return HttpResponse(304 if is_known else 200, file.body, headers)

@@ -81,6 +81,7 @@ class ObjectPage(Resource):
         concurrency = records.concurrency_of(routing, properties)
         winner = None
         if concurrency == "last_write_wins":
+            # Clients see only the newest value, and the console marks it as the winner.
             newest = visible_values(record, found.now_ms, is_last_write_wins=True)
             visible = records.distinct(newest)
             winner = visible[0] if len(visible) == 1 else None
@@ -110,6 +111,7 @@ class ObjectPage(Resource):
 
     def _creatable_types(self, routing: bytes, bucket: str) -> list[dict[str, Any]]:
         """Return an empty value of each data type that can be created under this unused key."""
+        # A counter, set or map relies on siblings, which such a bucket does not keep.
         if is_last_write_wins(self._properties(routing)):
             return []
         required = self._required_type(bucket)
@@ -139,6 +141,7 @@ class ObjectPage(Resource):
             value = await offload(partial(texts.encoded, edit.text, empty))
             return _stored_response(await self.put(request, key, value, _context_of(edit)))
         found = await self.get(request, key)
+        # The edited sibling comes last, so that its fields override those of the merged ones.
         sources = _plain_values(found, [*edit.merged, edit.like])
         value = await offload(partial(_edited, sources[-1], edit.text, properties))
         kept = {"fields": _merged_fields(sources), **_same_expiry(sources, found)}
@@ -209,6 +212,7 @@ def _proposed_merge(values: tuple[Sibling, ...], properties: BucketProperties) -
         if len(by_field) == 1 and len(by_field[0].text) <= texts.MERGED_CHARACTERS_MAX:
             return texts.for_editor(by_field[0])
         return None
+    # A counter, set or map has no text that could be merged with the other siblings.
     if any(map(data_type_of, values)):
         return None
     siblings = [records.text_of(each, properties) for each in values]
@@ -220,7 +224,8 @@ def _plain_values(found: Fetched, dots: Sequence[str]) -> list[Sibling]:
     record = _record_in(found)
     current = {
         dot_text(each.dot): each
-        for each in (*record.siblings, *record.values(found.now_ms))  # They may expire together.
+        # `values` comes last, because it has the expiry times that are in effect.
+        for each in (*record.siblings, *record.values(found.now_ms))
         if each.is_value_at(found.now_ms) and not data_type_of(each)
     }
     if not current.keys() >= set(dots):
@@ -284,6 +289,7 @@ def _stored_response(stored: Stored) -> HttpResponse:
 def verdict(found: Explanation) -> str:
     """Summarize in one sentence whether all primaries of a key hold the same version of it."""
     primaries = [holding for holding in found.holdings if holding.role == "primary"]
+    # Any other answer reports a damaged record, or the error of a node that did not reply.
     known = [each for each in primaries if each.answer in ("record", "hint", "nothing")]
     silent = [each.node for each in primaries if each not in known]
     hinted = sorted({name for each in found.holdings for name in each.hinted_for})
@@ -299,6 +305,7 @@ def verdict(found: Explanation) -> str:
 
 def _comparison(replicas: Sequence[Holding]) -> str:
     """Say whether the replicas, of which there is at least one, have the same version."""
+    # Replicas have the same version if their siblings have the same dots.
     versions = Counter(frozenset(each.dots) for each in replicas).most_common()
     commonest_dots, commonest_count = versions[0]
     if len(versions) > 1:

@@ -43,6 +43,7 @@ class ConsolePage(Resource):
         if not isinstance(answer, kind) or now_s - asked_at_s >= age_s:
             asked_at_s = now_s
             answer = await self.ask(request, message, kind)
+        # Each use reinserts its reply, so the first entry is the least recently used.
         while len(self._cache) >= CACHED_MAX:
             del self._cache[next(iter(self._cache))]
         self._cache[key] = asked_at_s, answer

@@ -95,6 +95,7 @@ def sibling_document(
         **_times(routing, sibling, now_ms),
         "bytes": len(sibling.value or b""),
         "content_type": stored_fields.get(fields.CONTENT_TYPE, b"").decode(errors="replace"),
+        # Show the other stored fields under the HTTP headers that a GET would use.
         "headers": [
             (header + name.removeprefix(prefix), value.decode(errors="replace"))
             for name, value in stored_fields.items()
@@ -122,6 +123,7 @@ def row(routing: bytes, stored: bytes, properties: BucketProperties, now_ms: int
         return columns | {"text": "", "form": "deleted"}
     newest = shown[-1]
     text, form, *_ = text_of(newest, properties)
+    # Show a counter, set or map as JSON. If its state cannot be decoded, keep the raw text.
     if (data_type := data_type_of(newest)) in DATA_TYPES:
         with suppress(*_BAD_STATE):
             value = value_of(data_type, merged_state(values, data_type))
@@ -141,7 +143,8 @@ def _times(routing: bytes, sibling: Sibling, now_ms: int) -> dict[str, Any]:
     expires_s = (sibling.expires_ms - now_ms) / 1000 if sibling.expires_ms else None
     lock = None
     if routing.startswith(LOCK_PREFIX) and (claim := decode_claim(sibling.value)):
-        # The key of a lock has the longest possible TTL. The claim itself says when the lease ends.
+        # The key of a lock has the longest possible TTL. Its value (the claim) names the holder,
+        # and says when the lease ends.
         lock = {"holder": claim.holder, "ttl_s": claim.ttl_s, "left_s": claim.ttl_s - age_s}
         expires_s = None
     return {"written_ms": written_ms, "age_s": age_s, "expires_s": expires_s, "lock": lock}

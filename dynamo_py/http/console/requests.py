@@ -41,7 +41,12 @@ class RequestsPage(ConsolePage):
 
 
 def _document(activity: Activity) -> dict[str, Any]:
-    """Return the request stats as a JSON document, both in total and for each node."""
+    """Return the request stats as a JSON document, both in total and for each node.
+
+    ``us`` holds latencies in microseconds. ``past`` has the rates of gets and puts in each recent
+    interval of ``past_step_s``. ``swept`` counts the abandoned transactions that a node has
+    completed or rolled back.
+    """
     nodes = activity.nodes
     return {
         "all": _stats_of(nodes),

@@ -35,6 +35,7 @@ lists grows with the square of their length."""
 _SLOW_CHARSETS = ("punycode", "idna")
 """Python's encodings for host names, which take minutes to convert a long text."""
 _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|\[\s*+\]|\{\s*+\}|[\[\]{},:]|[^\s\[\]{},:"]++')
+"""Matches a JSON token: a string, an empty array or object, punctuation, or another literal."""
 _CHARSET = re.compile(r';\s*charset="?([\w-]{1,40})')
 _dumps = partial(json.dumps, ensure_ascii=False, default=str)
 
@@ -54,6 +55,7 @@ class ValueText(NamedTuple):
 def value_text(data: bytes, fields: Mapping[str, bytes], codec: str) -> ValueText:
     """Return the text of any stored value. ``codec`` is the bucket's codec, or "" for none."""
     content_type = fields.get(CONTENT_TYPE, b"").decode("latin-1").lower()
+    # An encoded value, such as a compressed one, is not text, whatever its content type says.
     if CONTENT_ENCODING in fields:
         return _hex(data)
     if len(data) > TEXT_BYTES_MAX:
@@ -183,6 +185,7 @@ def merged(values: Sequence[ValueText], resolver: str) -> str | None:
             text: str = resolve([each.text.encode() for each in values]).decode()
             return text
         decoded = [json.loads(each.text) for each in values]
+        # Parse each text again with exact decimals, before and after a round trip through floats.
         exact = partial(json.loads, parse_float=Decimal)
         stored = [exact(each.text) for each in values]
         rewritten = [exact(_dumps(each)) for each in decoded]

@@ -150,7 +150,7 @@ class HttpConnection:
 
     @property
     def lost(self) -> object:
-        """None while the connection is open, and True once it is closed."""
+        """None while the connection is open, and otherwise True, as `UploadQuota` expects."""
         return self.is_closed or None
 
     @property
@@ -183,6 +183,7 @@ class HttpConnection:
             self._since_s = self._monotonic()
             if self._is_trickling:
                 self._stop_gathering()
+        # `_closes_at_s` is set after a request has been rejected, when input is only discarded.
         elif len(data) < TRICKLE_BYTES and self._closes_at_s is None:
             self._gather_if_trickling()
         self._waiting += completed
@@ -216,6 +217,7 @@ class HttpConnection:
             upload_quota.ask(self, size_bytes, self._monotonic() + QUOTA_WAIT_S, self._on_quota)
 
     def _on_quota(self, reply: Message | DynamoError) -> None:
+        """Resume reading once the upload quota is granted, or reject the request with 503."""
         self._waits_for_quota = False
         self._since_s = self._monotonic()
         if isinstance(reply, DynamoError):
@@ -243,6 +245,7 @@ class HttpConnection:
         if self._parser.is_continue_awaited and is_free:
             self._parser.is_continue_awaited = False
             self._send(CONTINUE)
+        # Resume only when the queue is half empty, so that reading does not pause again at once.
         if self._is_full and len(self._waiting) <= PIPELINED_MAX // 2:
             self._is_full = False
             self._resume_reading()
@@ -262,6 +265,7 @@ class HttpConnection:
         self._parser.is_ended = True
         self._waiting.clear()
         self._closes_at_s = self.sweep_at_s = self._monotonic() + LINGER_S
+        # If the client has already stopped sending, there is no input to wait for.
         self._is_ending = self._has_client_ended
         body = f"{error.text}\n".encode()
         response = HttpResponse(error.status, body, {"Content-Type": TEXT})
@@ -281,6 +285,7 @@ class HttpConnection:
         head = self._head(current, response, len(body))
         if current.request.method == "HEAD" or response.status in (204, 304) or not body:
             self._send(head)
+        # Send a small body together with its head, but do not copy a large one for that.
         elif len(body) < WRITTEN_BYTES:
             self._send(head + body)
         else:
@@ -296,6 +301,7 @@ class HttpConnection:
         takes_chunks = current.takes_chunks
         self._idle_s = IDLE_S
         self._send(self._head(current, response, None))
+        # An event stream may never end, so the client's EOF is taken to mean that it has left.
         if response.is_event_stream and self._has_client_ended:
             self.close()
         with trio.CancelScope() as self._streaming:
@@ -390,6 +396,7 @@ class HttpConnection:
             self._token.run_sync_soon(self.close)
 
     def _end_if_refused(self) -> None:
+        """Signal EOF once the response to a rejected request has been sent. See `LINGER_S`."""
         if self._closes_at_s is not None and not self.is_closed:
             self.connection.end_sending()
 
@@ -447,6 +454,7 @@ class HttpConnection:
             if is_between:
                 timeout_s = self._idle_s
             else:
+                # Each byte that has arrived extends the time, at the minimum upload speed.
                 timeout_s = HEAD_S + self._parser.held_bytes / BODY_BYTES_PER_S
             deadline_s = self._since_s + timeout_s
             if now_s <= deadline_s:

@@ -126,6 +126,7 @@ class RequestParser:
         while not self.is_ended:
             try:
                 self._parser.feed_data(data)
+            # httptools stops at an `Upgrade` header. This server ignores it, and parses the rest.
             except HttpParserUpgrade as upgrade:
                 parsed_bytes = upgrade.args[0]
                 data = data[parsed_bytes:]
@@ -133,6 +134,7 @@ class RequestParser:
             except HttpParserError as error:
                 if not self.is_ended:  # Ignore data that follows `Connection: close`.
                     self.is_ended = True
+                    # httptools wraps the errors of callbacks, so `_refuse` has saved its own.
                     found.append(self._refusal or _refusal_of(error))
             else:
                 break
@@ -233,6 +235,7 @@ class RequestParser:
             self._refuse(400, "a path has no #: within a key it is %23")
         if target.startswith(b"/"):
             return
+        # `OPTIONS *` asks about the server as a whole, and is the only use of this target.
         if target == b"*":
             if self._parser.get_method() != b"OPTIONS":
                 self._refuse(400, "a path begins with /")
@@ -289,12 +292,13 @@ class RequestParser:
         real_head = (self._target, self._headers, self._head_bytes)
         keeps_open = self._parser.should_keep_alive()
         self._parser = HttpRequestParser(self)
-        if self.stage is Stage.BODY:
+        if self.stage is Stage.BODY:  # Otherwise the request had no body, and is complete.
             length = self._headers.get("content-length")
             framing = f"Content-Length: {length}" if length else "Transfer-Encoding: chunked"
             closing = "" if keeps_open else "Connection: close\r\n"
             head = f"{method.decode()} / HTTP/1.1\r\nHost: -\r\n{closing}{framing}\r\n\r\n"
             self._parser.feed_data(head.encode())
+            # The synthetic headers have replaced the real ones through the callbacks.
             self._target, self._headers, self._head_bytes = real_head
             self.is_continue_awaited = "expect" in self._headers
 
@@ -326,7 +330,7 @@ def _parts_of(target: bytes) -> tuple[tuple[str, ...], dict[str, str]]:
         text = "/" + text.partition("://")[2].partition("/")[2]
     path, _, query = text.partition("?")
     segments = path[1:].split("/")
-    if not segments[-1]:
+    if not segments[-1]:  # Ignore a trailing slash.
         segments.pop()
     if "%" in path or "+" in path:
         segments = [_decoded(segment) for segment in segments]

@@ -98,6 +98,7 @@ def weights_in(accepted: str) -> dict[str, float]:
         try:
             weights[name.partition(";")[0]] = float(weight or 1)
         except ValueError:
+            # A choice with a malformed weight counts as not acceptable.
             weights[name] = 0
     return weights
 

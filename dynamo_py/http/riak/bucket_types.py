@@ -39,6 +39,7 @@ class BucketTypes(Resource):
         name = request.parameters["type"]
         require_type(self.node, request, name)
         bucket = bucket_of("", name)
+        # The default type has no stored properties, so its name here is empty.
         if bucket:
             check_bucket(bucket, self.node, request)
         document = document_of(name, bucket, view)
@@ -58,9 +59,9 @@ class BucketTypes(Resource):
         current = view.buckets.properties_of(bucket) if entry is None else entry.properties
         is_new = entry is None and name not in BUILT_IN_TYPES
         _check(wanted, kept_in(view.buckets, bucket), is_new=is_new)
-        # Storing `active` in the `http` property ensures that the type gets an entry, and so
-        # exists.
         replicas = view.ring.replicas_in_force
+        # A new type exists only once it has stored properties. `active` has no effect here, but
+        # storing it ensures that there is at least one.
         change = change_of(bucket, {"active": True, **wanted}, current, replicas=replicas)
         if change.resolver is None:
             change = replace(change, resolver=current.resolver)
@@ -76,6 +77,7 @@ def _check(wanted: dict[str, Any], kept: dict[str, Any], *, is_new: bool) -> Non
     data_type = wanted.get("datatype", kept.get("datatype"))
     if data_type is not None and data_type not in IN_STORE:
         raise HttpError(400, f"datatype: {', '.join(IN_STORE)}, not {data_type!r}")
+    # A counter, set or map relies on siblings to keep concurrent changes.
     forbids_siblings = wanted.get("allow_mult") is False or wanted.get("last_write_wins") is True
     if data_type is not None and forbids_siblings:
         raise HttpError(409, "a type with a datatype has allow_mult=true")

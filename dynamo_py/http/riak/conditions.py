@@ -46,6 +46,7 @@ def refusal(
     if unwanted is not None:
         if _matches(unwanted, tag):
             return 304 if is_read else 412
+    # `If-Modified-Since` counts only in a read without `If-None-Match`.
     elif is_read and tag is not None:
         since_s = _seconds(headers.get("if-modified-since"))
         if since_s is not None and modified_s <= since_s:
@@ -64,6 +65,7 @@ def _matches(tags: str, tag: str | None, *, is_strong: bool = False) -> bool:
     if not is_strong:
         named = [each.removeprefix("W/") for each in named]
     known = [each.strip('"') for each in named]
+    # The client may have the ETag of the compressed response, which has a suffix.
     return tags.strip() == "*" or tag in known or tag + GZIP_TAG in known
 
 

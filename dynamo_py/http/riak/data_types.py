@@ -89,6 +89,7 @@ class DataTypeRoutes(Resource):
         """
         parameters = request.parameters
         bucket = requested_bucket(self.node, request).native
+        # The default type has no data type, but its buckets can hold counters at another path.
         if parameters["type"] == DEFAULT_TYPE:
             where = _path("buckets", parameters["bucket"], "counters", parameters["key"])
             raise HttpError(301, f"this counter is at {where}", {"Location": where})
@@ -117,6 +118,7 @@ class DataTypeRoutes(Resource):
         stored = await self.put(request, key, change, data_type=in_store)
         if not returns_body:
             return HttpResponse(204)
+        # The reply to the put has a counter's new value. A set or map has to be read again.
         if data_type == "counter":
             return json_response({"type": data_type, "value": stored.amount})
         try:

@@ -23,7 +23,8 @@ def validator_s(record: Record) -> int:
     No earlier value of the key was served with this date.
     """
     earlier_writes_s = [milliseconds(timestamp_of(each)) // 1000 for each in record.superseded]
-    # If the record has dropped older writes from its history, they may be from the same second.
+    # A full history may have dropped older writes, so assume one in the same second as the oldest
+    # that is left. Otherwise start with -1, which is earlier than any date.
     date_s = earlier_writes_s[0] if len(earlier_writes_s) >= ATTEMPTS_MAX else -1
     # Replay the writes in order, because each value's date depends on the previous one.
     for written_s in (*earlier_writes_s, milliseconds(record.timestamp()) // 1000):

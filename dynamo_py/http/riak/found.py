@@ -85,6 +85,7 @@ class RiakObject:
         self.is_deleted = bool(record.siblings) and not siblings
         """Whether the key has no value, but still has a tombstone or an expired value."""
         self.context = encode_context(record.context()) if record.siblings else b""
+        # The content of `X-Riak-Vclock`, which is the context and possibly a baseline.
         self._vclock = self.context
         count_before_merge = len(siblings)
         if properties.resolver == BY_FIELD:
@@ -95,6 +96,7 @@ class RiakObject:
         is_strong = record.vector.number != 0  # Only strong keys have a version number.
         if is_strong and len(siblings) == 1:
             self.validator_s = dates.validator_s(record)
+            # Give the value this date as its timestamp, so that `Last-Modified` shows it.
             dated = timestamp_at(self.validator_s * 1000)
             siblings = (msgspec.structs.replace(siblings[0], timestamp=dated),)
         if len(siblings) > 1:
@@ -181,6 +183,7 @@ class RiakObject:
 
 def _with_small_baseline(context: bytes, record: Record, merged: tuple[Sibling, ...]) -> bytes:
     """Add the baseline of fields to ``context``, if the result fits into a header."""
+    # A baseline requires parsing the values, which would take too long for a large one.
     if any(len(each.value or b"") > INSPECTED_BYTES_MAX for each in merged):
         return context
     baseline = baseline_of(record, merged, digests_of)
@@ -201,6 +204,7 @@ def found_in(reply: Fetched, properties: BucketProperties) -> RiakObject:
 
 @lru_cache(CACHE_SIZE)
 def _cached_object(stored: bytes, properties: BucketProperties) -> RiakObject | None:
+    """Return the object for any time of reading, or None if it can expire and so depends on it."""
     found = RiakObject(stored, _LATEST_MS, properties)
     return None if found.expires else found
 
@@ -241,6 +245,7 @@ def _modified_s(sibling: Sibling, now_ms: int) -> int:
 
 def _merged(siblings: tuple[Sibling, ...], now_ms: int) -> list[RiakValue]:
     """Merge the CRDT siblings into one JSON value for each data type (counter, set or map)."""
+    # The last sibling of each type supplies the ETag and date. Plain values have the type "".
     latest = {_data_type_of(sibling): sibling for sibling in siblings}
     return [
         RiakValue(
@@ -262,6 +267,7 @@ def _guessed_type(body: bytes, properties: BucketProperties) -> str:
         return _BINARY
     try:
         if body[:1] in (b"{", b"[", b'"'):
+            # This only validates the JSON.
             msgspec.json.decode(body, type=msgspec.Raw)
             return "application/json"
     except UNREADABLE:

@@ -103,9 +103,11 @@ class Indexes(Lists):
         return await self._query(request)
 
     async def _query(self, request: HttpRequest) -> HttpResponse:
+        """Run the index query in ``request``, and return its results whole or as a stream."""
         bucket = requested_bucket(self.node, request).native
         query = query_in(request)
         search = _Search(query, bucket_prefix(bucket))
+        # Scan the bucket if the query needs no index, or if the index is not ready.
         if search.is_by_key or not self.node.has_built_index:
             pages = self.pages(request, search.message, search.results_in)
         else:
@@ -121,7 +123,11 @@ class Indexes(Lists):
         return json_response(_results(query, results) | _continuation(query, results))
 
     def _warn_of_field_index(self, prefix: bytes, header: str) -> None:
-        """Log a warning if the client probably meant an index on a field of the values."""
+        """Log a warning if the client probably meant an index on a field of the values.
+
+        ``header`` is the name that the client has queried, such as ``city_bin``. Such a query finds
+        only ``X-Riak-Index-…`` headers, even if the bucket has an index on the field ``city``.
+        """
         names = indexed_fields(view_of(self.node).buckets.properties_of_key(prefix)).names
         for name in names:
             if name.lower() in (header, header.rpartition("_")[0]):
@@ -185,6 +191,7 @@ def query_in(request: HttpRequest) -> Query:
     last: Term | None = first
     if "last" in parameters:
         last = _term(field, key_of(parameters["last"]))
+    # Terms are returned only for a range, and not if they would just repeat the keys.
     has_terms = is_chosen(asked, "return_terms") and "last" in parameters and field not in _BY_KEY
     results_max = _results_max(asked)
     after = _after(asked, field)
@@ -299,6 +306,8 @@ class _Search:
         if results_max is None:
             return found
         self._smallest += [each for each in found if self._end is None or each < self._end]
+        # Trim only at twice the needed size, so that the cost of sorting is spread over many
+        # entries.
         if len(self._smallest) >= 2 * results_max:
             self.page()  # This trims the list.
         return []
@@ -322,7 +331,8 @@ class _Search:
         high = b"" if query.last is None else term_of(query.last)
         limit = query.results_max or FOUND_PAGE
         name = fields.INDEX + query.field
-        # The range is given as a condition, so the older fields for its ends stay empty.
+        # The range is given as a condition, so the `low` and `high` of the `Find` stay empty.
+        # "literal" compares the terms as they are, without reading texts as times or numbers.
         bounds = [Condition("literal", low, high or b"")]
         return Find(self._prefix, name, b"", b"", start, limit, each_term=True, conditions=bounds)
 
@@ -331,6 +341,7 @@ class _Search:
         name = fields.INDEX + self.query.field
         entries: list[Entry] = []
         # A record appears once for each of its terms, and may have thousands. Parse it only once.
+        # For each key and record, collect the heads under which the index has found it.
         heads: dict[tuple[bytes, bytes], set[bytes]] = {}
         for routing, record, position in zip(page.keys, page.records, page.positions, strict=True):
             key = split_routing_key(routing)[1]
@@ -355,6 +366,7 @@ class _Search:
 
     def _can_skip_rest(self, next_start: bytes | None) -> bool:
         """Return whether the partition's keys after ``next_start`` can be skipped."""
+        # A scan is in key order, so it can stop early only if the terms are the keys themselves.
         if next_start is None or not self.is_by_key:
             return False
         next_key = next_start[len(self._prefix) :]
@@ -392,8 +404,10 @@ def _stored_terms(field: str, contents: list[bytes]) -> set[Term]:
 
 def _before(key: bytes) -> bytes:
     """Return a key that sorts just before ``key``, with almost no other keys in between."""
+    # A key that ends in a NUL byte directly follows the same key without that byte.
     if not key or not key[-1]:
         return key[:-1]
+    # Otherwise no key is the direct predecessor. `Query.has` drops any keys in between.
     return key[:-1] + bytes([key[-1] - 1]) + b"\xff" * 8
 
 
@@ -428,6 +442,8 @@ def _continuation(query: Query, results: list[Entry]) -> dict[str, str]:
     last: bytes | int | str
     last, key = results[-1]
     if isinstance(last, int):
+        # Store the number that the client has sent, instead of its hexadecimal reading (see
+        # `Term`).
         shown = _term_text(last)
         last = int(shown) if len(shown) <= NUMBER_CHARACTERS_MAX else shown
     packed = msgspec.msgpack.encode((last, key))

@@ -63,6 +63,7 @@ class Lists(Resource):
 
         def names_in(reply: Message, asked: Message) -> Page:
             page = expected(KeyCounts, reply, asked)
+            # Many partitions have keys of the same bucket, which is listed only once.
             new = {counted.bucket for counted in page.counts} - seen
             seen.update(new)
             return _of_type(new, bucket_type, types), page.next_start
@@ -160,6 +161,7 @@ class Lists(Resource):
                 page_items, next_start = found_in(page, asked)
                 items += page_items
                 assert isinstance(page, ScanPage | KeyCounts)
+                # Use the `next_start` of `found_in`, which may end a partition early.
                 waiting.put_back(arc, start, advance_of(page)._replace(next_start=next_start))
             yield items
 
@@ -173,6 +175,7 @@ def _list_mode(request: HttpRequest, field: str) -> str | None:
 
 
 async def _listed(field: str, wanted: str | None, pages: AsyncIterator[list[str]]) -> HttpResponse:
+    """Return the names under ``field``, as ``wanted`` (a result of `_list_mode`) asks for them."""
     if wanted == "stream":
         return HttpResponse(200, _streamed(field, pages), {"Content-Type": JSON})
     if wanted != "true":

@@ -100,6 +100,7 @@ class Objects(Resource):
             check_choices(query)
             quorum, timeout_s = read_quorum(query), timeout_s_of(query)
         on_reply = partial(self._respond, request, key, target.path, respond)
+        # `ring=0` tells the node that no ring was used to choose it.
         message = Get(key, quorum, ring=0)
         self.node.take_request(message, timeout_s=timeout_s, user=request.user, on_reply=on_reply)
 
@@ -192,6 +193,7 @@ class Objects(Resource):
         # `replaced` is the context of the versions that the write replaces, or empty for none.
         async def put(replaced: bytes) -> None:
             all_fields = fields
+            # To merge siblings by field, readers need to know which fields this write changed.
             if context and properties.resolver == BY_FIELD:
                 all_fields = fields | await self._field_times(request, key, context, baseline)
             await self.put(
@@ -209,6 +211,7 @@ class Objects(Resource):
             # A strong bucket accepts a write without a context only if the key has no value.
             raise HttpError(412, HAS_A_VALUE) from None
         except WrongState as error:
+            # The node reports an existing value to a put with `if_absent` as `WrongState`.
             if if_absent and error.outcome == "not_applied":
                 raise HttpError(412, error.message) from None
             raise
@@ -216,6 +219,7 @@ class Objects(Resource):
             return HttpResponse(204)
         current = await self._read(request, key)
         stored = current.response(_without_conditions(request), target.path)
+        # Any other status, such as 300 for siblings, is passed on as a get would return it.
         if stored.status == 200:
             stored.status = status if stored.body else 204
         return stored
@@ -233,6 +237,8 @@ class Objects(Resource):
         key = prefixed_key(prefix, key_of(request.parameters["key"]))
         context = context_of(request)
         is_conditional = _is_conditional(request)
+        # In a strong bucket, a write normally fails if the key has changed since the read. A delete
+        # without any condition should succeed even then.
         deletes_all = is_strong(key) and context is None and not is_conditional
         delete = partial(self.put, request, key, None, replaces_all=deletes_all)
         # Without a context, the key has to be read first, to learn which versions to delete.
@@ -257,6 +263,7 @@ class Objects(Resource):
             reply = await self.get(request, key)
             recover = partial(by_field.recovered_baseline, context, reply, RAW)
             baseline = await self.node.environment.offload(recover)
+        # With the codec `RAW`, the body is both the value and its stored form.
         record = partial(by_field.recorded, baseline, RAW, request.body, request.body)
         change = await self.decode(request, record)
         return {} if change is None else change.fields
@@ -288,6 +295,7 @@ class Objects(Resource):
             if since_s is not None:  # The date must identify one value (see `dates`).
                 if not found.values:  # A delete's date is lost when its tombstone is purged.
                     raise self._conflict(412, "the key has no value")
+                # Wait until the new value would get a later date, and then check again.
                 if wait_s := delay_s(since_s, found.validator_s, reply.now_ms):
                     await trio.sleep(min(wait_s, max(0.0, end_s - monotonic())))
                     continue
@@ -330,6 +338,7 @@ class Objects(Resource):
 
         This check is not atomic with the write, so another client may still write in between.
         """
+        # Riak's `X-Riak-If-Not-Modified` holds a context, which must still be the current one.
         if UNCHANGED in request.headers and (
             not found.values or not _has_same_writes(context_of(request, UNCHANGED), found.context)
         ):

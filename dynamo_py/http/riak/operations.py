@@ -114,6 +114,7 @@ class _OperationBuilder:
         removed = [removed] if isinstance(removed, str) else removed
         if not isinstance(updates, dict) or not isinstance(removed, list):
             raise _not_an_operation(operation, "map: an object to update, a list to remove")
+        # The fields of this map are nested one level deeper than the map itself.
         if name.count(PATH_SEPARATOR) >= DEPTH_MAX - 1:
             raise HttpError(400, f"a field can have at most {DEPTH_MAX - 1} maps around it")
         prefix = name + PATH_SEPARATOR if name else ""
@@ -136,6 +137,7 @@ def _amount_in(operation: Any) -> int:
         amount = 1 if operation == "increment" else -1
     if isinstance(amount, float) and amount.is_integer():  # JSON treats 5.0 and 5 as equal.
         amount = int(amount)
+    # `isinstance` would also accept `true` and `false`.
     if type(amount) is not int or abs(amount) > AMOUNT_MAX:
         raise _not_an_operation(operation, 'counter: a whole number, or {"increment": 5}')
     return amount
@@ -151,7 +153,10 @@ def _field_of(field: Any) -> tuple[str, str]:
 
 
 def seen_in(context: Any) -> dict[int, int]:
-    """Decode a context that `context_of` produced. Raises `HttpError` 400 if it is invalid."""
+    """Decode a context that `context_of` produced. Raises `HttpError` 400 if it is invalid.
+
+    The result tells which changes the client has read, so that a removal affects only those.
+    """
     try:
         return _seen_times.decode(base64.b64decode(context, validate=True))
     except (TypeError, ValueError, binascii.Error, *UNREADABLE):

@@ -85,8 +85,10 @@ def kept_in(buckets: BucketMap, bucket: str) -> dict[str, Any]:
     of_type = type_of(bucket)
     data_type = DATA_TYPES.get(of_type.removesuffix(TYPE_END))
     kept = {"datatype": data_type} if data_type else {}
+    # The bucket comes last, so that its own properties override those of its type.
     for name in (of_type, bucket):
         entry = buckets.get(name)
+        # The `http` property also holds internal records about indexes, which clients do not see.
         if entry is not None and (http := without_history(entry.properties).http):
             kept |= msgspec.json.decode(http)
     return kept
@@ -111,6 +113,7 @@ def change_of(
         **quorums,
         resolver=_new_resolver(wanted, held),
         http=http,
+        # The indexes are stored in `http` too, and this change must not replace them.
         keeps_indexes=None if http is None else True,
     )
 
@@ -139,6 +142,7 @@ def _new_resolver(wanted: dict[str, Any], held: BucketProperties) -> str | None:
 
 def _new_http_property(bucket: str, wanted: dict[str, Any], held: BucketProperties) -> str | None:
     """Return the new JSON of the HTTP-only properties, or None if ``wanted`` has none of them."""
+    # The quorums and the two flags map to this store's own properties, and the name is implied.
     names = wanted.keys() - {*_QUORUMS, "name", "allow_mult", "last_write_wins"}
     if not names:
         return None
@@ -147,6 +151,7 @@ def _new_http_property(bucket: str, wanted: dict[str, Any], held: BucketProperti
     inherits_from_type = type_of(bucket) not in ("", bucket)
     if not inherits_from_type:
         # Clients send back every property they read. Omit defaults to keep `Ring` replies small.
+        # A bucket with a type keeps them, because they may override the values of its type.
         kept = {name: value for name, value in kept.items() if _IGNORED_DEFAULTS.get(name) != value}
     return msgspec.json.encode(kept).decode() if kept else ""
 
@@ -158,9 +163,10 @@ def _check_names(wanted: dict[str, Any], indexed: str) -> None:
     ``indexed`` lists the bucket's currently indexed fields, which a client may send back unchanged.
     """
     known = {*_NAMES, INDEX} if wanted.get(INDEX) == indexed else set(_NAMES)
-    for name in sorted(wanted.keys() - known):  # Clients send back every property that they read.
+    for name in sorted(wanted.keys() - known):
         if name in ("codec", "resolver", "ttl", INDEX):
             raise HttpError(400, f"{name}: it is set by `dyn-cli bucket set BUCKET {name}=VALUE`")
+        # An unknown name that resembles no known one is accepted, and stored.
         if near := get_close_matches(name.lower(), _NAMES, n=1, cutoff=0.8):
             raise HttpError(400, f"{name} is no property: did you mean {near[0]}?")
 

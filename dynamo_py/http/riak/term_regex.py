@@ -17,6 +17,8 @@ LENGTH_MAX = 50
 TERM_LENGTH_MAX = 256
 """Maximum length of a term. Longer terms never match."""
 _CHARACTER = re.compile(r"(\\[\WdDwWsS]|\[\^?\]?[^\]]*\]|[^\\\[\](){}|*+?^$])([*+?]?)\??", re.S)
+"""Matches an escape, a class or a plain character (group 1), and its quantifier (group 2). A
+further ``?`` makes the quantifier lazy, which does not change whether a term matches."""
 
 
 class _Character(NamedTuple):

@@ -101,7 +101,7 @@ class EventStreams:
         held_bytes = closed = 0
         # Keep the smallest streams. `held_bytes` is the total of those before this one.
         for http in sorted(stalled, key=lambda http: http.chunk_bytes):
-            # One stream may exceed the limit, so that a slow client can receive any value.
+            # Keep the stream that crosses the limit, so that a slow client can receive any value.
             if held_bytes > STALLED_BYTES_MAX:
                 http.close()
                 closed += 1

@@ -54,7 +54,8 @@ class Logins:
             if presented != verified_header or login is None or not self._control.is_valid(login):
                 return False
         elif http.connection.certificate is not None:
-            # Only the connection's first request is recorded as a login.
+            # `is_known` is true after the connection's first request, so that only the first one
+            # is recorded as a login.
             login = self._control.authentication.of_certificate(
                 http.connection.certificate, request.remote, is_known=http.login[1] is not None
             )

@@ -42,11 +42,13 @@ def write_quorum(query: Mapping[str, str]) -> Quorum:
     """
     if not query:
         return ANY
+    # `rw` is Riak's quorum for deletes. A count of 0 means that the parameter is not set.
     answers = _count(query, "w") or _count(query, "rw") or _count(query, "node_confirms")
     return Quorum(answers, _count(query, "dw"), _count(query, "pw"))
 
 
 def _count(query: Mapping[str, str], name: str) -> int:
+    """Return the quorum parameter ``name`` as a count for `Quorum`, or 0 if it is not set."""
     text = query.get(name)
     if text is None:
         return 0

@@ -130,6 +130,7 @@ class Resource:
         wait_s = timeout_s_of(request.query) if timeout_s is None else timeout_s
         self.node.take_request(message, timeout_s=wait_s, user=request.user, on_reply=reply)
         answer = await reply.wait()
+        # If a later step of this request fails, its error must not claim that nothing was applied.
         request.has_changed_state |= changes_state(message)
         return expected(kind, answer, message)
 
@@ -173,7 +174,7 @@ class Resource:
         because an earlier delete may have reached only this region.
         """
         asked = ConfirmEverywhere(key, is_key=True, w=write_quorum(request.query).answers)
-        if self.node.view.remote:
+        if self.node.view.remote:  # The cluster has other regions.
             await self.ask(request, asked, Done)
         return HttpError(404, "not found")
 

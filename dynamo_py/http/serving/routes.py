@@ -67,6 +67,7 @@ class Routes:
                 parameters.append((position, segment[1:-1]))
                 branch.other = branch.other or _Branch()
                 branch = branch.other
+            # The pattern "/" has one empty segment, and belongs to the root.
             elif segment:
                 branch = branch.by_name.setdefault(segment, _Branch())
         assert method not in branch.handlers, f"{method} {pattern} has two handlers"

@@ -135,6 +135,7 @@ class HttpServer:
             while True:
                 connection = await listening.accept()
                 try:
+                    # Read before starting a task, so that refusing a TLS handshake costs little.
                     arrived = connection.receive_now(READ_BYTES)
                 except HandshakeRefused:
                     self._closed += 1
@@ -151,6 +152,7 @@ class HttpServer:
                     on_close=scope.cancel,
                     upload_quota=self._upload_quota,
                 )
+                # It has answered no requests yet. See `_evict_connection`.
                 self._open[http] = 0
                 nursery.start_soon(self._read, http, arrived, scope)
 
@@ -189,6 +191,7 @@ class HttpServer:
         This is second-chance eviction: if the oldest connection has answered a request since it was
         last considered, it moves to the back of the queue instead.
         """
+        # The first round updates every count, so the second round finds a connection to close.
         for _ in range(2 * len(self._open)):
             oldest = next(iter(self._open))
             answered_before = self._open.pop(oldest)
@@ -240,6 +243,8 @@ class HttpServer:
     def _dispatch(self, http: HttpConnection, request: HttpRequest) -> None:
         """Pass a request to its handler. Errors from routing or a synchronous handler propagate."""
         route, request.parameters = self.routes.find(request.method, request.segments)
+        # A plain handler is synchronous, and needs no task. `REMOTE` gives the audit log and the
+        # statistics the client's address.
         if route.plain is not None:
             REMOTE.set(request.remote)
             route.plain(request, partial(self._respond, http, request))
@@ -276,6 +281,7 @@ class HttpServer:
         is_small = len(body) < COMPRESSED_BYTES_MIN
         if is_small or not is_compressible(response) or not takes_gzip(accepted):
             http.respond(response)
+        # A 304 response sends no body, so only its ETag is changed, however large the body is.
         elif len(body) <= INLINE_COMPRESSION_BYTES_MAX or response.status == 304:
             http.respond(compressed(response))
         else:

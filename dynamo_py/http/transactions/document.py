@@ -112,7 +112,11 @@ def encode_parts(
 
 
 def _encoded(item: ParsedKey, codec: str) -> CommitPart:
-    """Return the item's part, with its value checked or converted for the bucket's ``codec``."""
+    """Return the item's part, with its value checked or converted for the bucket's ``codec``.
+
+    Exact bytes are only checked. A JSON value is converted for a CBOR bucket, and gets a JSON
+    content type by default in a bucket without a codec.
+    """
     part = item.part
     if part.value is None:
         return part
@@ -123,7 +127,7 @@ def _encoded(item: ParsedKey, codec: str) -> CommitPart:
             raise InvalidRequest(f"bucket {item.bucket} stores values as CBOR: omit content_type")
         value = codec_named("json").decode(part.value)
         return replace(part, value=codec_named(codec).encode(value))
-    elif codec != "json":  # Otherwise, a GET would guess that a number is plain text.
+    elif codec != "json":  # Without a content type, a GET would guess that a number is plain text.
         return replace(part, fields={CONTENT_TYPE: b"application/json"} | part.fields)
     return part
 
@@ -188,7 +192,7 @@ def _value_of(item: TransactionKey) -> bytes | None:
     """Return the bytes that the item writes, or None if it has no new value."""
     values = []
     if item.value:  # It is not decoded, so that numbers keep all their digits.
-        values.append(msgspec.json.format(bytes(item.value), indent=-1))
+        values.append(msgspec.json.format(bytes(item.value), indent=-1))  # -1 removes whitespace.
     if item.text is not UNSET:
         values.append(item.text.encode())
     if item.value_base64 is not UNSET:
