@@ -187,10 +187,10 @@ class RestoreMany(Request[RestoredMany], frozen=True):
     ring: int
     """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     since: Counter = 0
-    """Selects which existing keys are left unchanged. With 0, these are the keys that have newer
-    data than the backup. Any other value is a hybrid timestamp, and protects only the keys that
-    were written after that time. All other keys are then overwritten, even if they already have the
-    saved values, and get a timestamp later than ``since``."""
+    """Selects which existing keys are left unchanged. With 0, the backup is merged, and a key stays
+    unchanged if it has newer data than the backup. Any other value is a hybrid timestamp, and a key
+    stays unchanged only if it was written after that time. All other keys are then overwritten,
+    even if they already have the saved values, and get a timestamp later than ``since``."""
     is_trial: bool = False
     """Whether this is a dry run, which returns the result for each key without writing it."""
     is_once: bool = False

@@ -84,12 +84,13 @@ class Backlog(NamedTuple):
     promises: Annotated[tuple[tuple[NodeId, Stamp], ...], Meta(max_length=4096)] = ()
     """Pairs of a node and a time at which it answered the reader, or 0. If the node later claims
     that it was not running at that time, its data directory has been rolled back. If a node has
-    several pairs, only the last pair holds a time. The numbers in its earlier pairs encode a bitmap
-    of the partitions for which the node took part in the last read."""
+    several pairs, only the last pair holds a time. Its earlier pairs carry other data, because
+    older nodes ignore them but would reject a new field. Their numbers encode the set of partitions
+    for which the node answered the reader's last read."""
     unwitnessed: Bitmap = b""
-    """The waiting partitions for which only nodes that had missed the previous read offered a log
-    that reaches back far enough. Such a log cannot show whether data that the reader has received
-    was lost since."""
+    """The waiting partitions that have no *witness*: none of the nodes that offered a long enough
+    log took part in the reader's last read of the partition. Only a witness can show that the
+    writes which the reader has received still exist."""
     last_read: PartitionsByTime = ()
     """Pairs of a time and the waiting partitions that were last read, at least in part, by the
     sweep of that time."""

@@ -19,8 +19,9 @@ class Condition(NamedTuple):
     """The bounds of a query for one field of an index.
 
     A compound index compares its fields like a tuple, and a query has one condition for each
-    leading field. The query's lower bound is the tuple of the conditions' ``low`` terms, and ends
-    before the first empty term. The upper bound is built from the ``high`` terms in the same way.
+    leading field. The query's lower bound is the tuple of the conditions' ``low`` terms. If one of
+    these terms is empty, the tuple has only the terms before it. The upper bound is built from the
+    ``high`` terms in the same way.
 
     JSON has no type for times or decimals, and stores them as texts. ``reading`` says how the query
     treats such texts, and which types of value it matches:
@@ -30,8 +31,8 @@ class Condition(NamedTuple):
     - ``time`` matches times, and ISO 8601 texts.
     - ``literal`` matches every type, and sorts all texts as text.
     - ``times`` is like ``literal``, but sorts ISO 8601 texts by time.
-    - ``parsed`` is like ``times``, but also sorts texts that hold a number as numbers. It applies
-      to the fields of the index that have no condition.
+    - ``parsed`` is like ``times``, but also sorts texts that hold a number as numbers. A field of
+      the index that has no condition is read in this way.
     """
 
     reading: str
@@ -125,9 +126,10 @@ class Find(Request[FoundPage], frozen=True):
     also passes all of these filters."""
     resolver: str = ""
     """The resolver with which the client merges siblings, or empty to use the bucket's resolver.
-    With ``fields``, the node merges the siblings field by field, and matches the result. ``client``
-    means a function in the client. The node then does not apply ``where`` to a key with siblings,
-    because the client checks the merged value itself."""
+    With the resolver ``fields``, the node merges the siblings field by field, and matches the
+    result. Send the name ``client`` if the resolver is a function in the client. The node then does
+    not apply ``where`` to a key with siblings, because the client checks the merged value
+    itself."""
 
     @property
     def needs_home(self) -> bool:

@@ -148,8 +148,9 @@ class SetHome(Request[Changed], frozen=True):
 class ConfirmEverywhere(Request[Done], frozen=True):
     """Wait until a majority in every region has this region's records of some keys.
 
-    Send this if a delete finds nothing to write, because an earlier delete may have reached only
-    this region. The node replies immediately unless the write quorum is -3 (every region).
+    Send this if you want to delete a key in every region, but find that it has no value here. An
+    earlier delete may then have reached only this region. The node replies immediately unless the
+    write quorum is -3 (every region).
     """
 
     prefix: bytes

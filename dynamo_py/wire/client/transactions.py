@@ -66,10 +66,11 @@ class Commit(Request[Done], frozen=True):
 
     parts: list[CommitPart]
     """One part for each key, at most 64. If the transaction writes any key, the first part must be
-    a write."""
+    a write, because the write to that key decides whether the whole transaction commits."""
     write_id: NodeId
-    """A write id, as in a `Put` to a strong bucket. No other write of the same lane (see "Write
-    ids") may be in flight for any of these keys."""
+    """A write id, as in a `Put` to a strong bucket. The id may belong to a *lane*, a numbered
+    series of one client's writes (see "Write ids"). Each key remembers only the last write of a
+    lane, so no other write of that lane may be in flight for any of these keys."""
     attempt: Counter
     """As in `Put`."""
     ring: int

@@ -85,8 +85,9 @@ class Stored(Message, frozen=True):
     amount: int = 0
     """If the write changed a counter, the counter's new value."""
     is_retried: bool = False
-    """Whether the write took more than one attempt. If so, and if the write id belongs to a lane,
-    the client must start a new lane (see "Write ids")."""
+    """Whether the write took more than one attempt. If so, and if the write id belongs to a lane (a
+    numbered series of writes, see "Write ids"), the client must start a new lane. Another attempt
+    may still be in flight, and nodes recognize it only while it is the last write of its lane."""
 
 
 @request(
@@ -115,7 +116,8 @@ class Put(Request[Stored], frozen=True):
       their dots. The put must set ``if_unchanged``. Except in a strong bucket, it must also have
       the ``context`` of a read, and its ``value`` must be the hybrid timestamp of the change (8
       bytes, big-endian).
-    - ``end`` writes the current value again, with a new expiry time.
+    - ``end`` writes the current value again, with a new expiry time. Unlike ``expire``, it is a new
+      write, so the value survives a concurrent delete. Only older clients send it.
     """
 
     key: bytes
@@ -126,10 +128,10 @@ class Put(Request[Stored], frozen=True):
     """The context from your last read or write of the key. The put replaces the values that this
     context covers. If it is empty, the new value becomes a sibling of any existing values."""
     write_id: NodeId
-    """A unique id for this write: either 16 random bytes, or a lane and a sequence number (see
-    "Write ids"). If you computed the value from the previous value, as in an increment, end the id
-    with the ASCII bytes ``change``. Readers then keep two such siblings apart even if their values
-    are equal."""
+    """A unique id for this write: either 16 random bytes, or an id from a *lane*, which is a
+    numbered series of one client's writes (see "Write ids"). If you computed the value from the
+    previous value, as in an increment, end the id with the ASCII bytes ``change``. Readers then
+    keep two such siblings apart even if their values are equal."""
     attempt: Counter
     """0 for the first attempt. Increase it by one after each attempt that may have been applied."""
     quorum: Quorum
@@ -168,12 +170,12 @@ class Put(Request[Stored], frozen=True):
     """The limits for a change to a counter in a strong bucket. If the new value would lie outside
     them, the put fails with `ConditionFailed`."""
     expiry_seen: Counter | None = None
-    """Set this if the put should keep the key's expiry time. Send the timestamp of the last
-    ``expire`` that you have read, or 0 if you have read none. If another client has called
-    ``expire`` on the value since, the new value gets that client's expiry time instead of
-    ``ttl_ms``. The number 2**64 - 1 is special: together with ``if_unchanged``, it makes the put
-    fail if the key holds an expired value, or has no record. Nodes below level 4 do not make that
-    check."""
+    """Set this if the put passes on the expiry time that you have read, so that it does not undo a
+    concurrent ``expire``. Send the timestamp of the last ``expire`` that you have read, or 0 if you
+    have read none. If another client has called ``expire`` on the value since, the new value gets
+    that client's expiry time instead of ``ttl_ms``. The number 2**64 - 1 is special: together with
+    ``if_unchanged``, it makes the put fail if the key holds an expired value, or has no record.
+    Nodes below level 4 do not make that check."""
     repeats_delete: bool = False
     """Whether this put only repeats an earlier delete, which ``context`` covers, so that it reaches
     the quorum. The key keeps the time of the earlier delete, so a concurrent value survives even
@@ -392,7 +394,7 @@ class Scan(Request[ScanPage], frozen=True):
     """Whether to delete the keys that are found, using the same quorum. This requires
     ``with_contexts``. The reply lists the keys that the node did not delete, which the client must
     then delete individually. Except in a strong bucket, expired keys are deleted too, because
-    another replica may have extended them."""
+    another replica may have a later expiry time for them, which would bring them back."""
     with_records: bool = False
     """Whether to return each key's record. The page then ends when it reaches about 4 MiB."""
     until: Counter = 0
@@ -409,7 +411,8 @@ class Scan(Request[ScanPage], frozen=True):
     cut: bytes = b""
     """The id of a consistent cut (a snapshot from `TakeCut`) to read instead of the current
     records, or empty. A cut is always read from a majority, regardless of ``quorum``. The nodes
-    assume that you have received the cut's records up to ``start``, and may discard them."""
+    assume that you have received the cut's records up to ``start``, and may discard them, so you
+    cannot go back to an earlier page."""
     is_local: bool = False
     """Whether to read a strong bucket from this region's replicas, which may be stale, instead of
     from the home region. ``cut``, ``patient`` and a quorum of one imply this."""

@@ -107,10 +107,10 @@ class RangeSum(NamedTuple):
     """The combined digest of a range of consecutive keys in a replica."""
 
     end: bytes | None
-    """The last routing key in the range, or None if the range has no upper bound. So that all
-    replicas choose the same ranges, a key ends a range if its Merkle tree leaf number is a multiple
-    of 256. A node that is in the middle of splitting a range may temporarily omit such a boundary,
-    or use another key as a boundary."""
+    """The last routing key in the range, or None if the range has no upper bound. A key ends a
+    range if its Merkle tree leaf number is a multiple of 256. This depends only on the key, so all
+    replicas choose the same ranges. A node that is in the middle of splitting a range may
+    temporarily omit such a boundary, or use another key as a boundary."""
     digest: Counter | None
     """The XOR of the digests of the records in the range, or None if it is currently unknown."""
 

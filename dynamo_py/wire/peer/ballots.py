@@ -57,9 +57,9 @@ class Promised(Message, frozen=True):
     """The node's knowledge of which region is the home of strong buckets. If the sender is taking
     over this node's replica, it must adopt this state together with the promise."""
     holders_digest: Counter = 0
-    """A hash of the node's list of members and of its roster, which together say which nodes may
-    hold proposals. A coordinator that searches for proposals uses it to check that it has asked all
-    of these nodes. It is 0 if the request named a ballot."""
+    """A hash of the node's list of members and of its roster (see `ShareRoster`), which together
+    say which nodes may hold proposals. A coordinator that searches for proposals uses it to check
+    that it has asked all of these nodes. It is 0 if the request named a ballot."""
     is_cleared: bool = False
     """Whether the node belongs to a region other than the current home, and has no proposal in any
     partition."""

@@ -132,8 +132,9 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     the reader has not received their existing keys yet."""
     oldest: Stamp
     """The earliest time in the reader's position. If the node has taken a log over from another
-    node since the reader's last sweep, it lists that log from this time. The reader may have missed
-    the earlier owner's entries, because that owner did not answer."""
+    node since the reader's last sweep, it lists that log from this time instead of the time in
+    ``partitions``. The earlier owner may not have answered some sweeps, so the reader may still
+    lack older entries of that log."""
     until: Stamp
     """The end of the period, inclusive."""
     advances: bool
@@ -151,8 +152,9 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     """The ``until`` of the node's last reply to this reader, or 0 if unknown. If the node's data
     directory says that it was not running at that time, the directory has been rolled back."""
     ignores_inherited: bool = False
-    """Whether the check for a rollback should ignore the downtimes that a log has brought along
-    from its earlier owners. The node's own downtimes still count."""
+    """Whether the check for a rollback should ignore the downtimes of the nodes from which this
+    node has taken logs over. The node's own downtimes still count. The sender asks again with this
+    flag if a suspected rollback may be just an outage of such a node."""
     last_read: list[tuple[Counter, Stamp]] = []
     """The partitions that earlier sweeps had to postpone, each with the time at which a majority
     last answered for it. The node reports in `ChangedKeys.absent` whether it missed that read. If

@@ -55,14 +55,15 @@ class FenceReplica(Request[FencedReplica], frozen=True):
     """The digest of the partition's placement in the receiver's region."""
     home: HomeState
     """The sender's knowledge of the home region. Its latest term is the claim. The sender can also
-    send a state without a claim, as a test. The node then only stores that state, which shows that
-    its disk still accepts writes and would not block the move."""
+    send a state without a claim, as a test. The node is then not fenced, but only stores that
+    state. Its reply shows that its disk still accepts writes, and would not block the move."""
     regions: list[str]
     """The ids of the regions that are being fenced. The receiver must know the same regions."""
     age_ms: Span | None
     """The reply includes only the records that have changed within this time, because older records
-    have already been replicated. A node in another region than the sender rejects the request until
-    that is true. None if the sender needs no records."""
+    have already been replicated. If the receiver is in another region than the sender, it rejects
+    the request until its older records have indeed reached the sender's region. None if the sender
+    needs no records."""
     start: bytes
     """The routing key after which the page starts. Empty for the first page."""
 

@@ -64,7 +64,8 @@ class GetEntries(Request[Entries], frozen=True):
     value, although the reply may still have more."""
     conditions: list[Condition] = []
     """The conditions, as in `Find`. Only a sender of level 2 leaves them empty. Such a sender
-    truncates terms to 256 bytes, so it would misread longer terms. If its page involves such a
-    term, the node leaves `Entries.voting` empty, so that the reply does not count."""
+    truncates terms to 256 bytes, so it would misread longer terms. If the page for such a sender
+    involves a longer term, the node leaves `Entries.voting` empty, so that the reply does not count
+    towards any quorum."""
     records_max: Counter = 0
     """The maximum number of records to return with the entries."""

@@ -87,10 +87,10 @@ class MemberEntry(NamedTuple):
     """The id of the node's region. If it is empty, it is omitted like ``machine``."""
     joined_with_roster: bool = False
     """Whether the cluster had already switched to neighbourhoods when the node joined. Such a node
-    stores no records until it has listed their partitions in the roster (see `ShareRoster`), so
-    purges need not ask it before then. The field implies `Table.has_neighbourhoods`. After a merge,
-    it is true only if it was true in both entries. If it is false, it is omitted like
-    ``machine``."""
+    first announces a partition in the roster (see `ShareRoster`), and only then stores its records.
+    A purge of tombstones therefore need not ask the node about any other partition. The field
+    implies `Table.has_neighbourhoods`. After a merge, it is true only if it was true in both
+    entries. If it is false, it is omitted like ``machine``."""
 
 
 class AccessEntry(NamedTuple):
@@ -100,8 +100,9 @@ class AccessEntry(NamedTuple):
     describe the same thing, the higher version wins. An entry that refers to an earlier version of
     its user has no effect.
 
-    Revoked entries are purged by means of a floor, as described for `BucketEntry`. The floor is
-    stored in an entry of the kind ``floor``, as decimal digits in ``secret``.
+    Revoked entries are eventually purged, and replaced by a single version number, the *floor*.
+    `BucketEntry` describes how the floor keeps a purged entry from coming back. The floor is stored
+    in an entry of the kind ``floor``, as decimal digits in ``secret``.
     """
 
     user: str
@@ -274,16 +275,17 @@ class Progress(Message, frozen=True):
     """The partitions in which the replying node has found damage since it started, each with the
     milliseconds since the most recent finding."""
     absentees: list[NodeId] | None = None
-    """The members of the region that may know a higher ``sequence`` for the starting node, because
-    the replying node has at times been unable to reach them since it received the last report. None
-    if the replying node has received no report directly since it started."""
+    """The members of the region that the replying node could not always reach since it received the
+    starting node's last report. They may have received a later report, with a higher ``sequence``.
+    None if the replying node has received no report directly since it started."""
     was_too_old: bool = False
     """Whether the replying node has found, since it started, that its own directory predates a
     tombstone collection. Such a directory may hold deleted values, so the node discards each
     replica that another node has too."""
     established: list[Counter] = msgspec.field(default_factory=list)
-    """The partitions whose replicas are not in sync now, but lack only some writes. Such a replica
-    has been in sync before, or has copied a replica that had been."""
+    """The partitions whose replicas are not in sync now, but are *established*: they have been in
+    sync before, or were copied from an established replica. Such a replica lacks only some
+    writes."""
 
 
 @node_request(76, changes_state=False)

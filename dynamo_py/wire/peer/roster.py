@@ -105,8 +105,9 @@ class ShareRoster(Request[RosterShared], frozen=True):
     """The digests of some earlier rosters that the sender has already merged. To keep the reply
     short, the receiver can send only its differences from one of these rosters."""
     partitions: bytes
-    """The partitions that the sender wants to be admitted to, or for which it is checking whether
-    its data directory was rolled back. The reply says to which of them the receiver is admitted."""
+    """The partitions for which the sender needs sponsors. It needs them to be admitted, and also at
+    startup, to check whether its data directory was rolled back. The reply says to which of these
+    partitions the receiver is admitted."""
     removed: list[NodeId]
     """The ids of removed members whose removal the receiver should confirm. The request fails
     unless the receiver has stored all of these removals on disk."""
