@@ -95,6 +95,7 @@ def __getattr__(name: str) -> object:
     try:
         found = import_module(module)
     except ModuleNotFoundError as error:
+        # The module exists, but something that it imports is missing.
         if error.name != module:
             raise
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}") from None

@@ -37,7 +37,8 @@ D = TypeVar("D", bound="DynamoError")
 class DynamoError(Exception):
     """The base class of all errors that the store raises.
 
-    Check ``retryable`` and ``outcome`` to decide whether it is safe to retry the call.
+    Check ``retryable`` and ``outcome`` to decide whether it is safe to retry the call. A subclass
+    lists these two attributes only if their defaults differ from those of its base class.
     """
 
     retryable: ClassVar[bool] = False
@@ -148,11 +149,7 @@ def _rebuilt(kind: type[D], args: tuple[object, ...], attributes: dict[str, obje
 
 
 class QuorumNotMet(DynamoError):
-    """Too few replicas replied to meet the read or write quorum. A write may still be applied.
-
-    ``required`` is the number of replicas that were needed, and ``acked`` names the nodes that
-    replied. If the quorum cannot be met because nodes are down, ``down`` names those nodes.
-    """
+    """Too few replicas replied to meet the read or write quorum. A write may still be applied."""
 
     retryable = True
     outcome: Outcome = "unknown"
@@ -168,8 +165,11 @@ class QuorumNotMet(DynamoError):
     ) -> None:
         super().__init__(message, outcome=outcome)
         self.required = required
+        """The number of replicas that had to reply."""
         self.acked = acked
+        """The names of the nodes that replied."""
         self.down = down
+        """The names of the nodes that are down, if they are why the quorum cannot be met."""
 
     def facts(self) -> dict[str, object]:
         return {"required": self.required, "acked": list(self.acked), "down": list(self.down)}
@@ -178,8 +178,7 @@ class QuorumNotMet(DynamoError):
 class NodeUnavailable(DynamoError, ConnectionError):
     """No node could be reached, or the connection was lost.
 
-    ``reasons`` maps each address to the reason why it failed. Check ``outcome`` to see whether a
-    write may have been applied.
+    Check ``outcome`` to see whether a write may have been applied.
     """
 
     retryable = True
@@ -194,6 +193,7 @@ class NodeUnavailable(DynamoError, ConnectionError):
     ) -> None:
         super().__init__(message, outcome=outcome)
         self.reasons = dict(reasons or {})
+        """The reason why each address failed, by address."""
 
     def facts(self) -> dict[str, object]:
         return {"reasons": self.reasons}
@@ -210,13 +210,14 @@ class WriteExpired(DynamoError):
     """A write to a strong bucket reached its coordinator too late to be applied.
 
     The client resends such a write automatically if it is known not to have been applied. You see
-    this error only if resending fails too, or if the ``outcome`` is ``"unknown"``. ``now_ms`` is
-    the cluster's time, which the client uses for its next write id.
+    this error only if resending fails too, or if the ``outcome`` is ``"unknown"``.
     """
 
     def __init__(self, message: str, *, now_ms: int = 0, outcome: Outcome | None = None) -> None:
         super().__init__(message, outcome=outcome)
         self.now_ms = now_ms
+        """The cluster's time in milliseconds since 1970. The client puts this time into the id of
+        its next write, so that the write does not look too old again."""
 
     def facts(self) -> dict[str, object]:
         return {"now_ms": self.now_ms}
@@ -235,6 +236,7 @@ class Overloaded(DynamoError):
     ) -> None:
         super().__init__(message, outcome=outcome)
         self.retry_after = retry_after
+        """The number of seconds to wait before you retry."""
 
     def facts(self) -> dict[str, object]:
         return {"retry_after": self.retry_after}
@@ -249,13 +251,14 @@ class SiblingsFound(DynamoError):
     def __init__(self, message: str, *, count: int) -> None:
         super().__init__(message)
         self.count = count
+        """The number of values that the key has."""
 
     def facts(self) -> dict[str, object]:
         return {"count": self.count}
 
 
 class SomeFailed(DynamoError):
-    """A bulk write or delete failed for some keys. ``errors`` maps each of them to its error.
+    """A bulk write or delete failed for some keys.
 
     All other keys were written. ``outcome`` is ``"not_applied"`` only if the call has written no
     key at all. Each of the errors has the outcome for its own key.
@@ -264,6 +267,7 @@ class SomeFailed(DynamoError):
     def __init__(
         self, errors: Mapping[str | bytes, DynamoError], *, is_partial: bool = False
     ) -> None:
+        """``is_partial`` means that the call has succeeded for at least one other key."""
         key, first = next(iter(errors.items()))
         others = len(errors) - 1
         noun = "keys" if others > 1 else "key"
@@ -273,6 +277,7 @@ class SomeFailed(DynamoError):
             f"{key!r}: {first.message}{more}", outcome="unknown" if is_unknown else "not_applied"
         )
         self.errors = dict(errors)
+        """The error of each key that failed, by key."""
 
 
 class TooManySiblings(DynamoError):
@@ -284,7 +289,10 @@ class TooManySiblings(DynamoError):
     def __init__(self, message: str, *, count: int, limit: int) -> None:
         super().__init__(message)
         self.count = count
+        """The number of siblings that the put would have left."""
         self.limit = limit
+        """The maximum number of siblings. Their total size is limited too, so ``count`` may be
+        below this number."""
 
     def facts(self) -> dict[str, object]:
         return {"count": self.count, "limit": self.limit}
@@ -335,6 +343,9 @@ class ConditionFailed(WrongState, Generic[V_co]):
 
     To tell a type checker the model of ``found``, write ``except ConditionFailed[User] as error:``.
     This catches the same errors as ``except ConditionFailed``.
+
+    Programs normally need only ``found``. The client uses the other attributes to implement
+    updates, locks and transactions.
     """
 
     found: Fetched[V_co] | Any = None
@@ -359,23 +370,22 @@ class ConditionFailed(WrongState, Generic[V_co]):
         is_held: bool = False,
         outcome: Outcome | None = None,
     ) -> None:
-        """``record`` is the key's current record in base64, or empty if the key has none.
-
-        ``now_ms`` is the node's time, which determines whether the record's values have expired. It
-        is 0 if the node did not report the key's state. If the key is a lock, ``age_ms`` is a lower
-        bound on the age of its value, and ``waiters_ahead`` is the number of clients that have
-        waited longer for it.
-
-        For a commit, ``part`` is the index of the conflicting key, and ``is_held`` says whether
-        another transaction holds that key.
-        """
         super().__init__(message, outcome=outcome)
         self.record = record
+        """The key's current record in base64, from which ``found`` is decoded. Empty if the key has
+        no record."""
         self.now_ms = now_ms
+        """The node's time in milliseconds since 1970, which determines whether the record's values
+        have expired. It is 0 if the node did not report the key's state."""
         self.age_ms = age_ms
+        """If the key is a lock, a lower bound on the age of the lock's value, in milliseconds."""
         self.waiters_ahead = waiters_ahead
+        """If the key is a lock, the number of clients that have waited longer for it."""
         self.part = part
+        """If a transaction's commit failed, the index of the conflicting key among the keys of that
+        commit. Otherwise None."""
         self.is_held = bool(is_held)
+        """Whether the commit failed because another transaction has locked that key."""
 
     def facts(self) -> dict[str, object]:
         facts: dict[str, object] = {
@@ -384,6 +394,7 @@ class ConditionFailed(WrongState, Generic[V_co]):
             "age_ms": self.age_ms,
             "waiters_ahead": self.waiters_ahead,
         }
+        # Only a commit has the last two facts. `wire.failures` declares both as integers.
         if self.part is not None:
             facts["part"] = self.part
         if self.is_held:

@@ -31,10 +31,11 @@ async def open_store(
     - ``memory:`` is a new, empty store that keeps its data until it is closed.
     - ``file:data`` or ``file:///var/lib/app`` is a directory, which any number of processes on this
       machine can share.
-    - ``dynamo://host:7700,host:7700?region=eu`` is a cluster. ``dynamos://`` requires TLS, and
-      ``user:password@`` or ``token:TOKEN@`` before the hosts logs in.
+    - ``dynamo://host:7700,host:7700?region=eu`` is a cluster. ``dynamos://`` requires TLS. To log
+      in, put ``user:password@`` or ``token:TOKEN@`` before the hosts.
 
-    The default is the environment variable ``DYN_URL``, and then the cluster in ``DYN_NODES``.
+    Without ``url``, the call uses the environment variable ``DYN_URL``. If that is not set either,
+    it connects to the addresses in ``DYN_NODES``.
 
     The keywords are the same as for `connect`, and override the URL's options of the same names.
     ``memory:`` and ``file:`` ignore all keywords except ``codec``, so that one call suits any URL.

@@ -213,6 +213,7 @@ def _operation_and_bucket(message: Message) -> tuple[str, str]:
         key = message.first_key
     else:
         key = getattr(message, "key", b"")
+    # A routing key is the bucket's name, a zero byte and the user's key.
     bucket = key.partition(b"\0")[0] if isinstance(key, bytes) else b""
     return operation, bucket.decode(errors="replace")
 
@@ -263,7 +264,11 @@ class _Timers(_Proxy):
 def _handle(
     handler: Callable[[Any, Sequence[Frame]], None], link: Any, frames: Sequence[Frame]
 ) -> None:
-    """Pass requests to ``handler``. A traced request is passed alone, within its trace context."""
+    """Pass requests to ``handler``. A traced request is passed alone, within its trace context.
+
+    A traced request arrives in a `Traced` frame, which holds the trace context and the original
+    request's message number and body.
+    """
     for is_traced, run in groupby(frames, key=lambda frame: frame.number == _TRACED):
         if not is_traced:
             handler(link, list(run))
@@ -303,11 +308,13 @@ class _Coordinator(_Proxy):
             message,
             trace.set_span_in_context(trace.get_current_span()),
         )
+        # Drop the oldest context. If its request still starts, it runs without a span.
         if len(self._waiting) > WAITING_MAX:
             self._waiting.popitem(last=False)
         return False
 
     def own_copy(self, asked: GetCopy, **options: Any) -> Copy:
+        """Read this node's own replica for a client, in a span if the request is traced."""
         if not _is_sampled():
             return cast(Copy, self._wrapped.own_copy(asked, **options))
         with self._tracer.start_as_current_span("replica get", kind=SpanKind.SERVER):
@@ -395,6 +402,7 @@ class _Routes(_Proxy):
         """Return the matching route, with spans around its handlers, and the path parameters."""
         route, parameters = self._wrapped.find(method, segments)
         handler, plain = route.handler, route.plain
+        # A route has only one of the two handlers. The other stays None.
         observed = route._replace(
             handler=handler and partial(self._handle, route, handler),
             plain=plain and partial(self._handle_plain, route, plain),

@@ -228,8 +228,8 @@ def connect(
 
     - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
     - ``region``: the region that the nodes must be in. The default is ``DYN_REGION``, and ``""``
-      accepts any region. Nodes of another region, or of two regions, raise `WrongState`. The store
-      never switches to another region.
+      accepts any region. The call raises `WrongState` if the nodes are in another region, or if
+      they are not all in the same region. The store never switches to another region.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
       the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
@@ -238,8 +238,8 @@ def connect(
       credential implies ``tls=True`` unless you pass ``tls``.
 
     If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
-    variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, the last two
-    are ignored.
+    variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, ``DYN_TLS`` and
+    ``DYN_CREDENTIAL`` are ignored.
 
     Raises `NodeUnavailable`, with the reason for each address, if no node replies, and
     `PermissionDenied` if a node rejects the credential.
@@ -269,10 +269,11 @@ def open_store(
     - ``memory:`` is a new, empty store that keeps its data until it is closed.
     - ``file:data`` or ``file:///var/lib/app`` is a directory, which any number of processes on this
       machine can share.
-    - ``dynamo://host:7700,host:7700?region=eu`` is a cluster. ``dynamos://`` requires TLS, and
-      ``user:password@`` or ``token:TOKEN@`` before the hosts logs in.
+    - ``dynamo://host:7700,host:7700?region=eu`` is a cluster. ``dynamos://`` requires TLS. To log
+      in, put ``user:password@`` or ``token:TOKEN@`` before the hosts.
 
-    The default is the environment variable ``DYN_URL``, and then the cluster in ``DYN_NODES``.
+    Without ``url``, the call uses the environment variable ``DYN_URL``. If that is not set either,
+    it connects to the addresses in ``DYN_NODES``.
 
     The keywords are the same as for `connect`, and override the URL's options of the same names.
     ``memory:`` and ``file:`` ignore all keywords except ``codec``, so that one call suits any URL.

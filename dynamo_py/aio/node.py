@@ -82,6 +82,11 @@ class _OneNode(RequestsToOneNode, AsyncioRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
     def __init__(self, address: str, connect: Connect, node: Node | None) -> None:
+        """``connect`` opens a local socket to the node, so ``address`` is only a label.
+
+        That socket needs neither TLS nor a credential (`OPEN`). ``node`` supplies the clock if it
+        is an in-memory node, and is None for a shared directory.
+        """
         AsyncioRequests.__init__(
             self,
             client_environment(node),
@@ -128,8 +133,8 @@ def open_node(
     - ``codec``: the default codec for buckets that do not have their own.
     - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
 
-    Raises `WrongState` if another process is using the directory without sharing it or the cluster
-    rejects the node, and `InvalidRequest` for an invalid setting.
+    Raises `WrongState` if another process is using the directory without sharing it, or if the
+    cluster rejects the node. Raises `InvalidRequest` for an invalid setting.
     """
 
     async def open_it() -> EmbeddedNode:
@@ -139,6 +144,7 @@ def open_node(
         node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
 
         async def connect(address: str) -> socket.socket:
+            # This only creates a socket pair, so it does not block and ignores its timeout of 0.
             to_node = node.connect(address, 0)
             to_node.setblocking(False)
             return to_node

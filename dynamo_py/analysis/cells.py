@@ -3,6 +3,9 @@
 Arrow's own conversion returns the storage of a type that it does not know, such as the number of a
 pandas period, and the codecs round nanoseconds. Here, every cell either keeps its meaning or is
 rejected with the reason.
+
+In Arrow, a cell is a *scalar*. An *extension type* gives a meaning to the values of an ordinary
+type, its *storage*. A *converter* is a function that takes a scalar and returns its Python value.
 """
 
 from __future__ import annotations
@@ -60,7 +63,11 @@ def _as_py(scalar: Any) -> Any:
 
 
 def _converter(field: Any) -> _Convert:
-    """Return the function for the scalars of a field. It is `_as_py` if Arrow loses nothing."""
+    """Return a function that converts a scalar of the Arrow ``field`` to its Python value.
+
+    The result is `_as_py` itself if Arrow's own conversion loses nothing. Callers test for that,
+    because they can then convert a whole column at once.
+    """
     kind, metadata = field.type, field.metadata or {}
     if isinstance(kind, pyarrow.BaseExtensionType):
         convert = _extension(kind)
@@ -87,7 +94,8 @@ def _for_type(kind: Any) -> _Convert:
 
 
 def _nested(kind: Any) -> _Convert:
-    """Return the function for the scalars of a type that contains other types."""
+    """Return a function that converts a scalar of a list, struct, map or similar type."""
+    # These two types only compress a column. Each scalar wraps a value of another type.
     if types.is_dictionary(kind) or types.is_run_end_encoded(kind):
         decoded = _for_type(kind.value_type)
         return _as_py if decoded is _as_py else lambda scalar: decoded(scalar.value)
@@ -105,6 +113,7 @@ def _nested(kind: Any) -> _Convert:
         return lambda scalar: {name: inner[at](scalar[at]) for at, name in enumerate(names)}
     if types.is_union(kind):
         return lambda scalar: inner[kind.type_codes.index(scalar.type_code)](scalar.value)
+    # The remaining types are lists, whose only field describes their elements.
     return lambda scalar: list(map(inner[0], scalar.values))
 
 
@@ -121,13 +130,14 @@ def _dict_of(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def _extension(kind: Any) -> _Convert:
-    """Return the function for the scalars of an extension type that is registered with Arrow."""
+    """Return a function that converts a scalar of a registered extension type to a Python value."""
     name = kind.extension_name
     if name == "arrow.fixed_shape_tensor":
         return lambda scalar: _python_value(scalar.to_numpy())
     if name in ("arrow.json", "arrow.uuid", "arrow.bool8"):
         return _as_py
     parameters = b""
+    # A type that is defined in Python may have its own scalar class, with its own conversion.
     if isinstance(kind, pyarrow.ExtensionType):
         if kind.__arrow_ext_scalar_class__() is not pyarrow.ExtensionScalar:
             return lambda scalar: _python_value(scalar.as_py())  # Its library knows the meaning.
@@ -137,7 +147,12 @@ def _extension(kind: Any) -> _Convert:
 
 
 def _from_storage(name: str, parameters: bytes, storage: Any) -> _Convert:
-    """Return the function for the storage of an extension type."""
+    """Return a function that converts a stored scalar of the extension type ``name`` to Python.
+
+    The scalar has the Arrow type ``storage``, and ``parameters`` is the extension's serialized
+    metadata, such as the frequency of a period. Only pandas' periods and intervals are known. Any
+    other extension raises `ValueError`.
+    """
     stored = _for_type(storage)
     if name == "pandas.period":
         import pandas
@@ -158,7 +173,10 @@ def _calendar_interval(scalar: Any) -> dict[str, int]:
 
 
 def _in_microseconds(kind: Any) -> _Convert:
-    """Return the function for a type with nanoseconds. It rejects a value that needs them."""
+    """Return a function that converts a time or duration in nanoseconds to a Python value.
+
+    Python has only microseconds, so the function raises `ValueError` if it would have to round.
+    """
     if types.is_timestamp(kind):
         coarse = pyarrow.timestamp("us", kind.tz)
     else:
@@ -253,6 +271,8 @@ def _from_pandas(cell: Any) -> Any:
 
     if cell is pandas.NA or cell is pandas.NaT:
         return None
+    # A day or a longer period becomes its label, such as "2024Q1". A shorter period becomes its
+    # start time.
     if isinstance(cell, pandas.Period):  # As `dyn-cli import` stores it.
         if cell.freq.rule_code not in _SHORTER_THAN_A_DAY:
             return str(cell)

@@ -41,11 +41,14 @@ def read_bucket(
 ) -> Any:
     """Return a lazy ``dask.dataframe.DataFrame`` with one row for each key of ``bucket``.
 
-    This call reads only a sample. Workers read the ``parts`` when you compute a result. See
-    `Bucket.parts` for ``prefix`` and ``timeout``, and `BucketPart.schema` for other arguments.
+    This call reads only a sample of the keys, to infer the schema. The bucket is divided into
+    ``parts`` parts, which workers read when you compute a result. See `Bucket.parts` for ``prefix``
+    and ``timeout``, and `BucketPart.schema` for other arguments.
     """
     shares = checked_bucket(bucket).parts(parts, prefix, timeout=timeout)
     schema = schema_of(shares[0], columns, types, key, sample, is_for_engine=True)
+    # ``meta`` is an empty frame that tells Dask the columns. Dask need not check each part against
+    # it, because all parts are read with the same schema.
     return dask.dataframe.from_map(
         _read,
         [_Read(part, schema, columns, key) for part in shares],
@@ -65,9 +68,10 @@ def write_bucket(
 ) -> int:
     """Compute a Dask DataFrame or Series, store its rows, and return the number of rows.
 
-    ``key`` names the column or index with the keys, which must be unique. Each value is a dict of
-    the other columns, or the cell in the column ``value``. Rows are stored as by
-    `Bucket.overwrite_many`, so a retried task is harmless. After an error, some rows may be stored.
+    ``key`` names the column or index with the keys, which must be unique. Each key gets a dict of
+    the other columns as its value. If you name a column as ``value``, the key gets only the cell in
+    that column. Rows are stored as by `Bucket.overwrite_many`, so a retried task is harmless. After
+    an error, some rows may be stored.
     """
     if isinstance(frame, dask.dataframe.Series):
         frame = frame.to_frame(VALUE if frame.name is None else frame.name)

@@ -33,6 +33,8 @@ class KeyedRows:
         self._are_all_keyed = keyed == members
         # The instances of a TypedDict are plain dicts.
         self._keyed = {dict if each.is_a(dict) else each.kind for each in keyed}
+        """The classes that declare a field with the name of the key column. A model that is a union
+        has several classes, its *members*."""
 
     def instance_of(self, key: str | bytes, row: dict[str, Any]) -> Any:
         """Convert a row to an instance, which gets the key only if it declares that field."""
@@ -45,6 +47,8 @@ class KeyedRows:
         try:
             instance = instance_of(self._typed, key, row)
         except InvalidRequest:
+            # The row's class may lack the key's field, so try without it. Reject a class that
+            # declares the field, because it has lost the key. A dict does not show its class.
             with suppress(InvalidRequest):
                 instance = instance_of(self._typed, key, row_without_key)
                 if _class_of(instance) not in self._keyed - {dict}:
@@ -63,7 +67,12 @@ def _class_of(instance: object) -> type:
 
 
 def instance_of(typed: Codec, key: str | bytes, row: Any) -> Any:
-    """Validate a row with the model. Raises `InvalidRequest` if data would be lost or changed."""
+    """Validate a row with the model. Raises `InvalidRequest` if data would be lost or changed.
+
+    ``typed`` is the bucket's codec, and ``key`` is used only in errors. If the model rejects the
+    row as it is, other JSON forms of the same row are tried. If none fits, the first error is
+    raised.
+    """
     try:
         return _validated(typed, key, row, _json(row))
     except InvalidRequest:
@@ -84,7 +93,11 @@ def instance_of(typed: Codec, key: str | bytes, row: Any) -> Any:
 
 
 def _with_stored_names(shapes: list[TypeShape], cell: Any) -> Any:
-    """Give the fields in ``cell`` their names in JSON, and drop the computed fields."""
+    """Give the fields in ``cell`` their names in JSON, and drop the computed fields.
+
+    ``shapes`` are the types that the model allows for ``cell``. A field is not renamed if the cell
+    already has an entry with its name in JSON.
+    """
     if not isinstance(cell, dict | list):
         return cell
     members = [member for shape in shapes for member in shape.members()]
@@ -111,7 +124,11 @@ def _with_stored_names(shapes: list[TypeShape], cell: Any) -> Any:
 
 
 def _has_cells(read: Any, row: Any) -> bool:
-    """Return whether ``read`` equals ``row``, apart from omitted nulls and added defaults."""
+    """Return whether ``read`` equals ``row``, apart from omitted nulls and added defaults.
+
+    ``read`` is the instance that the model has made of the table's ``row``, converted back to plain
+    values. Computed fields are ignored.
+    """
     if isinstance(read, list) and isinstance(row, list):
         return len(read) == len(row) and all(map(_has_cells, read, row))
     if not (isinstance(read, dict) and isinstance(row, dict)):
@@ -132,6 +149,7 @@ def _validated(typed: Codec, key: str | bytes, row: Any, document: bytes) -> Any
     except UnreadableValue as error:
         raise naming_key(error, key) from None
     stored = typed.encode(instance)
+    # `keep_unknown` changes the result only if the document has fields that the model ignores.
     if typed.keep_unknown is not None and typed.keep_unknown(stored, [document]) != stored:
         raise InvalidRequest(
             f"the row of {key!r} has fields that the bucket's model lacks: drop those columns"

@@ -33,8 +33,9 @@ def read_bucket(
 ) -> Any:
     """Return a lazy ``ray.data.Dataset`` with one row for each key of ``bucket``.
 
-    This call reads only a sample. Workers read the ``parts`` when you consume the dataset. See
-    `Bucket.parts` for ``prefix`` and ``timeout``, and `BucketPart.schema` for other arguments.
+    This call reads only a sample of the keys, to infer the schema. The bucket is divided into
+    ``parts`` parts, which workers read when you consume the dataset. See `Bucket.parts` for
+    ``prefix`` and ``timeout``, and `BucketPart.schema` for other arguments.
     """
     shares = checked_bucket(bucket).parts(parts, prefix, timeout=timeout)
     schema = schema_of(shares[0], columns, types, key, sample, is_for_engine=True)
@@ -52,9 +53,10 @@ def write_bucket(
 ) -> int:
     """Execute a Ray Dataset, store its rows, and return the number of rows.
 
-    ``key`` names the column with the keys, which must be unique. Each value is a dict of the other
-    columns, or the cell in the column ``value``. Rows are stored as by `Bucket.overwrite_many`, so
-    a retried task is harmless. After an error, some rows may be stored.
+    ``key`` names the column with the keys, which must be unique. Each key gets a dict of the other
+    columns as its value. If you name a column as ``value``, the key gets only the cell in that
+    column. Rows are stored as by `Bucket.overwrite_many`, so a retried task is harmless. After an
+    error, some rows may be stored.
     """
     if not isinstance(dataset, ray.data.Dataset):
         raise InvalidRequest(f"dataset: pass a Ray Dataset, not a {type(dataset).__name__}")

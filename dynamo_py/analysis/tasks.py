@@ -17,7 +17,7 @@ from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.errors import InvalidRequest
 
 AnyBucket = Bucket | sync.Bucket
-"""A bucket of any of the three clients."""
+"""A bucket of the trio, asyncio or synchronous client."""
 
 PARTS = 8
 """Default number of parts in which an engine reads a bucket."""
@@ -73,6 +73,7 @@ class TableWriter:
 
     def _keys(self, table: Any) -> list[str | bytes]:
         """Return the key of each row, with integers as text. Rejects duplicates and other types."""
+        # The dict serves as a set that keeps the order of the rows.
         keys: dict[str | bytes, None] = {}
         for cell in cells_of(table, self._key):
             key = str(cell) if type(cell) is int else cell
@@ -100,6 +101,7 @@ class TableWriter:
         if typed is not None:
             keyed = KeyedRows(typed, self._key)
             return {key: keyed.instance_of(key, row) for key, row in rows.items()}
+        # Without a model, the value is a dict of all columns except the key.
         for row in rows.values():
             del row[self._key]
         return rows

@@ -165,6 +165,7 @@ class CacheEntries:
             done = self._put(key, held, value, ttl, if_absent=True)
             found = self._held(key)
             winner = found.winner
+            # Without a second sibling, no concurrent write competes with this one.
             if len(found.record.siblings) < 2 or winner is None:
                 return True
             # Another client has written concurrently. This call has succeeded only if its own
@@ -233,6 +234,7 @@ class CacheEntries:
     def _rewrite(self, key: str, ttl: float | None) -> bool:
         """Implement `touch` for nodes before release 0.4. This can undo a concurrent delete."""
 
+        # The fallback: read the value, and write it again from this client.
         def copy(held: HeldValue) -> bool:
             if held.winner is None:
                 return False
@@ -266,7 +268,11 @@ class CacheEntries:
                 self._delete_rest(str(key))
 
     def _delete_rest(self, key: str) -> None:
-        """Reset and delete a counter that survived its delete because of concurrent additions."""
+        """Reset and delete a counter that survived its delete because of concurrent additions.
+
+        Callers use this if a delete reports more than one sibling: its own tombstone, and a value
+        that it did not cover. A plain value is left alone, as a write that came after the delete.
+        """
 
         def reset(held: HeldValue) -> None:
             if held.is_counter:
@@ -296,7 +302,11 @@ class CacheEntries:
     # --- replacing values -------------------------------------------------------------------------
 
     def _replace(self, key: str, write: Callable[[HeldValue], T]) -> T:
-        """Read ``key`` and pass its state to ``write``. Retry if another client has changed it."""
+        """Read ``key`` and pass its state to ``write``. Retry if another client has changed it.
+
+        ``write`` reports such a conflict by raising `WrongState`. The first retry is immediate, and
+        later retries back off. `RETRYING_S_MAX` and `UNCHANGED_S_MAX` limit the total time.
+        """
         requests = self._low_level.requests
         left = Countdown(requests, RETRYING_S_MAX)
         started_s = requests.monotonic()

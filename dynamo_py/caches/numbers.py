@@ -38,8 +38,10 @@ def is_number(value: Any) -> bool:
 def with_value(state: TypeState, value: int, at: int) -> TypeState:
     """Return the counter ``state`` after assigning it ``value`` at the timestamp ``at``."""
     parts = {actor: part for actor, part in state.parts.items() if actor != ASSIGNING_ACTOR}
+    # The new assignment must be newer than the previous one, or a merge would discard it.
     at = later(at, state.seen(ASSIGNING_ACTOR))
     own_sum = value - TypeState(parts).amount()
+    # An entry is a pair of its time and its sum. A counter outside a map has the field name "".
     return TypeState({**parts, ASSIGNING_ACTOR: ActorEntries(at, {"": (at, own_sum)})})
 
 

@@ -45,8 +45,11 @@ class Addition(NamedTuple):
     """One action in which a customer added ``quantity`` units of ``item`` to a cart."""
 
     tag: Tag
+    """The unique id of this action."""
     item: str
+    """The name of the item."""
     quantity: int
+    """The number of units that were added."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +57,10 @@ class Cart:
     """An immutable version of a shopping cart. ``Cart()`` creates an empty cart."""
 
     additions: tuple[Addition, ...] = ()
+    """The additions that have not been removed, sorted by tag."""
     seen: TagSet = NOTHING
+    """The tags of all additions that this version has seen, including removed additions. A merge
+    uses them to tell a removed addition from a new one. Empty by default."""
 
     def add(self, tag: Tag, item: str, quantity: int = 1) -> Cart:
         """Return a cart with ``quantity`` more units of ``item``.

@@ -21,7 +21,9 @@ class Tag(NamedTuple):
     """The unique id of one addition to a cart. Each device's ``counter`` starts at 1."""
 
     device: str
+    """The name of the device that made the addition."""
     counter: int
+    """The number of the addition among those of the device."""
 
 
 class Range(NamedTuple):

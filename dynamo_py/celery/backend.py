@@ -97,6 +97,7 @@ class ResultBackend(KeyValueStoreBackend):
     def _retried(self, call: Callable[[], T]) -> T:
         """Retry a worker's call, because Celery does not run a task again if the backend fails."""
 
+        # kombu calls this after each error, and sleeps for the result. Raising ends the retries.
         def pause_s(error: Exception, intervals: Any, retries: int) -> float:
             if not self.exception_safe_to_retry(error):
                 raise error
@@ -190,12 +191,14 @@ class ResultBackend(KeyValueStoreBackend):
                 return
             callback.delay(values)
         except Exception as error:
+            # Claiming again with the same token succeeds if this worker already holds the claim.
             if not self._retried(claim):
                 return
             log.exception("The chord of the callback %s failed", callback.id)
             if not isinstance(error, ChordError):
                 error = _chord_error(f"The callback could not be sent: {error!r}", error)
             self.chord_error_from_stack(callback, error)
+        # This worker holds the claim, so it also deletes the keys of the chord.
         keys = [_part_key(chord, task_id) for task_id in task_ids or ()]
         try:
             self._results.delete([*keys, chord.key_of("shape")])
@@ -277,6 +280,7 @@ def _chord_error(message: str, cause: BaseException) -> Exception:
 def _checked_url(url: str | None) -> str:
     """Return the store's URL, by default ``DYN_URL``. Raises `ImproperlyConfigured` if invalid."""
     origin = "result_backend"
+    # Celery chooses the backend by the scheme, so a bare scheme means "use DYN_URL".
     if url is None or url == "dynamo://":
         url, origin = os.environ.get("DYN_URL", ""), "DYN_URL"
     if not url:
@@ -285,6 +289,7 @@ def _checked_url(url: str | None) -> str:
         parse_url(url, origin)
     except InvalidRequest as error:
         raise ImproperlyConfigured(error.message) from None
+    # `celery report` prints the settings, and ``DYN_URL`` is not one of them.
     if origin == "result_backend" and _EXPOSED_PASSWORD.match(url):
         raise ImproperlyConfigured(
             "result_backend: `celery report` could print this password: put USER:PASSWORD@ before"

@@ -70,14 +70,18 @@ class ChordSummary(msgspec.Struct):
     counts: dict[str, tuple[int, int]] = {}
     """The numbers of returned and added tasks, by shard."""
     has_shape: bool = False
+    """Whether the order and nesting of the chord's header have been saved."""
     run: int = 0
+    """The number of times that the chord has been started again after it had finished."""
     claim: str = ""
+    """The token of the worker that sends the callback. Empty until the chord has finished."""
     callback_id: str | None = None
     """The callback that the claim is for."""
 
     @property
     def is_complete(self) -> bool:
         """Whether all tasks have returned."""
+        # ``size`` does not include the tasks from ``add_to_chord``, so subtract them.
         count = sum(returned - added for returned, added in self.counts.values())
         return self.size is not None and count >= self.size
 
@@ -146,6 +150,7 @@ class ChordTracker:
             for task_id, position in shard.returned.items():
                 rank = inf if position is None else position
                 order.append((rank, task_id in shard.added, task_id))
+        # The summary has counted more tasks than the shards still list.
         if len(order) < sum(returned for returned, _ in summary.counts.values()):
             return None
         return [task_id for _, _, task_id in sorted(order)]

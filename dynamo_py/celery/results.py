@@ -23,6 +23,7 @@ PIECE_MARGIN_S = 600
 """Extra TTL of a piece, because it is written before its header and must not expire first."""
 
 _RANKS = {"SUCCESS": 2, "FAILURE": 1, "REVOKED": 1}
+"""Readers prefer the sibling whose state has the highest rank. Any other state has rank 0."""
 
 
 class _Header(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -90,6 +91,7 @@ class TaskResults:
         """Return the preferred sibling's payload, with its pieces joined, or None if missing."""
         if not (entries := _entries(found)):
             return None
+        # The entries are sorted newest first, so the newest wins among equal ranks.
         header, payload = max(entries, key=lambda entry: _RANKS.get(entry[0].state, 0))
         if not header.pieces_count:
             return payload

@@ -215,8 +215,9 @@ class Admin:
     ) -> list[Region]:
         """Return the regions, oldest first, with their nodes and how far behind each region is.
 
-        With ``compare_age``, the regions compare their data. A region's ``waiting_for`` is then
-        empty only if it has all writes that were acknowledged at least that many seconds ago.
+        To check that the regions have caught up, pass a number of seconds as ``compare_age``. The
+        regions then compare their data, and a region's ``waiting_for`` is empty only if that region
+        has all writes that were acknowledged at least that long ago.
         """
         asked = GetRegions()
         if compare_age is not None:
@@ -228,9 +229,10 @@ class Admin:
     async def add_region(
         self, name: str, *, replicas: int | None = None, timeout: float = PLAN_S
     ) -> Changed:
-        """Create a region from the nodes that are waiting for it. It fills in the background.
+        """Create a region from the nodes that are waiting to form it.
 
-        ``replicas`` defaults to the N of this store's region. The call is safe to repeat. Raises
+        The new region copies the data in the background. ``replicas`` is its number of replicas per
+        key, by default the same as in this store's region. The call is safe to repeat. Raises
         `WrongState` if fewer nodes than replicas are waiting, or a member runs an older release.
         """
         asked = AddRegion(_region_name(name), 0 if replicas is None else _replica_count(replicas))
@@ -241,8 +243,9 @@ class Admin:
     ) -> Changed:
         """Close a region to clients. Its nodes exit once the other regions have all its data.
 
-        ``force`` removes a lost region immediately, with the writes that no other region has.
-        Raises `WrongState` for the last region, and for the home region without ``force``.
+        ``force`` removes a lost region immediately. Any write that no other region has received is
+        then lost. Raises `WrongState` for the last region, and for the home region without
+        ``force``.
         """
         asked = RemoveRegion(_region_name(name), bool(force))
         return await ask_for(self._requests, asked, timeout_s=timeout)
@@ -266,8 +269,9 @@ class Admin:
         """Start changing the number of replicas (N), and return the disk space that this needs.
 
         The nodes move to the new N in the background, in steps of one. ``region`` is required if
-        the cluster has several. ``force`` allows a single replica, or bucket quorums that no longer
-        overlap. ``dry_run`` changes nothing.
+        the cluster has several. ``force`` allows a single replica, or an N with which a bucket's
+        read and write quorums no longer overlap, so that a read may miss a write. ``dry_run`` only
+        returns the `ReplicasPlan`, and changes nothing.
 
         Raises `InvalidRequest` or `WrongState`, and changes nothing, if the region has too few
         nodes or a bucket's quorum needs more replicas.
@@ -307,8 +311,9 @@ class Admin:
     ) -> None:
         """Make all future fencing tokens greater than ``above``. This cannot be undone.
 
-        Raises `WrongState` if ``above`` is 2^52 or more and ``force`` is not set, and
-        `InvalidRequest` if it is 2^62 or more.
+        To keep a typing error from using up the range of tokens, the call raises `WrongState` if
+        ``above`` is 2^52 or more and ``force`` is not set. It always raises `InvalidRequest` for
+        2^62 or more.
 
         Raises `QuorumNotMet` unless a majority of every partition's primaries replies. The call may
         then have taken effect for some partitions only, and it is safe to retry.
@@ -375,10 +380,11 @@ class Admin:
         Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
         describes each of them.
 
-        When the call returns, this store and the nodes of its region use the new properties, except
-        for a node that has not responded within a second, or sooner if ``timeout`` is short. Other
-        regions and clients use them shortly afterwards. If two changes are made concurrently
-        through different nodes, all nodes pick the same winner.
+        When the call returns, this store and the nodes of its region use the new properties. The
+        call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
+        may still use the old ones. Other regions and clients use the new properties shortly
+        afterwards. If two changes are made concurrently through different nodes, all nodes pick the
+        same winner.
 
         Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
         the fields that `Bucket.find` can query. Existing values are indexed in the background. The
@@ -485,8 +491,8 @@ class Admin:
         return token
 
     async def remove_token(self, user: str, token: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Revoke an access token. ``token`` is its id from `User.tokens`, or a prefix of that
-        id."""
+        """Revoke an access token. ``token`` is its id, or a prefix of that id. `users` lists the
+        ids in the ``tokens`` of each user."""
         await self._change_user(ChangeUser(REMOVE_USER, user, token=token), timeout)
 
     async def _change_user(self, message: ChangeUser | ChangeGrant, timeout_s: float) -> None:

@@ -38,8 +38,8 @@ async def connect(
 
     - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
     - ``region``: the region that the nodes must be in. The default is ``DYN_REGION``, and ``""``
-      accepts any region. Nodes of another region, or of two regions, raise `WrongState`. The store
-      never switches to another region.
+      accepts any region. The call raises `WrongState` if the nodes are in another region, or if
+      they are not all in the same region. The store never switches to another region.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
       the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
@@ -48,8 +48,8 @@ async def connect(
       credential implies ``tls=True`` unless you pass ``tls``.
 
     If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
-    variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, the last two
-    are ignored.
+    variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, ``DYN_TLS`` and
+    ``DYN_CREDENTIAL`` are ignored.
 
     Raises `NodeUnavailable`, with the reason for each address, if no node replies, and
     `PermissionDenied` if a node rejects the credential. An exception from the block propagates

@@ -20,8 +20,8 @@ from dynamo_py.wire.keys import bucket_prefix
 
 QuorumLike = int | Literal["quorum", "all", "everywhere"] | None
 """A number of replicas: an integer, ``"quorum"`` for a majority, or ``"all"``. None selects the
-bucket's default. All count within one region. Only ``w`` can also be ``"everywhere"``, which waits
-for a majority in every region."""
+bucket's default. These count the replicas within one region. Only ``w`` can also be
+``"everywhere"``, which waits for a majority in every region."""
 TtlLike = float | timedelta | None
 """A time to live (TTL), in seconds or as a `datetime.timedelta`."""
 TTL_S_MAX = 10**10
@@ -46,15 +46,20 @@ _DEFAULT = wire.Quorum()
 class BucketProperties:
     """The defaults for requests to one bucket. Change them with `Admin.set_bucket`.
 
-    ``r`` and ``pr`` are the read quorums of `Bucket.get`, and ``w``, ``dw`` and ``pw`` are the
-    write quorums of `Bucket.put`. If a property is None, the cluster's default applies.
+    The first five are the quorums of `Bucket.get` and `Bucket.put`. If a property is None, the
+    cluster's default applies.
     """
 
     r: QuorumLike = None
+    """The number of replicas that must reply to a read."""
     w: QuorumLike = None
+    """The number of replicas that must acknowledge a write."""
     dw: QuorumLike = None
+    """The number of replicas that must have completed an fsync of a write."""
     pr: QuorumLike = None
+    """The number of primaries that must reply to a read."""
     pw: QuorumLike = None
+    """The number of primaries that must acknowledge a write."""
     resolver: str | None = None
     """The resolver with which `Bucket.update` merges siblings: ``last_write_wins``, ``fields``,
     ``union`` or ``cart``. The first two also apply to reads."""

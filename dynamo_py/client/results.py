@@ -32,6 +32,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     """
 
     data: bytes = b""
+    """The encoded version vector, as `to_bytes` returns it."""
 
     def __repr__(self) -> str:
         """Show only the size, so that the values stand out when a result is printed."""
@@ -47,6 +48,7 @@ class Sibling(msgspec.Struct, Generic[V_co], frozen=True):
     """One value of a key, with its metadata. A key has several siblings after concurrent writes."""
 
     value: V_co
+    """The value, decoded with the bucket's codec or model."""
     timestamp: float
     """The time of the write in seconds since 1970, from the coordinator's hybrid logical clock."""
     dot: str
@@ -62,14 +64,16 @@ class Fetched(msgspec.Struct, Generic[V_co], frozen=True):
     """The result of a read. Call `one` to get the value."""
 
     key: str | bytes
+    """The key that was read, without the name of its bucket."""
     siblings: tuple[Sibling[V_co], ...]
     """All values that no later write has replaced, oldest first. There is nearly always only
     one."""
     context: Context
     """Pass this to the put or delete that should replace these values."""
     degraded: bool
-    """Whether the result may be missing newer writes. This is the case if fewer than R in-sync
-    primaries replied, or if a hint for one of them has not been delivered yet."""
+    """Whether the result may be missing newer writes. This is the case if fewer in-sync primaries
+    replied than the read quorum ``r``, or if another node still holds a write for one of them (see
+    `Hinted`)."""
     replied: tuple[str, ...]
     """The names of the nodes that replied."""
     primaries: int
@@ -134,7 +138,9 @@ class Hinted(msgspec.Struct, frozen=True):
     """
 
     holder: str
+    """The name of the node that keeps the write for now."""
     target: str
+    """The name of the node that should have stored the write."""
 
 
 class Stored(msgspec.Struct, frozen=True, gc=False):
@@ -148,8 +154,8 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     hinted: tuple[Hinted, ...]
     """The nodes that keep the write on behalf of other nodes that did not reply."""
     degraded: bool
-    """Whether fewer than W in-sync primaries stored the write. If so, reads may miss it until the
-    hints have been delivered."""
+    """Whether fewer in-sync primaries stored the write than the write quorum ``w``. If so, reads
+    may miss it until the hints have been delivered."""
     siblings_count: int
     """The number of siblings that the key has after this write, including tombstones. More than 1
     means a conflict."""

@@ -76,6 +76,7 @@ class _MemoryRequests(EmbeddedRequests):
     def __init__(self, node: Node) -> None:
         super().__init__(node)
         self._clock = client_environment(node).clock
+        # Write ids contain the time, so they must follow the clock that jumps.
         self.writes = Writes(self.write_id, self.monotonic)
         self.writes.lanes.observe_time(self._clock.wall_ms())
 
@@ -105,9 +106,9 @@ async def open_node(
     - ``codec``: the default codec for buckets that do not have their own.
     - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
 
-    Raises `WrongState` if another process is using the directory without sharing it or the cluster
-    rejects the node, and `InvalidRequest` for an invalid setting. An exception from the block
-    propagates unchanged.
+    Raises `WrongState` if another process is using the directory without sharing it, or if the
+    cluster rejects the node. Raises `InvalidRequest` for an invalid setting. An exception from the
+    block propagates unchanged.
     """
     if shared:
         directory = SharedDirectory(shared_config(data_dir, seeds, fields), is_guest=False)
@@ -116,6 +117,7 @@ async def open_node(
         return
     config = embedded_config(data_dir, seeds, fields)
     environment = real_environment()
+    # Leave the program's logging alone, unless the caller has chosen a level.
     if "log_level" in config.given:
         set_logging(config.log_level, config.log_format)
     opened: AbstractContextManager[NodeStorage]

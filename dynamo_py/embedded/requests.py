@@ -154,6 +154,8 @@ class EmbeddedRequests:
             raise store_closed()
         if self._process != process_id():
             raise opened_before_fork()
+        # An earlier put to this key has an unknown outcome. Resolve that put first, so that it
+        # cannot take effect after this request.
         if self.writes.unsettled and self.writes.must_settle_before(message):
             timeout_s = await self.writes.settle(self.ask, in_parallel, message, timeout_s)
         return await self._node.requests.ask(message, timeout_s=timeout_s)

@@ -36,6 +36,7 @@ def embedded_config(
     directory = _directory(data_dir)
     defaults: dict[str, Any] = {
         "name": Path(data_dir or "").name[:NAME_CHARACTERS_MAX] or "node",
+        # By default, there is no port for clients, and one for peers only to join a cluster.
         "listen": None,
         "peer_listen": "127.0.0.1:0" if seeds else None,
     }
@@ -89,6 +90,7 @@ def _directory(data_dir: str | Path | None) -> str:
         directory = data_directory(str(data_dir))
         # A path such as ./:memory: must not be mistaken for `IN_MEMORY`.
         return os.path.abspath(directory) if directory == IN_MEMORY else directory
+    # The caller has passed ":memory:". That means in memory, unless such a directory has a store.
     if not holds_node(Path(IN_MEMORY)):
         return IN_MEMORY
     # Earlier releases took the name literally, and a program may depend on the data there.

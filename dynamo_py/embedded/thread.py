@@ -42,8 +42,12 @@ class NodeThread:
         self._failure: BaseException | None = None
         """The exception that stopped the node, if any."""
         self._started: SimpleQueue[BaseException | None] = SimpleQueue()
+        """Gives `wait_started` None once the node is serving, or the reason why it never will."""
         self._starting = trio.CancelScope()
+        """Lets `close` interrupt a node that has not finished starting."""
         self._ending = trio.Event()
+        """Tells a running node to shut down."""
+        # This channel carries the node's end of each new socket pair to its listener.
         self._arrived, self._arriving = trio.open_memory_channel[socket.socket](math.inf)
         # Other threads need the new event loop's token to call into it, so wait for that.
         tokens: _Tokens = SimpleQueue()
@@ -84,6 +88,7 @@ class NodeThread:
 
     def close(self) -> None:
         """Shut the node down cleanly. If it has failed since it started, raise that exception."""
+        # A forked child does not have the node's thread, so it has nothing to stop.
         if self._process != process_id():
             return
         atexit.unregister(self.close)
@@ -100,10 +105,12 @@ class NodeThread:
         except BaseException as error:  # noqa: ASYNC103 - after the end of trio
             self._failure = error
             tokens.put(error)
+        # If the node had started, `wait_started` gets the earlier None, and this is never read.
         self._started.put(self._failure or WrongState("the node was closed while it started"))
 
     async def _main(self, tokens: _Tokens) -> None:
         """Open the node, and serve this process's connections until `close` is called."""
+        # This saves CPU time, and is allowed because nothing but the node runs in this thread.
         event_loop().delay_idle_trio(TRIO_DELAY_S)
         tokens.put(trio.lowlevel.current_trio_token())
         with self._starting:

@@ -189,17 +189,19 @@ class Admin:
     def regions(self, *, compare_age: float | None = None, timeout: float = PLAN_S) -> list[Region]:
         """Return the regions, oldest first, with their nodes and how far behind each region is.
 
-        With ``compare_age``, the regions compare their data. A region's ``waiting_for`` is then
-        empty only if it has all writes that were acknowledged at least that many seconds ago.
+        To check that the regions have caught up, pass a number of seconds as ``compare_age``. The
+        regions then compare their data, and a region's ``waiting_for`` is empty only if that region
+        has all writes that were acknowledged at least that long ago.
         """
         return self._runner.run(self._calls.regions(compare_age=compare_age, timeout=timeout))
 
     def add_region(
         self, name: str, *, replicas: int | None = None, timeout: float = PLAN_S
     ) -> Changed:
-        """Create a region from the nodes that are waiting for it. It fills in the background.
+        """Create a region from the nodes that are waiting to form it.
 
-        ``replicas`` defaults to the N of this store's region. The call is safe to repeat. Raises
+        The new region copies the data in the background. ``replicas`` is its number of replicas per
+        key, by default the same as in this store's region. The call is safe to repeat. Raises
         `WrongState` if fewer nodes than replicas are waiting, or a member runs an older release.
         """
         return self._runner.run(self._calls.add_region(name, replicas=replicas, timeout=timeout))
@@ -207,8 +209,9 @@ class Admin:
     def remove_region(self, name: str, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
         """Close a region to clients. Its nodes exit once the other regions have all its data.
 
-        ``force`` removes a lost region immediately, with the writes that no other region has.
-        Raises `WrongState` for the last region, and for the home region without ``force``.
+        ``force`` removes a lost region immediately. Any write that no other region has received is
+        then lost. Raises `WrongState` for the last region, and for the home region without
+        ``force``.
         """
         return self._runner.run(self._calls.remove_region(name, force=force, timeout=timeout))
 
@@ -231,8 +234,9 @@ class Admin:
         """Start changing the number of replicas (N), and return the disk space that this needs.
 
         The nodes move to the new N in the background, in steps of one. ``region`` is required if
-        the cluster has several. ``force`` allows a single replica, or bucket quorums that no longer
-        overlap. ``dry_run`` changes nothing.
+        the cluster has several. ``force`` allows a single replica, or an N with which a bucket's
+        read and write quorums no longer overlap, so that a read may miss a write. ``dry_run`` only
+        returns the `ReplicasPlan`, and changes nothing.
 
         Raises `InvalidRequest` or `WrongState`, and changes nothing, if the region has too few
         nodes or a bucket's quorum needs more replicas.
@@ -274,8 +278,9 @@ class Admin:
     ) -> None:
         """Make all future fencing tokens greater than ``above``. This cannot be undone.
 
-        Raises `WrongState` if ``above`` is 2^52 or more and ``force`` is not set, and
-        `InvalidRequest` if it is 2^62 or more.
+        To keep a typing error from using up the range of tokens, the call raises `WrongState` if
+        ``above`` is 2^52 or more and ``force`` is not set. It always raises `InvalidRequest` for
+        2^62 or more.
 
         Raises `QuorumNotMet` unless a majority of every partition's primaries replies. The call may
         then have taken effect for some partitions only, and it is safe to retry.
@@ -338,10 +343,11 @@ class Admin:
         Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
         describes each of them.
 
-        When the call returns, this store and the nodes of its region use the new properties, except
-        for a node that has not responded within a second, or sooner if ``timeout`` is short. Other
-        regions and clients use them shortly afterwards. If two changes are made concurrently
-        through different nodes, all nodes pick the same winner.
+        When the call returns, this store and the nodes of its region use the new properties. The
+        call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
+        may still use the old ones. Other regions and clients use the new properties shortly
+        afterwards. If two changes are made concurrently through different nodes, all nodes pick the
+        same winner.
 
         Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
         the fields that `Bucket.find` can query. Existing values are indexed in the background. The
@@ -435,8 +441,8 @@ class Admin:
         return self._runner.run(self._calls.add_token(user, timeout=timeout))
 
     def remove_token(self, user: str, token: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Revoke an access token. ``token`` is its id from `User.tokens`, or a prefix of that
-        id.
+        """Revoke an access token. ``token`` is its id, or a prefix of that id. `users` lists the
+        ids in the ``tokens`` of each user.
         """
         return self._runner.run(self._calls.remove_token(user, token, timeout=timeout))
 
@@ -556,8 +562,9 @@ class Changes(Generic[V_co]):
     def start(self) -> None:
         """Contact the cluster now, instead of at the first step of the iteration.
 
-        This fixes the meaning of ``cursor="now"``, and raises `CursorExpired` if the cursor is too
-        old. In `dynamo_py.sync`, `Bucket.changes` does it for you.
+        With ``cursor="now"``, the feed then starts at this call, and so includes the changes made
+        before the first step. Raises `CursorExpired` if the cursor is too old. In `dynamo_py.sync`,
+        `Bucket.changes` calls this method for you.
         """
         return self._runner.run(self._calls.start())
 
@@ -877,8 +884,8 @@ class Transaction:
         """Replace the value of ``key`` when the transaction commits. This sends no request.
 
         The value expires after ``ttl`` seconds. Without ``ttl``, the bucket's TTL applies. If you
-        have read the key, the write acts like `Bucket.update`: it otherwise keeps the expiry time,
-        and it keeps stored fields that the model does not know.
+        have read the key, the write acts like `Bucket.update`: the value keeps its expiry time if
+        neither TTL is set, and it keeps stored fields that the model does not know.
         """
         return self._calls.write(original(bucket), key, value, ttl=ttl)
 
@@ -972,8 +979,9 @@ class Store:
         changes a key that the function has read, the call backs off and runs the function again.
         The function should therefore have no other side effects.
 
-        If the function raises an exception, nothing is written. You get its result or exception
-        only if all values that it has read were current at the same moment.
+        If the function raises an exception, nothing is written. You never get a result or an
+        exception that is based on inconsistent reads: all values that the function has read must
+        have been current at the same moment.
 
         ``timeout`` covers all runs of the function, but does not interrupt your code. Raises
         `DeadlineExceeded` if conflicts or a slow function leave too little time to commit. If an
@@ -1041,8 +1049,9 @@ class Bucket(Generic[V]):
         A missing key is not an error: the result's ``exists`` is False.
 
         ``r`` is the number of replicas that must reply, and ``pr`` is how many of them must be
-        primaries rather than fallbacks. To read the replica on one particular node instead, pass
-        that node's name as ``node``.
+        *primaries*, the nodes that normally store the key, rather than *fallbacks*, which stand in
+        for unreachable primaries. To read the replica on one particular node instead, pass that
+        node's name as ``node``.
 
         If you passed a resolver to `Store.bucket`, it merges conflicting values. Otherwise, if the
         bucket's properties specify ``last_write_wins``, you get only the newest value. If they
@@ -1115,8 +1124,9 @@ class Bucket(Generic[V]):
 
         ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
         returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
-        ``"unknown"``, the key may still be deleted. If the call or the bucket sets a quorum, a
-        repeated delete succeeds only when that quorum has the deletion.
+        ``"unknown"``, the key may still be deleted. You can then repeat the call. If the call or
+        the bucket sets a write quorum, the repeated call succeeds only once that many replicas have
+        stored the deletion, even if the key already reads as missing.
         """
         return self._runner.run(
             self._calls.delete(key, context=context, w=w, dw=dw, pw=pw, timeout=timeout)
@@ -1203,7 +1213,7 @@ class Bucket(Generic[V]):
 
         The value is not written again, so contexts remain valid, and a concurrent `delete` or
         `overwrite` always wins, even across a network split. If the call fails with the outcome
-        ``"unknown"``, you can safely repeat it. It needs the rights to read and write the key.
+        ``"unknown"``, you can safely repeat it. You need the rights to read and to write the key.
         """
         return self._runner.run(self._calls.expire(key, ttl, timeout=timeout))
 
@@ -1378,8 +1388,8 @@ class Bucket(Generic[V]):
         values that have the field. If the field holds a list, any of its elements can match.
 
         ``field`` can be a path such as ``address.city``, or a compound such as ``state+created``.
-        For a compound, pass tuples with the values of the leading fields. ``prefix`` then applies
-        to the next field.
+        For a compound, pass a tuple of values for its first fields, such as ``("new",)`` for the
+        state. ``prefix`` then applies to the first field that the tuple omits.
 
         ``where`` keeps only the matches whose other fields have the given values, as in
         ``where={"state": "open"}``. These fields need no index. None matches a missing field.
@@ -1411,8 +1421,8 @@ class Bucket(Generic[V]):
         """Add the secondary index ``field`` for `find`, unless it exists. Other indexes stay.
 
         Every process can call this when it starts. You can use `find` as soon as the call returns,
-        and it waits until the existing values are indexed. If the bucket has no ``codec`` property,
-        it gets this object's codec.
+        because `find` waits until the existing values are indexed. If the bucket has no ``codec``
+        property, the call sets that property to the codec with which you opened the bucket.
 
         Raises `InvalidRequest` unless the values are JSON or CBOR, and `PermissionDenied` if the
         index is missing and you are not an admin of the bucket. It is safe to retry the call.

@@ -81,6 +81,11 @@ class _OneNode(RequestsToOneNode, ThreadedRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
     def __init__(self, address: str, connect: Connect, node: Node | None) -> None:
+        """``connect`` opens a local socket to the node, so ``address`` is only a label.
+
+        That socket needs neither TLS nor a credential (`OPEN`). ``node`` supplies the clock if it
+        is an in-memory node, and is None for a shared directory.
+        """
         ThreadedRequests.__init__(
             self,
             partial(client_environment, node),
@@ -137,8 +142,8 @@ def open_node(
     - ``codec``: the default codec for buckets that do not have their own.
     - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
 
-    Raises `WrongState` if another process is using the directory without sharing it or the cluster
-    rejects the node, and `InvalidRequest` for an invalid setting.
+    Raises `WrongState` if another process is using the directory without sharing it, or if the
+    cluster rejects the node. Raises `InvalidRequest` for an invalid setting.
     """
     if shared:
         return open_shared(

@@ -59,8 +59,9 @@ class Changes(Generic[V_co]):
     async def start(self) -> None:
         """Contact the cluster now, instead of at the first step of the iteration.
 
-        This fixes the meaning of ``cursor="now"``, and raises `CursorExpired` if the cursor is too
-        old. In `dynamo_py.sync`, `Bucket.changes` does it for you.
+        With ``cursor="now"``, the feed then starts at this call, and so includes the changes made
+        before the first step. Raises `CursorExpired` if the cursor is too old. In `dynamo_py.sync`,
+        `Bucket.changes` calls this method for you.
         """
         await self._reader.start()
 

@@ -185,6 +185,7 @@ def _widened_decimal(known: Any, values: list[Any]) -> Any:
             # Trailing zeros need no places: 1.50 fits into one. ``digits`` holds the numbers 0 to
             # 9, so as bytes, its zeros can be stripped.
             trailing_zeros = len(digits) - len(bytes(digits).rstrip(b"\0"))
+            # `adjusted` is the exponent of the first digit: 2 for 123.4.
             whole = max(whole, value.adjusted() + 1)
             places = max(places, -int(exponent) - trailing_zeros)
     fits = whole + places <= DECIMAL_DIGITS_MAX

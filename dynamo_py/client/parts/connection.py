@@ -23,6 +23,7 @@ class WorkerRequests(ThreadedRequests):
 
     def __init__(self, contact: ClusterContact) -> None:
         access = access_of(**contact.options)
+        # The cluster's name is not checked, because its id, which is set below, identifies it.
         super().__init__(clock_and_random, contact.addresses, cluster=None, access=access)
         self._cluster_id = bytes.fromhex(contact.cluster_id)
         self.require_region(contact.region)

@@ -63,6 +63,7 @@ class ReadAhead:
                         # A timeout of 0: do not wait for this partition's replicas yet.
                         self._keep(partition, await self._read(partition, prefix, after, 0))
 
+            # The next call may read ahead, unless `_keep` now receives a short page.
             self._may_read_ahead = True
             await self._requests.in_parallel(read_one, len(wanted))
         page = self._pages[current].popleft()

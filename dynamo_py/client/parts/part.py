@@ -153,6 +153,7 @@ def split(
 ) -> list[BucketPart]:
     """Validate the arguments of `Bucket.parts`, and return the parts."""
     count = _at_least(1, count, "the number of parts")
+    # ``not … >= 0`` also rejects NaN.
     if not isinstance(timeout_s, int | float) or not timeout_s >= 0:
         raise InvalidRequest(f"timeout must be a number of seconds, not {timeout_s!r}")
     if requests.is_closed:
@@ -238,7 +239,10 @@ class _Reader:
         return result
 
     def chunks(self, limit: int | None) -> Iterator[dict[str | bytes, Any]]:
-        """Yield up to ``limit`` values by key, in dicts of the size of an Arrow batch."""
+        """Yield up to ``limit`` values by key, in dicts of the size of an Arrow batch.
+
+        With ``limit=None``, all values are needed, so later partitions are read ahead.
+        """
         chunk, size_bytes = {}, 0
         for found, value in islice(self._values(reads_ahead=limit is None), limit):
             chunk[key_of(found)] = value
@@ -327,6 +331,8 @@ class _Reader:
         prefix_length = len(self._selection.keys.bucket)
         source = self._open()
         requests = source.requests if isinstance(source, LocalSource) else source
+        # A page with ``further`` covers an arc, and so includes partitions of other parts. The
+        # empty bytes are a cursor's position, which parts do not use.
         self._found += [
             Found(key[prefix_length:], record, page.now_ms, b"", page.degraded)
             for key, record in zip(page.keys, page.records, strict=True)
@@ -336,6 +342,7 @@ class _Reader:
         covered = 1 + page.further // self._partitions.step
         # Keep reading arcs only while they hold so few keys that discarding some is cheap.
         self._is_sparse = page.further > 0 and len(page.keys) <= SPARSE_KEYS_MAX * covered
+        # ``next_start`` is None once the partitions that the page covers are finished.
         self._start = page.next_start or b""
         if page.next_start is None:
             self._partitions = self._partitions[covered:]

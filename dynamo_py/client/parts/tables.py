@@ -56,7 +56,12 @@ def infer_schema(
     sample: int | None,
     is_for_engine: bool,
 ) -> Any:
-    """Return a schema that fits all of ``chunks``. See `BucketPart.schema` for the arguments."""
+    """Return a schema that fits all of ``chunks``. See `BucketPart.schema` for the arguments.
+
+    A column's type starts as the type that the model declares, if any, and is widened with each
+    chunk. A type in ``types`` replaces the result. ``is_for_engine`` affects only the size of
+    decimals (see `decimals.Sizing`).
+    """
     _check_names(columns, key)
     try:
         given_types = {field.name: field.type for field in pyarrow.schema(types or {})}
@@ -72,6 +77,7 @@ def infer_schema(
     for chunk in chunks:
         rows = _Rows(chunk, key, renaming)
         rows_count += len(chunk)
+        # A key that is not valid UTF-8 is bytes, and makes the column of keys binary.
         if bytes in map(type, rows.keys):
             column_types[key] = SCALARS[bytes]
         for name in rows.names:
@@ -100,6 +106,8 @@ class _Renaming:
     """Gives a model's fields the names that the caller has asked for.
 
     A field has a name in Python and a name in JSON. One of them is the default name of its column.
+    If the caller lists the other name in ``columns`` or ``types``, that name is *asked for*, and
+    the field gets a column of that name.
     """
 
     def __init__(self, model: object, asked: set[str]) -> None:
@@ -123,7 +131,11 @@ class _Renaming:
         self.is_needed = bool(self._others)
 
     def check(self, names: set[str]) -> None:
-        """Warn of columns that are always null, and reject those that name a property."""
+        """Check the columns ``names`` from the caller's ``types`` against the model's fields.
+
+        A column without a field is always null, which is logged. If the model has a property of
+        that name, the caller must have expected its values, so this raises `InvalidRequest`.
+        """
         members = [each for each in self._model.members() if each.kind is not NoneType]
         # Nothing can be checked if a value may have fields that the model does not declare.
         if not all(each.fields and not each.is_open for each in members):
@@ -160,6 +172,7 @@ class _Renaming:
     def row_of(self, value: Any) -> Mapping[str, Any]:
         """Return the cells of a value by column."""
         fields = {} if value is None else fields_of(value)
+        # A scalar, a list, or a dict whose keys cannot name columns fills a single cell.
         if fields is None or not all(type(name) in (str, ComputedName) for name in fields):
             return {VALUE: value}
         if not self._others:
@@ -269,7 +282,11 @@ class _Rows:
             raise
 
     def _key_values(self, wanted: Any) -> list[Any]:
-        """Return the column of keys, after checking that no field of that name is overwritten."""
+        """Return the cells of the column of keys, for the Arrow type ``wanted``.
+
+        Raises `UnreadableValue` if a value has a field of the same name that differs from its key,
+        because the column would hide that field.
+        """
         name = self._key_column
         if name in self.names:
             for at, (key, row) in enumerate(zip(self.keys, self._rows, strict=True)):

@@ -69,6 +69,7 @@ def _only_bytes(value: Any) -> bytes:
     """Encode a value for the raw codec. If it is not bytes, suggest a suitable codec."""
     if not isinstance(value, _BYTES):
         refuse_non_value(value)
+        # The error suggests the JSON codec, so add advice if that would reject the value too.
         why = "" if _is_json_encodable(value) else _why_no_json(value)
         advice = f". For that one, {why}" if why else ""
         raise InvalidRequest(
@@ -232,6 +233,7 @@ def codec_from(given: str | ValueCodec[Any]) -> Codec:
             raise InvalidRequest(f"{name} is not a codec: pass model={name}")
         if isfunction(getattr_static(given, "decode")):  # Not a static method or a class method.
             raise InvalidRequest(f"codec: pass an instance, as in codec={name}()")
+    # `codec_named` also raises the error for an object that is neither a name nor a codec.
     if isinstance(given, str) or not has_methods:
         return codec_named(given)
 
@@ -272,6 +274,7 @@ def value_of(data_type: str, state: TypeState) -> Any:
     if data_type == "counter":
         return state.amount()
     if data_type == "set":
+        # A set that is not inside a map has the empty field name.
         return _members_of(state, "")
     # The state lists all fields by their full paths. Rebuild the nested dicts from them.
     found: dict[str, Any] = {}

@@ -46,6 +46,7 @@ def _pydantic_check(constraints: Sequence[object], kind: type) -> Check:
     """Return a function that makes pydantic check ``constraints`` on a value of class ``kind``."""
     import pydantic
 
+    # With `Any` as the base, pydantic checks the constraints without having to know the class.
     base = kind if kind in _SCALARS + _CONTAINERS else Any
     constrained: Any = Annotated[base, *constraints]
     validate = pydantic.TypeAdapter(constrained).validate_python
@@ -61,6 +62,7 @@ def _pydantic_check(constraints: Sequence[object], kind: type) -> Check:
 
 def _msgspec_check(constraints: Sequence[object], kind: type) -> Check:
     """Return a function that makes msgspec check ``constraints`` on a value of class ``kind``."""
+    # An instance of a subclass is checked as the standard class that it extends.
     base = next((each for each in (*_SCALARS, *_CONTAINERS) if issubclass(kind, each)), kind)
     constrained = Annotated[base, *constraints]  # type: ignore[valid-type]
 
@@ -103,6 +105,7 @@ class _Checker:
 
     def __init__(self, model: TypeShape, library: Library) -> None:
         self._checks: dict[TypeShape, Callable[[type], Check]] = {}
+        """For each type with constraints, a function that returns the check for a value's class."""
         for shape in model.all_shapes():
             if constraints := list(filter(library.defines, shape.metadata)):
                 self._checks[shape] = cache(partial(library.check_for, constraints))
@@ -135,6 +138,8 @@ class _Checker:
             if self.is_needed(inner) and not field.is_computed:
                 part = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
                 self._check_part(inner, part, f".{field.stored or name}")
+        # The first type argument of a mapping is the type of its keys. As in msgspec's errors, the
+        # path of a mapping's value has "[...]" in place of the key.
         if shape.items and isinstance(value, Mapping):
             for key in value:
                 self.check(shape.items[0], key)
@@ -145,7 +150,11 @@ class _Checker:
                 self._check_part(inner, part, f"[{index}]")
 
     def _check_any(self, options: list[TypeShape], value: Any) -> None:
-        """Accept a value if it fits one of the members of a union that have its class."""
+        """Check a value against the members of a union that have the value's class.
+
+        The value is valid if it satisfies any of them, or if none has its class. A single option
+        stands for an alias or `Annotated` instead of a union, and always applies.
+        """
         violations = []
         for option in options:
             if len(options) == 1 or option.holds(value):

@@ -75,6 +75,7 @@ class Converters:
         # A model cannot use pydantic unless the program has imported it.
         types = list(_types_in(model, set())) if "pydantic" in sys.modules else []
         self._form = Form.PYDANTIC if any(map(is_from_pydantic, types)) else Form.MSGSPEC
+        # `own` is the converter for the model's own form, in which it writes new values.
         if is_pydantic_1(model):
             self.own = _pydantic_1_converter(model)
         elif self._form is Form.PYDANTIC:
@@ -83,6 +84,7 @@ class Converters:
             self.own = _msgspec_converter(model)
             if any(map(_has_pydantic_rules, types)):
                 self.own = _with_pydantic_rules(self.own, model)
+        # The forms differ only in bytes and durations. A model without them needs one converter.
         kinds = set() if is_pydantic_1(model) else kinds_with_forms(self._shape)
         self._has_forms = bytes in kinds or timedelta in kinds
         self._warns_of_base64 = bytes in kinds and self._form is Form.PYDANTIC
@@ -135,6 +137,7 @@ def _pydantic_converter(model: Any, form: Form, *, writes_aliases: bool = True) 
 
 def _msgspec_converter(model: Any) -> Converter:
     """Return msgspec's converter for ``model``. Raises `TypeError` for an unsupported class."""
+    # msgspec describes a class that it does not know as a `CustomType`.
     if isinstance(msgspec.inspect.type_info(model), msgspec.inspect.CustomType):
         raise TypeError(
             "pass the class of a pydantic model, dataclass, attrs class, msgspec struct or"
@@ -148,8 +151,9 @@ def _msgspec_converter(model: Any) -> Converter:
 def _with_pydantic_rules(plain: Converter, model: Any) -> Converter:
     """Let pydantic validate a model that has no pydantic type, if pydantic supports the model.
 
-    msgspec still writes the values, because clients of release 0.4 read them with msgspec, which
-    knows neither aliases nor serializers. Only pydantic can write computed fields.
+    ``plain`` is msgspec's converter for the model. It still writes the values, because clients of
+    release 0.4 read them with msgspec, which knows neither aliases nor serializers. Only pydantic
+    can write computed fields.
     """
     import pydantic
 
@@ -194,7 +198,11 @@ def _from_text(kind: Any, stored: object) -> object:
 
 
 def _types_in(annotation: Any, seen: set[int]) -> Iterator[Any]:
-    """Yield ``annotation``, and all types and `Annotated` metadata in it and in its fields."""
+    """Yield ``annotation``, and all types and `Annotated` metadata in it and in its fields.
+
+    ``seen`` collects the `id` of each class that has been visited, because a model may contain
+    itself.
+    """
     yield annotation
     inner = list(get_args(annotation))
     if (origin := get_origin(annotation)) is not None:

@@ -28,7 +28,9 @@ _PLAIN = frozenset({str, int, float, bool, type(None), bytes, Decimal, datetime,
 def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str] | None:
     """Return the path of the first field that would change and the reason, or None if none would.
 
-    The reason never contains a value, which may be confidential.
+    ``written`` is the instance to store, and ``read`` is the instance that a read would return.
+    ``path`` is their location in the whole value. The reason never contains a value, which may be
+    confidential.
     """
     if read is _ABSENT:
         return path, "the model has no such field or key, or does not store it"
@@ -38,6 +40,7 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
     before, after = _parts(written), _parts(read)
     if before is None or after is None:
         return None if _is_equivalent(written, read) else (path, _reason(written, read))
+    # A tuple that is read back as a list is no difference, but another class is.
     if type(written) is not type(read) and _kind(written) is not _kind(read):
         return path, _reason(written, read)
     if len(before) != len(after) and _kind(written) is list:
@@ -89,7 +92,8 @@ def _is_only_validated(owner: Any, name: Any, written: Any, read: Any) -> bool:
     """Return whether ``read`` is just the validated default of a field of a pydantic 2 model.
 
     pydantic does not validate defaults, so the default of ``url: HttpUrl = "https://example.com"``
-    stays a string.
+    stays a string, whereas a read returns an ``HttpUrl``. A secret does not count, because pydantic
+    would store asterisks in its place.
     """
     return (
         _is_pydantic_field(owner, name)
@@ -114,6 +118,7 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
     kind: type = type(value)
     if (names := _field_names(kind)) is not None:
         fields = {name: getattr(value, name) for name in names if hasattr(value, name)}
+        # A pydantic model that allows undeclared fields keeps them in this attribute.
         return fields | (getattr(value, "__pydantic_extra__", None) or {})
     if isinstance(value, list | tuple | deque):
         return dict(enumerate(value))

@@ -3,6 +3,9 @@
 pydantic converts a JSON number to a float before it creates a `Decimal`. If another program has
 stored a number with more than 15 digits, a read would round it, and an update would store the
 rounded value.
+
+In a document from `parse_exactly`, each number with a fraction or an exponent is a `msgspec.Raw`
+that holds its stored text.
 """
 
 from __future__ import annotations
@@ -45,7 +48,12 @@ def parse_exactly(data: bytes) -> Any:
 def load_exact_decimals(
     load: Callable[[bytes], Any], dump: Callable[[Any], bytes], data: bytes
 ) -> Any:
-    """Load a pydantic 2 model. If that rounds a `Decimal`, load it again from a quoted number."""
+    """Load a pydantic 2 model without rounding its `Decimal` fields.
+
+    pydantic reads a `Decimal` exactly from a string. So if the first load has rounded numbers that
+    belong to such fields, this function puts them in quotes and loads the value again. ``dump`` and
+    ``load`` are the model's own conversions to JSON and back.
+    """
     value = load(data)
     if not _has_long_number(data):
         return value

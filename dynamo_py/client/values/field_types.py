@@ -44,6 +44,11 @@ def why_not_stored(model: object, index: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _why_not_stored(model: TypeShape, index: str) -> str:
+    """Implement `why_not_stored`.
+
+    A name such as ``a.b+c`` may be that of a single field. Otherwise it is a compound of ``a.b``
+    and ``c``, and ``a.b`` may in turn be one field or a nested path.
+    """
     if _at(model, (index,)):
         return ""
     for field in fields_of(index):
@@ -54,6 +59,7 @@ def _why_not_stored(model: TypeShape, index: str) -> str:
 
 def _explained(model: TypeShape, missing: str) -> str:
     """Explain the first step of the path ``missing`` that the model does not store."""
+    # If the name can be split in two ways, use the one that respects quoted steps.
     path = paths_of(missing)[-1]
     depth = next(depth for depth in range(len(path)) if not _at(model, path[: depth + 1]))
     for owner in _at(model, path[:depth]):
@@ -93,5 +99,7 @@ def _named(owner: TypeShape, name: str, by_attribute: bool) -> Iterator[TypeShap
     if not shapes and by_attribute:
         shapes = [shape for field, shape in owner.fields if field.attribute == name]
     yield from shapes
+    # The owner may also store fields that it does not declare. They have the type of a mapping's
+    # values, or otherwise any type.
     if owner.is_open or name == owner.tag_field:
         yield owner.items[-1] if owner.items else shape_of(object)

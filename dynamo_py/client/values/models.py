@@ -136,7 +136,11 @@ class _Model:
         )
 
     def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
-        """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added."""
+        """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
+
+        ``data`` is the result of an update, in the model's own form. ``replaced`` has the stored
+        siblings that the update replaces, which may be in the other library's form.
+        """
         form_of = self._converters.form_of
         own = self.mark
         # If the siblings differ in form, only those with unknown fields determine the result's.
@@ -183,6 +187,7 @@ class _Model:
         return data if kept is data else with_mark(kept, form)
 
     def digests(self, value: Any) -> Digests | None:
+        """Hash each field of ``value`` as it would be stored, or return None if that fails."""
         dump, load = self._converters.own
         try:
             read = self._complete(load(dump(value)))  # As `encode` stores it.

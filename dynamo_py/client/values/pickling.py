@@ -69,10 +69,13 @@ def prepare_classes(model: object) -> None:
                 del kind.__msgspec_cache__
         # pydantic has already resolved the annotations of its own classes.
         is_compiled = hasattr(kind, "__pydantic_validator__") or is_pydantic_1(kind)
+        # The classes of a script or a notebook belong to the module ``__main__``.
         if kind.__module__ == "__main__" and not is_compiled:
             _resolve_annotations(kind)
             if is_typeddict(kind) and "__orig_bases__" not in vars(kind):
                 kind.__orig_bases__ = (TypedDict,)  # It already has the fields of its bases.
+        # Tell pickle how to rebuild pydantic's decorators, which it would otherwise unpickle in an
+        # infinite recursion.
         for each in vars(kind).values():
             if type(each).__name__ == "PydanticDescriptorProxy":
                 copyreg.pickle(type(each), _decorator_recipe)
@@ -152,6 +155,7 @@ def _struct_recipe(kind: Any) -> tuple[object, ...]:
     options = {name: getattr(config, name) for name in _STRUCT_OPTIONS}
     # msgspec does not record this option, but keyword-only fields are missing from the positions.
     options["kw_only"] = not fields.keys() <= set(kind.__match_args__)
+    # Copy the methods and constants. The new class creates its own internals and slots.
     attributes = {
         name: each
         for name, each in vars(kind).items()

@@ -21,6 +21,8 @@ NOT_SCHEMAS = ("metadata", "default", "config", "expected", "members")
 
 def schema_in_msgspec_form(original: Any, *, writes_aliases: bool) -> Any:
     """Return a copy of a core schema in which only pydantic's own classes have pydantic's form."""
+    # pydantic lists a type that is recursive or used repeatedly once, under "definitions". Other
+    # schemas refer to it by its "ref".
     shared = original["definitions"] if original["type"] == "definitions" else []
     originals = {each["ref"]: each for each in shared}
     copies: dict[str, Any] = {}
@@ -32,6 +34,7 @@ def schema_in_msgspec_form(original: Any, *, writes_aliases: bool) -> Any:
             return part
         if not isinstance(kind := part.get("type"), str):  # The fields of a class, by name.
             return {name: copy(each) for name, each in part.items()}
+        # A type with a custom serializer is left alone, and so are pydantic's own classes.
         has_own_form = part.get("serialization", {}).get("type") == "function-plain"
         if has_own_form or is_from_pydantic(part.get("cls")):
             return part

@@ -5,7 +5,8 @@ that one field never changes how the others are stored.
 
 A *core schema* is the nested dict in which pydantic describes a type. A class is *closed* if it
 forbids or keeps extra fields, instead of ignoring them. An alias is *unreadable* if the model
-writes a field under it, but does not read the field from it.
+writes a field under it, but does not read the field from it. *Round-trip output* is what pydantic
+writes with ``round_trip=True``: JSON that the model can read again, without computed fields.
 """
 
 from __future__ import annotations
@@ -30,7 +31,11 @@ _OBJECTS = ("model-fields", "dataclass-args", "typed-dict")
 def dump_and_load(
     model: Any, form: Form, *, writes_aliases: bool
 ) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """Return the functions that convert ``model`` to JSON in ``form``, and back."""
+    """Return the functions that convert ``model`` to JSON in ``form``, and back.
+
+    With ``writes_aliases=False``, plain classes in msgspec's form store their fields under their
+    Python names.
+    """
     import pydantic
     from pydantic_core import SchemaSerializer, SchemaValidator
 
@@ -47,6 +52,8 @@ def dump_and_load(
             "SQLModel does not validate a class with table=True inside another type. Use its base"
             " class without table=True"
         )
+    # A field may be stored under its alias or under its name. pydantic 2.11 and later can read
+    # both.
     has_aliases = any(_has_alias(field) for each in schemas for _, field in _fields_in(each))
     can_read_names = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
     options: dict[str, Any] = {}
@@ -119,6 +126,7 @@ def _dump_names_and_aliases(
             return list(map(merged, named, aliased))
         if not (type(named) is type(aliased) is dict and len(named) == len(aliased)):
             return named
+        # Both outputs list the fields in the same order, which pairs each name with its alias.
         pairs = list(zip(named, aliased, strict=True))
         fields = {name: merged(named[name], aliased[alias]) for name, alias in pairs}
         return fields | {alias: fields[n] for n, alias in pairs if (n, alias) not in unreadable}
@@ -132,7 +140,8 @@ def _dump_readable_computed(
 ) -> bytes:
     """Dump ``value`` for a round trip, and add the ``computed`` fields.
 
-    An object that has all the names of one of the ``closed`` classes gets no computed fields.
+    ``closed`` has the field names of each class that cannot read its computed fields. JSON does not
+    show an object's class, so an object that has all names of such a class gets no computed fields.
     """
 
     def add(stored: Any, usual: Any) -> None:

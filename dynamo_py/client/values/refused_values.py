@@ -43,6 +43,7 @@ def reason_and_advice(
     failure is not caused by an unsupported type.
     """
     path, part = _refused_part(value, can_encode)
+    # Every codec supports these types, so the cause is something else, such as a key of a dict.
     if isinstance(part, str | dict | list | tuple):
         return ""
     # If the codec takes a time with a zone, the missing zone must be the cause.
@@ -53,6 +54,7 @@ def reason_and_advice(
         options.append(f"store {conversion}")
     if cbor_can_encode is not None and cbor_can_encode(part):
         options.append('use codec="cbor", which takes it')
+    # A model helps only if the whole value is at fault, not a part of it.
     if path == "value" and any(hasattr(type(part), name) for name in _MODEL_ATTRIBUTES):
         options.append(f"use store.bucket(name, model={type(part).__name__})")
     options = options or ["make dicts, lists, texts and numbers of it"]

@@ -21,6 +21,7 @@ def with_sorted_sets(shapes: Sequence[TypeShape], document: Any) -> Any:
         }
     # Collect the types that this JSON array may stand for. It is sorted only if all are sets.
     arrays = [kind for kind in kinds if any(map(kind.is_a, (AbstractSet, list, tuple)))]
+    # Any other container that is not a mapping, such as `Sequence[int]`, is an array too.
     arrays += [kind for kind in kinds if kind.items and not (kind in arrays or kind.is_a(Mapping))]
     elements = [
         with_sorted_sets(_of_element(arrays, index), each) for index, each in enumerate(document)

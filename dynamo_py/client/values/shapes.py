@@ -114,6 +114,7 @@ class TypeShape:
             if isinstance(value, Mapping):
                 yield from ((shape, each) for shape in self.items[1:] for each in value.values())
         elif isinstance(value, list | tuple | set | frozenset | deque):
+            # A list has one type for all its elements, and a tuple has one for each position.
             shapes = self.items * len(value) if len(self.items) == 1 else self.items
             yield from zip(shapes, value, strict=False)
 
@@ -153,10 +154,12 @@ def _shape(annotation: Any, named: list[tuple[object, TypeShape]]) -> TypeShape:
     elif not isinstance(origin, type) and hasattr(origin, "__value__"):  # A `type` statement.
         named.append((annotation, shape))
         shape.options = [_shape(_bound(origin.__value__, _variables(annotation)), named)]
+    # `None` stands for its own type. Anything else that is not a class allows any value.
     elif origin is Any or not isinstance(origin, type):
         shape.kind = NoneType if origin is None else object
     elif (fields := fields_of_class(origin)) is None:
         shape.kind = origin
+        # Skip the ellipsis of ``tuple[int, ...]``, so that it has one item type, like a list.
         shape.items = [_shape(each, named) for each in arguments if each is not ...]
     else:
         named.append((annotation, shape))
@@ -193,6 +196,7 @@ def _bound(annotation: Any, variables: dict[object, Any]) -> Any:
         return variables.get(annotation, annotation.__bound__ or Any)
     if not variables or not get_origin(annotation):
         return annotation
+    # Subscripting fills in the variables: ``list[T][int]`` is ``list[int]``.
     if names := getattr(annotation, "__parameters__", ()):
         with suppress(TypeError):
             return annotation[tuple(variables.get(name, Any) for name in names)]
@@ -294,6 +298,7 @@ def _stored_name(name: str, options: list[Any]) -> str:
         if is_from_pydantic(each) and hasattr(each, "serialization_alias"):
             if each.exclude or getattr(each, "exclude_if", None):
                 return ""
+            # Convert an `AliasChoices` or `AliasPath` to the lists that `is_readable_alias` takes.
             read = each.validation_alias
             read = read.convert_to_aliases() if hasattr(read, "convert_to_aliases") else read
             if each.serialization_alias and is_readable_alias(each.serialization_alias, read):

@@ -59,9 +59,9 @@ def keep_mark(data: bytes, replaced: Sequence[bytes]) -> bytes:
 
 
 def kinds_with_forms(model: TypeShape) -> set[type | None]:
-    """Return the classes in a model whose stored form depends on the library that converts it.
+    """Return the classes of those parts of a model that either library may have written.
 
-    That library changes if a plain dataclass or TypedDict gets a field with a pydantic type. The
+    The library changes if a plain dataclass or TypedDict gets a field with a pydantic type. The
     content of pydantic's own classes, and explicitly encoded bytes, always have the same form.
     """
     found = [model]
@@ -71,4 +71,5 @@ def kinds_with_forms(model: TypeShape) -> set[type | None]:
             inner = [*shape.options, *shape.items, *(each for _, each in shape.fields)]
             found += [each for each in inner if each not in found]
     kinds = {shape.kind for shape in found}
+    # Without a plain class, the same library always converts the model.
     return kinds if any(map(is_plain_class, kinds)) else set()

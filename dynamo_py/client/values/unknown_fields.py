@@ -39,6 +39,7 @@ class _Unknown(NamedTuple):
     name: str
     value: Any
     has_moved: bool
+    """Whether the object was found in another place than the one where it was stored."""
 
 
 class _Order:
@@ -81,7 +82,11 @@ class _Order:
         return None
 
     def _can_replace(self, known: dict[str, Any], new: dict[str, Any]) -> bool:
-        """Ask the model whether two objects are equal, because only it knows its sets."""
+        """Return whether the model reads the same instance with ``new`` in the place of ``known``.
+
+        Two objects can be equal although their lists are in different orders, and only the model
+        knows which of these lists are sets.
+        """
         if not self._checks_left or known.keys() != new.keys():
             return False
         self._checks_left -= 1
@@ -107,9 +112,13 @@ class _Order:
         """Return whether ``known[i]``, which is in `document`, was read from ``old[i]`` for all i.
 
         Two elements at the same index can differ because the model sorts the list, or because it
-        normalizes a field, for example from ``1`` to ``1.0``. Only in the second case can any of
-        the old elements be put back without an effect. One subset per bit of their numbers is
-        enough, because it separates each pair of elements at least once.
+        normalizes a field, for example from ``1`` to ``1.0``. To tell which, this method puts some
+        of the old elements back into ``known``. That changes the instance that the model reads only
+        if the list was reordered.
+
+        Trying each element alone would be slow. Instead, the differing elements are numbered, and
+        each try puts back those whose number has a certain bit set. Any two numbers differ in some
+        bit, so some try puts back only one of two elements that have changed places.
         """
         if len(old) != len(known):
             return False
@@ -263,6 +272,7 @@ class _Matching:
         """Fill `unknown` and `lost` for a stored value and the result of its update."""
         self._pair(old, self._order.document, new, has_moved=False)
         self._report_replacements()
+        # The search is needed only if a part that has left its place has unknown fields.
         if any(_names_in(before) - _names_in(read) for before, read in self._departed):
             self._follow_moves()
 
@@ -287,6 +297,7 @@ class _Matching:
                 self._pair_elements(old, known, new, has_moved=has_moved)
             else:
                 self._arrived.append(new)
+        # The update has replaced the part with a value of another JSON type.
         elif isinstance(known, dict | list) or isinstance(new, dict | list):
             self._departed.append((old, known))
             self._arrived.append(new)
@@ -333,7 +344,11 @@ class _Matching:
                 self.lost |= old.keys() - known.keys()
 
     def _take_apart(self, old: Any, known: Any) -> Iterator[tuple[Any, Any]]:
-        """Yield the objects of a part that was not found. Its list elements may have moved."""
+        """Yield the ``old`` and ``known`` form of each object in a part that was not found.
+
+        The elements of its lists are queued in `_departed` instead, because each may have moved on
+        its own.
+        """
         if type(old) is type(known) is dict:
             yield old, known
             for name in known:
@@ -359,6 +374,7 @@ class _Matching:
         for old, known in with_unknown:
             if _format(known) in results:
                 self.lost |= old.keys() - known.keys()
+        # Likewise if the earlier content of a changed object appears in a place that is new.
         arrived = set(map(_format, _objects_in(self._arrived)))
         for old, known, _ in self._changed:
             if _format(known) in arrived:

@@ -44,6 +44,7 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
             f"{directory} uses the engine {identity.engine}, which only a server node can open:"
             " start the node, and connect to it with --node"
         )
+    # Skip any setting that this release does not know, because the owner may have been newer.
     settings = {
         name: value
         for name, value in read_owner(directory).settings.items()

@@ -60,6 +60,7 @@ class OwnerThread:
         self.has_served = False
         self.has_ended = False
         self._failure: Exception | None = None
+        # `stop` writes a byte to our end. The node runs until the other end becomes readable.
         self._ours, self._theirs = socket.socketpair()
         self.thread = threading.Thread(
             target=self._run, args=(config,), name="dynamo_py node", daemon=True
@@ -115,6 +116,7 @@ class OwnerProcess:
         self._is_at_end = False
         self._ours, theirs = socket.socketpair()
         with theirs:
+            # `_PROGRAM` takes over this process's import path, and then calls `main`.
             self._process = subprocess.Popen(
                 [_python(), "-c", _PROGRAM, assignment, *map(os.path.abspath, sys.path)],
                 stdin=theirs.fileno(),
