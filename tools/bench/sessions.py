@@ -20,7 +20,7 @@ import trio
 
 from bench.clusters import ClusterSetup
 from bench.options import cluster_options, part_option, rate_option, records_option, seconds_option
-from dyn_cli.bench.servers import metric, metrics_page, servers_of, used
+from dyn_cli.bench.servers import Used, metric, metrics_page, servers_of, used
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import until_signal
 from dyn_cli.framework.failures import Failed
@@ -50,6 +50,11 @@ async def _metrics(cluster: DevCluster, *names: str) -> list[float]:
     if len(pages) < len(cluster.nodes) or any(None in each for each in values):
         raise Failed("a node has not reported its metrics")
     return [mean(value or 0 for value in each) for each in values]
+
+
+def _usages(cluster: DevCluster) -> list[Used]:
+    """Return the CPU time and memory of each running node."""
+    return [usage for server in servers_of(cluster) if (usage := used(server.pid))]
 
 
 def _disk_bytes(directory: Path) -> int:
@@ -111,14 +116,14 @@ async def steady(
         nursery.start_soon(writer.run)
         started_s = trio.current_time()
         written_before = 0
-        cpu_before_s = 0.0
+        cpu_before_s = sum(usage.cpu_s for usage in _usages(cluster))
         for report in range(1, reports + 1):
             await trio.sleep_until(started_s + report * interval_s)
             written_per_s = (writer.written - written_before) / interval_s
             written_before = writer.written
             # ``pending`` and ``overdue_s`` describe the tombstones that still wait to be purged.
             keys, pending, overdue_s, log_bytes = await _metrics(cluster, *METRICS)
-            usages = [usage for server in servers_of(cluster) if (usage := used(server.pid))]
+            usages = _usages(cluster)
             cpu_s = sum(usage.cpu_s for usage in usages)
             cores = (cpu_s - cpu_before_s) / interval_s
             cpu_before_s = cpu_s
