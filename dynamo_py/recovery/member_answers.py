@@ -162,8 +162,8 @@ class MemberAnswers:
             if reply.has_neighbourhoods and not self._sponsors.are_needed:
                 self._membership.state.merge((), (), has_neighbourhoods=True)
         else:
-            # The rest of the cluster's state arrives through `Membership`, from members that are
-            # authorized to change it.
+            # Merge the member's ownership table, but not the users and rights that come with it.
+            # Those arrive through `Membership`, which checks that the sender may change them.
             self._membership.receive_table(reply, is_authenticated=False)
 
     def _check(self) -> None:

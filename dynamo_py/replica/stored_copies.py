@@ -100,6 +100,7 @@ class StoredCopies:
         """Called with the partition and the key whenever a record is stored in a sorted bucket."""
         self.trees = Trees(self.store, on_damage=self.on_damage, wall_ms=clock.recent_ms)
         self.due = DueIndex(self.store, after_s=config.forget_after_s)
+        # Each commit stores its batch number for the due index, to show that the index is current.
         self.store.number_batches(self.due.rows_for_batch)
         self.index = self._open_index(environment.clock.monotonic)
         self.group_marker = GroupMarker(self.store)
@@ -114,6 +115,7 @@ class StoredCopies:
             on_damage=self.on_damage,
             derived=self._derived_state(),
             hint_bytes_max=config.hint_bytes,
+            # The directory's format must be raised before the first record with named fields.
             before_fields=storage.allow_fields,
         )
         # After damage, rows may turn up without a write, so no partition counts as empty any more.

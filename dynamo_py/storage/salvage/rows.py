@@ -202,7 +202,8 @@ class _Copier:
                 self._totals[space] = RowCount(rows, size_bytes)
             case [int(space), int(partition), int(rows), int(checksums), int(check), int()], False:
                 self._sums[space, partition] = rows, checksums
-                # This row has the number of the next batch, and its negation as a check.
+                # One special row reuses two columns: ``checksums`` holds the number of the next
+                # batch, and ``check`` holds its negation.
                 has_next_batch = (space, partition) == (NO_SPACE, FOREIGN_WRITES)
                 if has_next_batch and checksums > 0 and checksums == -check:
                     self._checked_sequence = checksums - 1

@@ -259,8 +259,9 @@ class _Window:
 
         The pattern must also match the empty string.
         """
+        # A match stops at the end of the buffer or at the pattern's own limit, so repeat it.
         while True:
-            self._reach(at, 4)
+            self._reach(at, 4)  # Enough for a whole escape sequence or byte order mark.
             found = pattern.match(self.data, at - self.base)
             assert found is not None
             start, at = at, self.base + found.end()
