@@ -34,7 +34,7 @@ class Cluster:
         control: Any = SimpleNamespace(users=self.users, authentication=authentication)
         self.state = SimpleNamespace(access=NOBODY, decide=self._decide)
         membership: Any = SimpleNamespace(
-            view=SimpleNamespace(require_support=lambda level, feature, if_unknown: None),
+            view=SimpleNamespace(nodes={}, require_support=lambda level, feature, if_unknown: None),
             state=self.state,
             purge_deleted=trio.lowlevel.checkpoint,
             fetch_state=trio.lowlevel.checkpoint,
