@@ -100,7 +100,7 @@ class StoredCopies:
         """Called with the partition and the key whenever a record is stored in a sorted bucket."""
         self.trees = Trees(self.store, on_damage=self.on_damage, wall_ms=clock.recent_ms)
         self.due = DueIndex(self.store, after_s=config.forget_after_s)
-        # Each commit stores its batch number for the due index, to show that the index is current.
+        # The due index adds a row to commits, from which a restart can tell whether it is current.
         self.store.number_batches(self.due.rows_for_batch)
         self.index = self._open_index(environment.clock.monotonic)
         self.group_marker = GroupMarker(self.store)
