@@ -76,11 +76,11 @@ demo: $(RUN_READY) ## run a shopping cart on three real nodes, and kill and rest
 shop: $(RUN_READY) ## serve the cart as a web page: split the network and watch carts merge
 	@$(BIN)/shopping-cart web
 
-test: ## run `make check` and the quick tests (about five minutes)
+test: ## run `make check` and the quick tests (under four minutes)
 	@$(MAKE) --jobs=2 --output-sync check $(COMPILED)
 	@$(MAKE) tests
 
-test-all: ## run every check and every test (about 45 minutes)
+test-all: ## run every check and every test (about 37 minutes)
 	@$(MAKE) install-tests
 	@$(MAKE) test
 	@$(MAKE) test-rest
