@@ -188,7 +188,7 @@ async def take_full(
                 copier.count(receipt)
             pages = copier.new_pages() if cut.id else current
             await copier.write(partial(copier.scan, pages, {}))
-        # The log positions and the lag must precede all files, so use those of the first run.
+        # The log positions and the lag must precede all files, so use the first run's values.
         first = files.description if adopted else wanted
         version = CHAIN_FORMAT if starts_chain else FORMAT
         manifest = await copier.manifest(version, files.description.began, first.positions)
