@@ -17,6 +17,7 @@ from typing import Literal
 
 import msgspec
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
 from dynamo_py.cluster.maps.members import MemberMap, find_by_name_or_id
@@ -288,6 +289,10 @@ class ClusterView:
         default_factory=dict, init=False, compare=False, repr=False
     )
     """A cache of `nodes_in`."""
+    _units: dict[str, FailureUnits[bytes]] = field(
+        default_factory=dict, init=False, compare=False, repr=False
+    )
+    """A cache of `units_in`."""
     _by_address: dict[str, bytes | None] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
@@ -352,6 +357,19 @@ class ClusterView:
     def local_up(self) -> frozenset[bytes]:
         """The members of this node's region that are not down."""
         return self.up.intersection(self.local_nodes) if self.remote else self.up
+
+    def units_in(self, region: str) -> FailureUnits[bytes]:
+        """Return the members of the region with this id, grouped into units of failure."""
+        if region not in self._units:
+            machines = {node: seen.machine for node, seen in self.nodes_in(region).items()}
+            replicas = self.remote.get(region, self.placement).ring.replicas
+            self._units[region] = FailureUnits(machines, replicas)
+        return self._units[region]
+
+    @property
+    def units(self) -> FailureUnits[bytes]:
+        """The members of this node's region, grouped into units of failure."""
+        return self.units_in(self.region)
 
     @property
     def why_closed(self) -> str:
@@ -433,7 +451,7 @@ class ClusterView:
         """Return the member's level, or its last known level if it is down."""
         # A node that reaches no majority of its region must not trust the remembered levels,
         # because the other members may have been downgraded while it was cut off.
-        if seen.node in self.up or 2 * len(self.local_up) <= len(self.local_nodes):
+        if seen.node in self.up or not self.units.is_majority(self.up):
             return seen.level
         return self.last_levels.get(seen.node, seen.level)
 
