@@ -62,7 +62,7 @@ LONG_PYTEST = $(PYTEST) --numprocesses=$(call processes,2)
 PYTHON = $(shell tools/fastest-python)
 
 .PHONY: bench bench-analysis bench-backups bench-compare bench-partitions bench-peers bench-regions \
-	help demo shop test test-all test-rest test-long tests check lint ruff types \
+	help demo shop test test-all test-rest test-long test-system tests check lint ruff types \
 	imports up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
 	test-lowest-client install-tests install-pythons install-client install-long \
 	compiled-clients compiled-client compiled-lowest-client
@@ -80,7 +80,7 @@ test: ## run `make check` and the quick tests (under four minutes)
 	@$(MAKE) --jobs=2 --output-sync check $(COMPILED)
 	@$(MAKE) tests
 
-test-all: ## run every check and every test (about 37 minutes)
+test-all: ## run every check, and every test that does not need root (about 37 minutes)
 	@$(MAKE) install-tests
 	@$(MAKE) test
 	@$(MAKE) test-rest
@@ -96,6 +96,14 @@ test-rest: $(BIN)/python
 
 test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) $(ANALYSIS_READY) ## run the slow and the long tests: real nodes, the manual, more simulations
 	@$(BIN)/python $(LONG_PYTEST) -m "slow or long"
+
+# With IF_POSSIBLE=1, a test that this machine cannot run is skipped instead of failed.
+test-system: ## test real power failures and hosts in network namespaces (needs root): SHORT=1
+	@test "$$(id -u)" = 0 $(if $(IF_POSSIBLE),|| true) || { echo "make: the system tests need root," \
+		"because they create namespaces and loop devices: run sudo make test-system" >&2; exit 1; }
+	@$(MAKE) --silent $(TEST_READY)
+	@PATH="$$PATH:/usr/sbin:/sbin" $(BIN)/python -m pytest --verbose -m system tests/system \
+		$(if $(SHORT),--short) $(if $(IF_POSSIBLE),--if-possible)
 
 test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency versions
 	+@$(call with-lowest,test-lowest-client)

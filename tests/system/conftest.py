@@ -1,0 +1,45 @@
+"""Checks that this machine can run a system test, before any of the test's fixtures starts."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+
+import pytest
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    marker = item.get_closest_marker("system")
+    if marker and (missing := list(_missing(**marker.kwargs))):
+        message = f"this system test needs {', '.join(missing)}"
+        if item.config.option.if_possible:
+            pytest.skip(message)
+        pytest.fail(message, pytrace=False)
+
+
+def _missing(programs: Sequence[str] = (), devices: Sequence[str] = ()) -> Iterator[str]:
+    """Yield each requirement that this machine does not meet."""
+    if os.geteuid() != 0:
+        yield "root: run `sudo make test-system`"
+        return
+    for program in sorted({"unshare", *programs}):
+        if not shutil.which(program):
+            yield f"the program {program}"
+    for device in devices:
+        try:
+            os.close(os.open(device, os.O_RDWR))
+        except OSError as error:
+            yield f"the device {device} ({error.strerror})"
+    if shutil.which("unshare"):
+        command = ["unshare", "--mount", "--net", "--pid", "--fork", "--mount-proc", "true"]
+        probe = subprocess.run(command, capture_output=True, text=True, check=False)
+        if probe.returncode:
+            yield f"permission to create namespaces ({probe.stderr.strip()})"
+
+
+@pytest.fixture(scope="session")
+def short(pytestconfig: pytest.Config) -> bool:
+    """Whether to run the short form, as CI does."""
+    return pytestconfig.option.short
