@@ -22,6 +22,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import accumulate
 from typing import Any, Literal, TypeVar
 
 import msgspec
@@ -72,6 +73,10 @@ class Simulation:
     authenticate as the admin. ``settings`` are further fields of `dynamo_py.config.NodeConfig`, and
     apply to every node.
 
+    ``machines`` maps the names of machines to their numbers of nodes, as in ``{"a": 8, "b": 4,
+    "c": 4}``, and replaces ``nodes`` and ``processes``. The nodes are numbered in that order. With
+    ``regions``, both must have the same number of nodes, and no machine may span two regions.
+
     ``regions`` maps the names of regions to their numbers of nodes, and replaces ``nodes``. The
     nodes are numbered in that order, and `store` is in the first region. ``far_s`` is the delay
     between two regions, in each direction. Each region has its own machines and zones. A later
@@ -87,9 +92,10 @@ class Simulation:
     - To use the cluster: `store`, `client` and `wait_converged`.
     - To inject network faults: `split`, `cut`, `slow` and `heal`.
     - To inject node faults: `crash`, `crash_machine`, `restart`, `pause` and `resume`.
-    - To change the membership: `add`, and `join`, `leave`, `remove` and `replace` on
-      ``store.admin``.
-    - To inspect the simulation: `now`, `nodes` and `host`.
+    - To inject faults of whole machines: `power_off`, `wipe` and `power_on`.
+    - To change the membership: `add` and `add_machine`, and `join`, `leave`, `remove` and `replace`
+      on ``store.admin``.
+    - To inspect the simulation: `now`, `nodes`, `host` and `numbers_on`.
     """
 
     def __init__(
@@ -101,6 +107,7 @@ class Simulation:
         partitions: int = 32,
         expect: int = 0,
         processes: int = 1,
+        machines: Mapping[str, int] | None = None,
         is_encrypted: bool = False,
         is_formed: bool = False,
         zones: Sequence[str] = (),
@@ -125,6 +132,13 @@ class Simulation:
         self._processes, self._zones, self._far_s = processes, tuple(zones), far_s
         if regions is not None:
             _check_regions(regions, expect, settings)
+        self._machine_by_node: dict[str, str] = {}
+        """The machine of each node that ``machines`` or `add_machine` has placed."""
+        if machines is not None:
+            _check_machines(machines, processes, regions)
+            names = [name for name, count in machines.items() for _ in range(count)]
+            self._machine_by_node = {f"n{k}": name for k, name in enumerate(names, 1)}
+            nodes = len(names)
         self._regions = dict(regions or {settings.get("region", ""): nodes})
         if not 0 <= far_s < math.inf:
             raise InvalidRequest(f"far_s: a number of seconds, 0 or more, not {far_s!r}")
@@ -238,6 +252,35 @@ class Simulation:
             self.crash(node, lose=lose)
         return crashed
 
+    def numbers_on(self, *machines: str) -> list[int]:
+        """Return the numbers of the nodes on ``machines``, including nodes that have left.
+
+        A machine that you have not named has the name of its first node, such as "n1". Raises
+        `ValueError` if there is no such machine.
+        """
+        names = [host.server for host in self.hosts]
+        for machine in machines:
+            if machine not in names:
+                known = ", ".join(dict.fromkeys(names))
+                raise ValueError(f"there is no machine {machine!r}, only {known}")
+        return [k for k, name in enumerate(names, 1) if name in machines]
+
+    def power_off(self, *machines: str) -> None:
+        """Cut the power of ``machines``. Their nodes fall silent, and lose all unsynced writes."""
+        for k in self.numbers_on(*machines):
+            self.host(k).crash(lose="all", silently=True)
+
+    def wipe(self, *machines: str) -> None:
+        """Cut the power of ``machines``, and give them empty disks."""
+        for k in self.numbers_on(*machines):
+            self.host(k).crash(lose="all", silently=True)
+            self.host(k).disk.wipe()
+
+    def power_on(self, *machines: str) -> None:
+        """Start the nodes on ``machines`` that are down."""
+        for k in self.numbers_on(*machines):
+            self.restart(k)
+
     def restart(self, k: int) -> None:
         """Restart the crashed node ``k`` with its existing disk.
 
@@ -267,14 +310,26 @@ class Simulation:
             has_several = len({host.region for host in self.hosts}) > 1
             region = self.hosts[0].region if has_several else self._configs[0].region
         config = self._next_config([host.config for host in self.hosts], region)
-        seeds = tuple(seed_of(host.config) for host in self.hosts if not host.is_retired)
-        config = msgspec.structs.replace(config, seeds=seeds[: self._seeds_max], stage=is_staged)
+        contacts = self._contacts([host for host in self.hosts if not host.is_retired])
+        seeds = tuple(seed_of(host.config) for host in contacts)
+        config = msgspec.structs.replace(config, seeds=seeds, stage=is_staged)
         host = Host(config, self._world)
         self.geography.place(host.machine, host.region)
         self.hosts.append(host)
         self._nursery.start_soon(host.run)
         host.start()
         return k
+
+    def add_machine(
+        self, name: str, processes: int, *, is_staged: bool = False, region: str | None = None
+    ) -> list[int]:
+        """Start ``processes`` new nodes on the machine ``name``, and return their numbers.
+
+        If the machine exists, it gets additional nodes. See `add` for the other arguments.
+        """
+        first = len(self.hosts) + 1
+        self._machine_by_node |= {f"n{k}": name for k in range(first, first + processes)}
+        return [self.add(is_staged=is_staged, region=region) for _ in range(processes)]
 
     def start_copy(self, host: Host) -> Callable[[], None]:
         """Start a second node from a copy of a host's data directory, on another machine.
@@ -351,7 +406,7 @@ class Simulation:
         """
         split_address(f"{name}:{CLIENT_PORT}")  # This raises for an invalid host name.
         region = region or self.hosts[0].region
-        numbers = self.numbers_in(region)
+        hosts = [self.host(k) for k in self.numbers_in(region)]
         self.geography.place(name, region)
         transport = self.network.transport(name)
         environment = Environment(
@@ -364,9 +419,8 @@ class Simulation:
         )
         # A client of a formed cluster gets only a few addresses, preferably of members.
         if self._seeds_max:
-            members_first = sorted(numbers, key=lambda k: not self.host(k).is_member)
-            numbers = members_first[: self._seeds_max]
-        addresses = tuple(self.host(k).config.listen or "" for k in numbers)
+            hosts = self._contacts(sorted(hosts, key=lambda host: not host.is_member))
+        addresses = tuple(host.config.listen or "" for host in hosts)
         try:
             async with connect_in(environment, addresses, access=self.access) as store:
                 yield store
@@ -502,12 +556,15 @@ class Simulation:
         settings = {**self._settings, "region": region}
         # An empty region stands for the default name.
         local = [e for e in earlier if (e.region or DEFAULT_NAME) == (region or DEFAULT_NAME)]
-        machine, process = divmod(len(local), self._processes)
-        # A machine is named after its first node, which is ``process`` places back in the region's
-        # list. That node leaves the setting empty, which defaults to its own name.
-        machine_name = local[-process].name if process else ""
+        unplaced = [each for each in local if each.name not in self._machine_by_node]
+        process = len(unplaced) % self._processes
+        # By default, a machine is named after its first node, which is ``process`` places back in
+        # the list. That node leaves the setting empty, which defaults to its own name.
+        machine_name = self._machine_by_node.get(name, unplaced[-process].name if process else "")
         if self._zones:
-            settings["zone"] = self._zones[machine % len(self._zones)]
+            own = machine_name or name
+            machines = list(dict.fromkeys([*(each.machine or each.name for each in local), own]))
+            settings["zone"] = self._zones[machines.index(own) % len(self._zones)]
         return NodeConfig(
             name=name,
             data_dir=f"/{name}",
@@ -532,7 +589,19 @@ class Simulation:
     def seeds_of(self, host: Host) -> tuple[str, ...]:
         """Return the seed addresses of the other hosts, or of a few if the cluster is formed."""
         others = [other for other in self.hosts if other is not host]
-        return tuple(seed_of(other.config) for other in others[: self._seeds_max])
+        return tuple(seed_of(other.config) for other in self._contacts(others))
+
+    def _contacts(self, hosts: Sequence[Host]) -> list[Host]:
+        """Return those of ``hosts`` whose addresses a node or a client is given.
+
+        If the machines have names, this is the first host of each, as in a real configuration.
+        """
+        if not self._machine_by_node:
+            return list(hosts[: self._seeds_max])
+        firsts: dict[str, Host] = {}
+        for host in hosts:
+            firsts.setdefault(host.server, host)
+        return list(firsts.values())
 
     def _addresses_of(self, address: str) -> Sequence[str]:
         """Resolve ``address`` as a DNS server would."""
@@ -551,6 +620,20 @@ def _check_regions(regions: Mapping[str, int], expect: int, settings: Mapping[st
     first, count = next(iter(regions.items()))
     if expect > count:
         raise InvalidRequest(f"expect: at most the {count} nodes of the first region, {first}")
+
+
+def _check_machines(
+    machines: Mapping[str, int], processes: int, regions: Mapping[str, int] | None
+) -> None:
+    if not (machines and isinstance(machines, Mapping)) or processes != 1:
+        raise InvalidRequest('machines: give at least one, as in {"a": 4}, and omit `processes`')
+    for name, count in machines.items():
+        if not name or type(count) is not int or count < 1:
+            raise InvalidRequest(f"machines: a name and 1 or more nodes, not {name!r}: {count!r}")
+    machine_ends = set(accumulate(machines.values()))
+    region_ends = set(accumulate((regions or machines).values()))
+    if not region_ends <= machine_ends or max(region_ends) != max(machine_ends):
+        raise InvalidRequest("machines: in their order, they must fill each region exactly")
 
 
 def seed_of(config: NodeConfig) -> str:

@@ -196,10 +196,17 @@ class Host:
         """Whether this host has lost synced data, or its whole disk counts as lost."""
         return self.is_declared_dead or self.disk.has_lost
 
+    @property
+    def server(self) -> str:
+        """The name of the machine that the node is configured to be on, and may share with others.
+
+        In contrast, `machine` is the host's own name in the network.
+        """
+        return self.config.machine or self.config.name
+
     def shares_machine(self, other: Host) -> bool:
         """Return whether the nodes of both hosts are configured to be on the same machine."""
-        ours, theirs = self.config, other.config
-        return (ours.machine or ours.name) == (theirs.machine or theirs.name)
+        return self.server == other.server
 
     @property
     def is_member(self) -> bool:
