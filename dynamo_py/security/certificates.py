@@ -11,8 +11,10 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
@@ -168,6 +170,9 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
 def is_named(host: str, names: Iterable[str]) -> bool:
     """Return whether any of a certificate's ``names`` matches this host name or IP address."""
     host = host.lower()
+    if ":" in host:
+        with suppress(ValueError):  # An IPv6 address has several spellings.
+            host = str(ip_address(host))
     wanted = {host, f"*.{host.partition('.')[2]}"}
     return any(name.lower() in wanted for name in names)
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 import trio
 
 from dynamo_py.cluster.joining.address_book import AddressBook
+from dynamo_py.cluster.joining.certified_address import CertifiedAddress
 from dynamo_py.cluster.joining.handshakes import Handshakes
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.removal import Removal
@@ -17,9 +18,12 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.on_demand import limits_of_node
+from dynamo_py.observability.log import get_logger
 
 LOOK_UP_S = 5.0
 """Interval between DNS lookups while members are missing."""
+
+log = get_logger(__name__)
 
 
 class Discovery:
@@ -33,6 +37,7 @@ class Discovery:
         links: Links,
         handshakes: Handshakes,
         removal: Removal,
+        address: CertifiedAddress,
     ) -> None:
         self._seeds = seeds
         self._book = book
@@ -40,6 +45,8 @@ class Discovery:
         self._links = links
         self._handshakes = handshakes
         self._removal = removal
+        self._address = address
+        self._why_rejected = ""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -127,4 +134,16 @@ class Discovery:
                 if addresses != gossip_seeds:
                     gossip_seeds = addresses
                     membership.set_seeds(gossip_seeds)
+            await self._certify_address(membership)
             await trio.sleep(LOOK_UP_S)
+
+    async def _certify_address(self, membership: Membership) -> None:
+        """Publish a name that DNS or a new certificate has provided, or warn that there is none."""
+        before = self._ports.published
+        await self._address.refresh()
+        if self._ports.published != before:
+            membership.set_addresses(self._ports.published)
+        reason = self._address.why_rejected
+        if reason and reason != self._why_rejected:
+            log.warning("the certificate lacks this node's address", reason=reason)
+        self._why_rejected = reason

@@ -20,6 +20,7 @@ from pathlib import Path
 import msgspec
 
 from dynamo_py.cluster.joining.address_book import AddressBook
+from dynamo_py.cluster.joining.certified_address import CertifiedAddress
 from dynamo_py.cluster.joining.founder_election import FounderElection, Voter
 from dynamo_py.cluster.joining.joining import ask_to_join
 from dynamo_py.cluster.joining.ports import Ports
@@ -30,7 +31,7 @@ from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import FIRST
 from dynamo_py.cluster.state import ClusterState, founding_table, load, save, save_row
 from dynamo_py.config import ZONE_CHARACTERS_MAX, NodeConfig
-from dynamo_py.errors import Damaged, InvalidRequest, StorageError, WrongState
+from dynamo_py.errors import Damaged, InvalidRequest, NodeUnavailable, StorageError, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
@@ -60,6 +61,7 @@ class FoundingContext(msgspec.Struct, frozen=True):
     """Called each time that a seed has no region for this node."""
     seeds: Seeds
     """Resolves the seeds. `initial_cluster_state` sets the seeds to use on this object."""
+    address: CertifiedAddress
 
 
 async def initial_cluster_state(
@@ -223,7 +225,7 @@ async def _join(
     admitted = await ask_to_join(
         peers.links,
         peers.seeds,
-        lambda: _join_request(config, storage, peers.ports),
+        lambda: _join_request(config, storage, peers),
         on_wait=on_wait,
         on_region_wait=peers.on_region_wait,
         is_own=is_own,
@@ -238,13 +240,17 @@ async def _join(
     return table
 
 
-def _join_request(config: NodeConfig, storage: NodeStorage, ports: Ports) -> Join:
+async def _join_request(config: NodeConfig, storage: NodeStorage, peers: FoundingContext) -> Join:
+    """Return the request. Raises `NodeUnavailable` while peers would reject this node's address."""
+    await peers.address.refresh()
+    if reason := peers.address.why_rejected:
+        raise NodeUnavailable(reason, outcome="not_applied")
     return Join(
         storage.node_id,
         config.name,
         config.zone,
         config.weight,
-        ports.published.peer,
+        peers.ports.published.peer,
         is_staged=config.stage,
         region=config.region,
         machine=config.machine,

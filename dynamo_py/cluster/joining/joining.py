@@ -141,7 +141,7 @@ class Admissions:
 async def ask_to_join(
     links: Links,
     seeds: Seeds,
-    request: Callable[[], Join],
+    request: Callable[[], Awaitable[Join]],
     *,
     on_wait: Callable[[Mapping[str, str]], None],
     on_region_wait: Callable[[], None],
@@ -151,7 +151,7 @@ async def ask_to_join(
     """Ask the seeds in turn until one admits this node. Return the node's id and the cluster state.
 
     - ``request`` builds the join request. It is called only once a seed is connected, because the
-      handshake may reveal this node's own address.
+      handshake may reveal this node's own address. It may raise `NodeUnavailable` to wait.
     - ``on_wait`` is called whenever there is a new reason to wait, with all reasons by seed. An
       empty key holds a reason that concerns all seeds.
     - ``on_region_wait`` is also called if a seed has no region for this node.
@@ -190,11 +190,11 @@ async def ask_to_join(
         await trio.sleep(RETRY_S)
 
 
-async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Readmission:
+async def _ask_seed(links: Links, seed: str, request: Callable[[], Awaitable[Join]]) -> Readmission:
     """Ask one seed to admit this node. Raises `NodeUnavailable` if a retry may succeed."""
     try:
         await links.wait_connected(seed)
-        join = request()
+        join = await request()
         reply = await links.ask(seed, join, wait_s=ANSWER_S)
     except DynamoError as error:
         # If the seed has rejected the handshake, that error says more than the missing link.

@@ -5,11 +5,14 @@ The ports are bound before anything else starts, and are closed last.
 A node that listens on all network interfaces (0.0.0.0) does not know its own address. It adopts the
 host that another node used to reach it, preferring a host that is named in its certificate. If that
 host is a DNS name that turns out to resolve to several nodes, it uses its IP address instead.
+
+An IP address that the certificate lacks is advertised under a certified name, if there is one (see
+`dynamo_py.cluster.joining.certified_address`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from dynamo_py.cluster.membership import Addresses
@@ -18,7 +21,7 @@ from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.runtime.environment import Listening, Transport
 from dynamo_py.wire.levels import LEVEL
 
-_LOOPBACK = ("localhost", "127.", "[::1]")
+LOOPBACK = ("localhost", "127.", "[::1]")
 
 
 class Ports:
@@ -43,6 +46,8 @@ class Ports:
         """The most recent DNS name that turned out to resolve to several nodes."""
         self._own: set[str] = set()
         """The addresses at which this node has connected to itself."""
+        self._certified_names: dict[str, str] = {}
+        self._own_name = ""
 
     async def bind(self, config: NodeConfig, transport: Transport) -> None:
         """Bind the addresses in ``config``. Raises `WrongState` if an address is in use.
@@ -85,9 +90,9 @@ class Ports:
             # `has_host_name` expects an address, so a colon is appended to the host.
             is_replacing_ip_address = self._host and not has_host_name(f"{self._host}:")
             if is_replacing_ip_address:
-                self._ip_address = "" if self._host.startswith(_LOOPBACK) else self._host
+                self._ip_address = "" if self._host.startswith(LOOPBACK) else self._host
             self._host = host
-        elif not host.startswith(_LOOPBACK) and not has_host_name(address):
+        elif not host.startswith(LOOPBACK) and not has_host_name(address):
             self._ip_address = host
         return self.advertised != before
 
@@ -97,9 +102,9 @@ class Ports:
         Any host replaces a missing or loopback host. Otherwise, only a host that is named in this
         node's certificate replaces one that is not.
         """
-        if not self._host or self._host.startswith(_LOOPBACK):
+        if not self._host or self._host.startswith(LOOPBACK):
             return True
-        if host.startswith(_LOOPBACK) or host == self._shared_name:
+        if host.startswith(LOOPBACK) or host == self._shared_name:
             return False
         return self._is_certified(host) and not self._is_certified(self._host)
 
@@ -122,6 +127,14 @@ class Ports:
         if is_shared:
             self._shared_name, self._host = self._host, self._ip_address
         self._ip_address = ""
+
+    def set_certified_names(self, names: Mapping[str, str], *, own: str) -> None:
+        """Record the certified name of each IP address, and this machine's ``own``, if any.
+
+        Earlier names stay unless they are replaced, because a DNS lookup may have failed.
+        """
+        self._certified_names |= names
+        self._own_name = own or self._own_name
 
     def reached_itself_at(self, address: str) -> None:
         """Record that ``address``, which may be a seed, belongs to this node itself."""
@@ -156,8 +169,16 @@ class Ports:
     def _reachable(self, bound: str) -> str:
         host, _, port = bound.rpartition(":")
         if host not in WILDCARDS:
-            return bound
-        return f"{self._host}:{port}" if self._host else ""
+            return f"{self._certified(host)}:{port}"
+        if self._host.startswith(LOOPBACK) and self._own_name:
+            return f"{self._own_name}:{port}"  # Only nodes of this machine have connected so far.
+        return f"{self._certified(self._host)}:{port}" if self._host else ""
+
+    def _certified(self, host: str) -> str:
+        """Return ``host``, or its certified name if the certificate lacks ``host`` itself."""
+        own_name = "" if host.startswith(LOOPBACK) else self._own_name
+        name = self._certified_names.get(host, own_name)
+        return name if name and not self._is_certified(host) else host
 
     async def aclose(self) -> None:
         """Close all ports."""

@@ -46,13 +46,13 @@ class Seeds:
     @property
     def are_shared(self) -> bool:
         """Whether any seed stands for several nodes, in which case more nodes may appear later."""
-        return any(map(self._is_shared, self.given))
+        return any(map(self.is_shared, self.given))
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """The addresses to dial that are known so far, without duplicates."""
         found = [
-            self._found[seed] if self._is_shared(seed) else (seed,)
+            self._found[seed] if self.is_shared(seed) else (seed,)
             for seed in self.given
             if seed in self._found
         ]
@@ -67,13 +67,18 @@ class Seeds:
                 nursery.start_soon(self._refresh, seed)
         self._looked_up_s = trio.current_time()
 
-    def _is_shared(self, seed: str) -> bool:
+    def resolving_to(self, address: str) -> list[str]:
+        """Return the seeds that have resolved to the numeric ``address``."""
+        return [seed for seed, found in self._found.items() if address in found]
+
+    def is_shared(self, seed: str) -> bool:
+        """Return whether ``seed`` stands for several nodes."""
         return self._expect > len(self.given) or seed in self._shared
 
     async def _refresh(self, seed: str) -> None:
         """Resolve one seed, and record its addresses or the reason for the failure."""
         # A shared name cannot be dialled as it is, so its lookup is awaited however long it takes.
-        with trio.move_on_after(math.inf if self._is_shared(seed) else WAIT_S):
+        with trio.move_on_after(math.inf if self.is_shared(seed) else WAIT_S):
             try:
                 self._found[seed] = found = nodes_at(await self.look_up(seed))
                 self.reasons.pop(seed, None)

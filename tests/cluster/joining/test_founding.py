@@ -82,6 +82,7 @@ def start(directory, store, config=CONFIG, links=None):
         on_wait=lambda reason: None,
         on_region_wait=lambda: None,
         seeds=Seeds((), as_given),
+        address=cast(Any, SimpleNamespace(refresh=trio.lowlevel.checkpoint, why_rejected="")),
     )
     return initial_cluster_state(config, directory, store, peers, random.Random(1))
 

@@ -211,10 +211,13 @@ async def ask(
     *seeds: str,
     on_wait: Callable[[Mapping[str, str]], None] = lambda reasons: None,
 ) -> Readmission | None:
+    async def request() -> Join:
+        return JOIN
+
     return await ask_to_join(
         cast(Any, links),
         Seeds(seeds, as_given),
-        lambda: JOIN,
+        request,
         on_wait=on_wait,
         on_region_wait=lambda: None,
         is_own=lambda seed: False,
