@@ -34,6 +34,7 @@ from .events import (
     Received,
     Send,
     SetAddress,
+    SetMachines,
     SetPayload,
     SetSites,
     Tick,
@@ -247,6 +248,13 @@ class Agent:
         within a site. All nodes should use the same mapping. An empty mapping disables sites.
         """
         self._step(SetSites(by_node))
+
+    def set_machines(self, by_node: Mapping[bytes, str]) -> None:
+        """Name the machine of each member that shares one, including this node.
+
+        The members of one machine then count as one witness of a suspicion.
+        """
+        self._step(SetMachines(by_node))
 
     async def leave(self) -> None:
         """Announce that this node is leaving, and wait up to ``leave_s`` until the news is sent.

@@ -67,7 +67,16 @@ class SetSites:
     by_node: Mapping[bytes, str]
 
 
-Event = Tick | Received | LinkLost | LinkMade | SetPayload | SetAddress | SetSites | Leave
+@dataclass(frozen=True, slots=True)
+class SetMachines:
+    """A request to replace the machines of all members. See `gossip.machines`."""
+
+    by_node: Mapping[bytes, str]
+
+
+Event = (
+    Tick | Received | LinkLost | LinkMade | SetPayload | SetAddress | SetSites | SetMachines | Leave
+)
 
 
 @dataclass(frozen=True, slots=True)

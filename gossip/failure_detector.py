@@ -281,6 +281,9 @@ class FailureDetector:
             for peer in self._membership.near_partners()
             if peer.state is State.ALIVE and peer.node != target.node
         ]
+        # A helper on a third machine has its own path to the target, and does not fail with it.
+        both = (self._membership.me.node, target.node)
+        candidates = self._membership.machines.apart_from(both, candidates) or candidates
         self._outbox.send(target.address, Ping(sequence, target.node), to=target.node)
         # In a large cluster, ask only one helper. A helper that is not the target's partner needs a
         # new connection to the target, which is already slow.

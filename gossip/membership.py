@@ -31,6 +31,7 @@ from .congestion import Congestion
 from .dissemination import CORE, Key, UpdateQueue, retransmissions
 from .errors import GossipError
 from .events import Change, MemberChanged, PayloadChanged
+from .machines import Machines
 from .members import (
     INCARNATION_MAX,
     PAYLOAD_BYTES_MAX,
@@ -42,7 +43,7 @@ from .members import (
     merge,
 )
 from .messages import Update
-from .partners import Partners
+from .partners import Partners, choose_partners
 from .sites import Sites, far_config
 from .suspicion import LocalHealth, Suspicion
 from .table import MemberTable
@@ -69,6 +70,7 @@ class Membership:
         self.table = MemberTable(me, members_max=config.members_max)
         self.queue = UpdateQueue(config.queue_max)
         self.sites = Sites(me.node, {})
+        self.machines = Machines({})
         self._partners = Partners(self.table, config.partners)
         self.congestion = Congestion(config)
         self._far_config = far_config(config)
@@ -98,6 +100,10 @@ class Membership:
             site: self._far_queues.get(site) or UpdateQueue(self._config.queue_max)
             for site in self.sites.others
         }
+
+    def set_machines(self, by_node: Mapping[bytes, str]) -> None:
+        """Replace the machines of all members."""
+        self.machines, self._next_expiry = Machines(by_node), None
 
     def near_peers(self) -> list[Member]:
         """Return the other live members at this node's site. Do not modify the result."""
@@ -402,31 +408,49 @@ class Membership:
         elif (
             before is None or before.state != after.state or before.incarnation != after.incarnation
         ):
-            self._suspicions[after.node] = Suspicion(now, factor=self.congestion.factor(now))
+            probers = self._probers_of(after.node) if self.machines else None
+            factor = self.congestion.factor(now)
+            self._suspicions[after.node] = Suspicion(now, factor=factor, probers=probers)
+
+    def _probers_of(self, node: bytes) -> set[bytes]:
+        """Return the members at this site that probe ``node``, which are its partners."""
+        others = [each.node for each in (self.me, *self.near_peers()) if each.node != node]
+        return choose_partners(node, others, self._config.partners or len(others))
 
     def _confirm(self, node: bytes, accusers: Iterable[bytes]) -> None:
         """Add ``accusers`` to the suspicion of ``node``, and gossip it again if any is new."""
         suspicion = self._suspicions[node]
         # The first accuser starts the suspicion, and only the others are confirmations.
         accusers_max = self._config.confirmations + 1
-        new = [accuser for accuser in accusers if suspicion.confirm(accuser, accusers_max)]
-        if new:
+        machine_of, has_new = self.machines.of, False
+        for accuser in accusers:
+            if machine_of(accuser) not in map(machine_of, suspicion.accusers):
+                has_new |= suspicion.confirm(accuser, accusers_max)
+        if has_new:
             self._next_expiry = None
             self.queue.put((node, CORE))
 
     def _deadline_of(self, node: bytes) -> float:
         """Return the time at which the suspect ``node`` will be declared down."""
-        # The other alive members, which could confirm the suspicion. With sites, only near ones
-        # count.
-        alive = self.table.count(State.ALIVE) - 1
-        if self.sites:
-            alive = sum(peer.state is State.ALIVE for peer in self.near_peers())
         return self._suspicions[node].deadline(
             self._far_config if self.sites.is_far(node) else self._config,
             members=self.table.live_count,
-            # Exclude suspects, because a node that does not reply cannot confirm a suspicion.
-            confirmers=alive,
+            confirmers=self._confirmers_of(node),
         )
+
+    def _confirmers_of(self, node: bytes) -> int:
+        """Return the number of members or machines at this site that could confirm a suspicion.
+
+        Suspects do not count, because a node that does not reply cannot confirm anything.
+        """
+        if (probers := self._suspicions[node].probers) is not None:
+            members = filter(None, map(self.table.get, probers))
+            machines = {self.machines.of(m.node) for m in members if m.state is State.ALIVE}
+            # The suspect's machine may have failed as a whole. Another one is the first accuser.
+            return max(0, len(machines - {self.machines.of(node)}) - 1)
+        if self.sites:
+            return sum(peer.state is State.ALIVE for peer in self.near_peers())
+        return self.table.count(State.ALIVE) - 1
 
     def _try_admit(self, now: float, member: Member) -> bool:
         """Return whether a new member can be added, evicting a down or left member if necessary."""

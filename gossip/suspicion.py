@@ -53,6 +53,8 @@ class Suspicion:
     accusers: list[bytes] = field(default_factory=list)
     factor: float = 1.0
     """Multiplies the timeout (see `gossip.congestion`)."""
+    probers: set[bytes] | None = None
+    """The members that probe the suspect. It is set only if members share machines."""
 
     def confirm(self, accuser: bytes, accusers_max: int) -> bool:
         """Add an accuser. Return False if it is already listed or the list is full."""

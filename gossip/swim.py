@@ -54,6 +54,7 @@ from .events import (
     MemberChanged,
     Received,
     SetAddress,
+    SetMachines,
     SetPayload,
     SetSites,
     Tick,
@@ -217,6 +218,8 @@ class Swim:
                     self._far_gossip_at = min(self._far_gossip_at, due)
             case SetSites(by_node):
                 self._set_sites(now, by_node)
+            case SetMachines(by_node):
+                self._membership.set_machines(by_node)
             case SetAddress(address):
                 self._membership.set_address(now, address)
             case LinkLost(address):

@@ -283,3 +283,16 @@ def test_the_changes_add_up_to_the_table_whatever_is_received(history):
         for topic, payload in member.payloads.items()
     }
     assert membership.me.state is State.ALIVE
+
+
+@pytest.mark.parametrize(
+    ("accusers", "timeout_s"),
+    [([b"a1"], 4.5), ([b"a1", b"a2", b"a3", b"a4"], 4.5), ([b"a1", b"a2", b"me"], 1.5)],
+)
+def test_the_members_of_one_machine_are_one_witness(accusers, timeout_s):
+    membership, others = make(), [b"a1", b"a2", b"a3", b"a4", b"m2", b"o2"]
+    membership.set_machines({node: chr(node[0]) for node in (*others, ME.node, OTHER.node)})
+    for node in others:
+        receive(membership, Member(node, node.decode(), node.decode()))
+    receive(membership, changed(OTHER, state=State.SUSPECT), *accusers)
+    assert membership.next_expiry() == timeout_s
