@@ -9,7 +9,9 @@ import math
 import resource
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from unittest.mock import patch
 
 import click
 
@@ -33,7 +35,13 @@ HEADING = (
 
 
 def measure(
-    nodes: int, partitions: int, names: Collection[str], seed: int, show: Callable[[str], None]
+    nodes: int,
+    partitions: int,
+    names: Collection[str],
+    seed: int,
+    show: Callable[[str], None],
+    *,
+    processes: int = 1,
 ) -> dict[str, FleetRow | None]:
     """Run one simulated cluster, and measure and show the operations in ``names``.
 
@@ -59,9 +67,24 @@ def measure(
 
     with clock.running():
         Simulation(
-            seed, nodes, partitions=partitions, is_formed=True, forget_after_s=FORGET_AFTER_S
+            seed,
+            nodes,
+            processes=processes,
+            partitions=partitions,
+            is_formed=True,
+            forget_after_s=FORGET_AFTER_S,
         ).run(run)
     return rows
+
+
+@contextmanager
+def _without_neighbourhoods() -> Iterator[None]:
+    """Keep clusters of any size from starting with neighbourhoods, and from switching to them."""
+    with (
+        patch("dynamo_py.ring.NEIGHBOURS_MIN", math.inf),
+        patch("dynamo_py.purging.neighbourhoods.service.NEIGHBOURS_MIN", math.inf),
+    ):
+        yield
 
 
 def _used() -> str:
@@ -131,8 +154,16 @@ def _table(title: str, sizes: Sequence[int], lines: Mapping[str, Mapping[int, st
 @nodes_option((10, 30, 100, 300, 1000), minimum=4)
 @partitions_option(None, shown_default=f"the power of two nearest to {TOKENS_PER_NODE} per node")
 @seed_option(1)
+@click.option("--processes", type=click.IntRange(min=1), default=1, help="Nodes on each machine.")
+@click.option("--no-neighbourhoods", is_flag=True, help="Purge as in a small cluster, to compare.")
 def main(
-    *, parts: tuple[str, ...], nodes: tuple[int, ...], partitions: int | None, seed: int
+    *,
+    parts: tuple[str, ...],
+    nodes: tuple[int, ...],
+    partitions: int | None,
+    seed: int,
+    processes: int,
+    no_neighbourhoods: bool,
 ) -> None:
     """Measure the bytes, messages and CPU time of each operation in simulated clusters.
 
@@ -145,7 +176,10 @@ def main(
     for size in nodes:
         its_partitions = partitions or 2 ** round(math.log2(TOKENS_PER_NODE * size))
         try:
-            results[size] = measure(size, its_partitions, parts, seed, click.echo)
+            with _without_neighbourhoods() if no_neighbourhoods else nullcontext():
+                results[size] = measure(
+                    size, its_partitions, parts, seed, click.echo, processes=processes
+                )
         except DynamoError as error:
             raise click.ClickException(error.message) from error
     click.echo("\n" + tables(results))
