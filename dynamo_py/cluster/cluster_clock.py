@@ -6,7 +6,7 @@ its clock with the other nodes' clocks:
 
 1. Every member's gossip messages carry the time on that member's own clock.
 2. The cluster time is the median of all clocks, including this node's. A minority of wrong clocks
-   therefore cannot change it.
+   therefore cannot change it. The nodes of one machine read the same clock, so they share one vote.
 3. An even number of clocks has two medians. Expiry times are computed from the later median, and
    checked against the earlier median. A value may then live too long, but it never expires early.
 
@@ -32,10 +32,14 @@ of this node's readings could then be wrong, although most clocks are right.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 from dynamo_py.causality.hlc import AHEAD_MS_MAX, milliseconds, timestamp_at
+from dynamo_py.cluster.failure_units import vote_shares
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.runtime.environment import Clock
 
 TOLERATED_MS = AHEAD_MS_MAX + 5_000
@@ -87,6 +91,14 @@ class _ClockRange(NamedTuple):
         return _ClockRange(earliest_ms, latest_ms, now_s, until_s)
 
 
+def _medians(readings: Sequence[float], votes: Sequence[int]) -> tuple[float, float]:
+    """Return the lower and the upper median of readings that have these numbers of votes."""
+    ordered = sorted(zip(readings, votes, strict=True))
+    votes_so_far = list(accumulate([share for _, share in ordered]))
+    half = votes_so_far[-1] / 2
+    return ordered[bisect_left(votes_so_far, half)][0], ordered[bisect_right(votes_so_far, half)][0]
+
+
 class ClusterClock:
     """This node's clock, corrected by the other nodes' clocks. Implements the `Clock` interface."""
 
@@ -100,6 +112,9 @@ class ClusterClock:
         self._own_wall_ms = clock.wall_ms
         self._on_change = on_change
         self._others: dict[bytes, _ClockRange] = {}
+        self._machines: dict[bytes, str] = {}
+        """The machine of each member that has one."""
+        self._own_machine = ""
         self._hybrid: dict[bytes, tuple[int, float]] = {}
         """For each sender, an earlier hybrid timestamp in milliseconds, and its arrival time."""
         # The following readings are offsets in milliseconds from the monotonic clock.
@@ -127,6 +142,11 @@ class ClusterClock:
         now_s = self.monotonic()
         self._read_own(now_s)  # The machine may have been suspended since the last message.
         return int(now_s * 1000 + self._latest_ms)
+
+    def on_view(self, view: ClusterView) -> None:
+        """Learn which members share a machine."""
+        self._machines = {node: n.machine_id for node, n in view.nodes.items() if n.machine}
+        self._own_machine = self._machines.get(view.me, "")
 
     def compare(self, node: bytes, timestamp: int) -> None:
         """Record the time in a message from ``node``, and recompute the cluster time.
@@ -196,15 +216,15 @@ class ClusterClock:
         own = self._own or _ClockRange(self._own_ms, self._own_ms, now_s)
         self._own = own.updated(self._own_ms, now_s)
         clocks = (self._own, *self._others.values())
-        earliest = sorted([readings.earliest_ms for readings in clocks])
-        latest = sorted([readings.latest_ms for readings in clocks])
-        lower_median = (len(clocks) - 1) // 2
-        upper_median = len(clocks) // 2
-        self._earliest_ms = self._own_if_close(earliest[lower_median])
-        self._latest_ms = self._own_if_close(latest[upper_median])
+        machines = [self._machines.get(node, node) for node in self._others]
+        votes = vote_shares([self._own_machine, *machines])
+        earliest_ms, _ = _medians([readings.earliest_ms for readings in clocks], votes)
+        correct_ms, latest_ms = _medians([readings.latest_ms for readings in clocks], votes)
+        self._earliest_ms = self._own_if_close(earliest_ms)
+        self._latest_ms = self._own_if_close(latest_ms)
         # Use the later readings, so that the clock of a machine that was suspended is not reported
         # as wrong.
-        return latest[lower_median]
+        return correct_ms
 
     def _own_if_close(self, median_ms: float) -> float:
         return median_ms if abs(median_ms - self._own_ms) > TOLERATED_MS else self._own_ms

@@ -8,16 +8,19 @@ together. Three machines with eight nodes each must therefore count like three n
   have a node in common, and not only a machine. With equal machines, the result is the same as
   counting nodes.
 
-A region with fewer machines than replicas could never reach such thresholds, so it counts nodes,
-and `ClusterView.placement_warnings` warns about it. docs/design/machines.md lists every count.
+`FailureUnits` applies these rules to the members of a region, and `ReplicaMachines` to the quorums
+of a partition. With too few machines to survive the loss of one, both count nodes, and
+`ClusterView.placement_warnings` warns about it. docs/design/machines.md lists every count.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from math import lcm
 from typing import Generic, TypeVar
+
+import msgspec
 
 VOTING_MACHINES_MIN = 3
 """Minimum number of machines that vote as machines. A majority of two machines would need both."""
@@ -40,14 +43,22 @@ class FailureUnits(Generic[Node]):
         alone: dict[Node, Hashable] = {node: (node,) for node in machines}
         by_machine = {node: machine or alone[node] for node, machine in machines.items()}
         machine_count = len(set(by_machine.values()))
-        self._units = by_machine if machine_count >= max(2, replicas) else alone
+        has_enough = machine_count >= min(max(2, replicas), VOTING_MACHINES_MIN)
+        self._units = by_machine if has_enough else alone
         self.total = len(set(self._units.values()))
         """Number of units in the region."""
         voters = self._units if machine_count >= VOTING_MACHINES_MIN else alone
-        sizes = Counter(voters.values())
-        whole_vote = lcm(*sizes.values())  # Makes every node's share an integer.
-        self._votes = {node: whole_vote // sizes[voter] for node, voter in voters.items()}
-        self._all_votes = whole_vote * len(sizes)
+        self._votes = dict(zip(voters, vote_shares(list(voters.values())), strict=True))
+        self._all_votes = sum(self._votes.values())
+
+    def unit_of(self, node: Node) -> Hashable:
+        """Return a value that is equal exactly for the nodes of one unit."""
+        return self._units.get(node, (node,))
+
+    def apart_from(self, node: Node, nodes: Iterable[Node]) -> list[Node]:
+        """Return those of ``nodes`` that do not fail together with ``node``."""
+        own = self.unit_of(node)
+        return [each for each in nodes if self._units.get(each, own) != own]
 
     def grouped(self, nodes: Iterable[Node]) -> list[list[Node]]:
         """Return ``nodes`` as one list for each unit, in their given order."""
@@ -71,3 +82,67 @@ class FailureUnits(Generic[Node]):
 
     def _votes_of(self, nodes: Iterable[Node]) -> int:
         return sum(self._votes.get(node, 0) for node in set(nodes))
+
+
+def vote_shares(units: Sequence[Hashable]) -> list[int]:
+    """Return each node's share of its unit's vote, given the unit of each node.
+
+    >>> vote_shares(["a", "a", "b"])
+    [1, 1, 2]
+    """
+    sizes = Counter(units)
+    whole_vote = lcm(*sizes.values())  # Makes every share an integer.
+    return [whole_vote // sizes[unit] for unit in units]
+
+
+class ReplicaMachines(msgspec.Struct, frozen=True):
+    """Decides which fallbacks count towards the quorums of one partition.
+
+    A machine that has a primary can stand in only for its own primaries, and any other machine for
+    one primary. W copies are then on as many machines as W primaries, and they still are after any
+    of the hints have been delivered.
+    """
+
+    primaries: tuple[bytes, ...]
+    machines: Mapping[bytes, str]
+    """The machine of each node. Empty if every node counts on its own."""
+
+    @classmethod
+    def of(cls, primaries: tuple[bytes, ...], machines: Mapping[bytes, str]) -> ReplicaMachines:
+        """Count machines, unless one of them has several primaries and at least half of all.
+
+        Without that machine, such a partition reaches its quorums only through sister nodes.
+        """
+        if machines:
+            most = max(Counter(machines.get(node, node) for node in primaries).values())
+            if most > 1 and 2 * most >= len(primaries):
+                return cls(primaries, {})
+        return cls(primaries, machines)
+
+    def count(self, nodes: Iterable[bytes]) -> int:
+        """Return the number of replicas for which ``nodes`` count together."""
+        primaries_on = Counter(map(self._machine_of, self.primaries))
+        nodes_on = Counter(map(self._machine_of, nodes))
+        return sum(min(count, primaries_on[machine] or 1) for machine, count in nodes_on.items())
+
+    def may_stand_in(self, fallback: bytes, primary: bytes, chosen: Mapping[bytes, bytes]) -> bool:
+        """Return whether ``fallback`` counts in the place of ``primary``.
+
+        ``chosen`` maps the fallbacks that the request already uses to their primaries.
+        """
+        machine = self._machine_of(fallback)
+        if machine in map(self._machine_of, self.primaries):
+            return machine == self._machine_of(primary)
+        return all(chosen[node] == primary for node in chosen if self._machine_of(node) == machine)
+
+    def next_stand_in(
+        self, fallbacks: Iterable[bytes], primary: bytes, chosen: Mapping[bytes, bytes]
+    ) -> bytes | None:
+        """Return the first of ``fallbacks`` that is not yet ``chosen``, and `may_stand_in`."""
+        for node in fallbacks:
+            if node not in chosen and self.may_stand_in(node, primary, chosen):
+                return node
+        return None
+
+    def _machine_of(self, node: bytes) -> str | bytes:
+        return self.machines.get(node, node)

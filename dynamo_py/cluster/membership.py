@@ -230,6 +230,8 @@ class Membership:
         self._is_fetching_remote = False
         self._set_sites()
         self.view = self._build()
+        self._machines: dict[bytes, str] = {}
+        self._set_machines()
         state.on_change.subscribe(self._on_state)
         state.on_decided.subscribe(self._on_decided)
         self._publish_digest()
@@ -287,7 +289,7 @@ class Membership:
         view, mine = self.view, self._own_digest()
         # A member whose digest is unknown adds None, which differs from every digest.
         digests = {found.get(seen.node) for seen in view.others_up}
-        has_majority = len(view.local_up) * 2 > len(view.local_nodes)
+        has_majority = view.units.is_majority(view.up)
         is_converged = digests <= {mine}
         have_same_users = all(each and each.access == mine.access for each in digests)
         return StateAgreement(
@@ -301,18 +303,22 @@ class Membership:
         return TableDigests(_encode(self._own_digest()))
 
     def regular_partners(self) -> set[bytes]:
-        """Return the partners that this node has in its region while all members are up."""
+        """Return the partners that this node has in its region while all members are up.
+
+        Partners on this node's machine are left out, because a rollback hits them too.
+        """
         others = [node for node in self.view.local_nodes if node != self._me]
-        return gossip.choose_partners(self._me, others, GOSSIP_PARTNERS)
+        partners = gossip.choose_partners(self._me, others, GOSSIP_PARTNERS)
+        return set(self.view.units.apart_from(self._me, partners))
 
     def report_receivers(self) -> set[bytes]:
-        """Return the members of this region that receive this node's progress directly.
+        """Return the members on this region's other machines that get this node's reports.
 
         This includes the likely partners of which a starting node has no gossip record yet.
         """
-        local = self.view.local_nodes
+        partners = (each.node for each in self._agent.partners())
         unknown = {node for node in self.regular_partners() if self._agent.member(node) is None}
-        return unknown | {each.node for each in self._agent.partners() if each.node in local}
+        return unknown.union(self.view.units.apart_from(self._me, partners))
 
     def progress_of(self, node: bytes) -> int:
         """Return the count of committed batches that ``node`` last published, or 0.
@@ -702,6 +708,18 @@ class Membership:
         if self.is_placing:
             self.on_placement(before)
         self.is_placing = False
+        self._set_machines()
+
+    def _set_machines(self) -> None:
+        """Tell gossip which members of this region fail together."""
+        view = self.view
+        if not view.ring.machines:
+            return
+        shared = (nodes for nodes in view.units.grouped(view.local_nodes) if len(nodes) > 1)
+        machines = {node: view.nodes[node].machine for nodes in shared for node in nodes}
+        if machines != self._machines:
+            self._machines = machines
+            self._agent.set_machines(machines)
 
     def _set_sites(self) -> None:
         """Tell gossip each member's region as its site, if the cluster has several regions."""

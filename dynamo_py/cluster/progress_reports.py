@@ -85,12 +85,14 @@ class ProgressReports:
         now = self._monotonic()
         self._reporting_since = min(self._reporting_since, now)
         since = now - self._cut_off_s
-        partners = [each.node for each in self._agent.partners() if each.node in view.local_nodes]
+        # A machine that is cut off still hears its own nodes, so they do not count.
+        local = [each.node for each in self._agent.partners() if each.node in view.local_nodes]
+        partners = view.units.apart_from(view.me, local)
         # The topic None stands for any message.
         partners_heard = sum(self._agent.received_at(node, None) >= since for node in partners)
         # A node that has only just started has not had time to hear from its partners.
         has_just_started = since < self._reporting_since
-        if partners_heard >= min(HEARD_MIN, len(partners)) or has_just_started:
+        if partners_heard >= min(HEARD_MIN, len(local)) or has_just_started:
             return ()
         lists = map(view.preference_list, view.placement.partitions_of(view.me))
         primaries = {node for each in lists for node in each.primaries if node in view.up}

@@ -17,7 +17,7 @@ from typing import Literal
 
 import msgspec
 
-from dynamo_py.cluster.failure_units import FailureUnits
+from dynamo_py.cluster.failure_units import FailureUnits, ReplicaMachines
 from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
 from dynamo_py.cluster.maps.members import MemberMap, find_by_name_or_id
@@ -83,6 +83,11 @@ class NodeView(msgspec.Struct, frozen=True):
     def is_known_to_lack(self, level: int) -> bool:
         """Return whether the member is below ``level``. False if its level is unknown."""
         return UNKNOWN_LEVEL < self.level < level
+
+    @property
+    def machine_id(self) -> str:
+        """Like `machine`, but unique among all regions, which may reuse the names of machines."""
+        return f"{self.region}/{self.machine}" if self.machine else ""
 
     @property
     def release(self) -> str:
@@ -237,6 +242,7 @@ class Route(msgspec.Struct, frozen=True):
     """The first `FALLBACKS_MAX` fallbacks that are up, in order, but with drained nodes last."""
     placement_digest: int
     """The partition's `Placement.digest`."""
+    machines: ReplicaMachines
 
 
 def _upgrade_message(level: int, feature: str, names: Sequence[str]) -> str:
@@ -558,6 +564,7 @@ class ClusterView:
             replicas=tuple(sorted(primaries)),
             fallbacks_up=tuple(drained_last),
             placement_digest=self.placement.digest(partition),
+            machines=ReplicaMachines.of(primaries, self.ring.machines),
         )
 
     def nodes_with_pending_hints(self, prefix: bytes) -> frozenset[bytes]:

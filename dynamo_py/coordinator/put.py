@@ -16,7 +16,8 @@ neighbour, which stores the record as a hint for one of the primaries.
 The coordinator stores the record first, because only it may issue this dot. It awaits nothing
 between reading the old record and storing the new record. It is safe for it to commit after
 sending: if it crashes before the commit, the dot is still never issued again, because the dot's
-actor exists only in memory. `quorum.PutTally` counts the acknowledgements.
+actor exists only in memory. `quorum.PutTally` counts the acknowledgements, and `ReplicaMachines`
+chooses the fallbacks so that two counted copies do not share a machine.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import DynamoError, QuorumNotMet, StorageError, only_replica_damaged
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write, Written
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.wire.client.values import Hinted, Quorum, Stored
@@ -198,7 +200,11 @@ class PutGroup(Group):
         """``own_slot`` is the index of the primary that this node is, or stands in for."""
         super().__init__(batch, timeline)
         self._primaries = route.replicas
-        self._fallbacks = [node for node in route.fallbacks_up if node != self._view.me]
+        self._route = route
+        self._stand_ins = {self._view.me: self._primaries[own_slot]}
+        """This node and each fallback that was asked, with the primary for which it counts."""
+        self._slots_with_spare: tuple[int, ...] = ()
+        """The slots for which `_leave_spare_hint` has sent a hint."""
         self._own_slot = own_slot
         self._is_voting = is_voting
         self._answer = answer
@@ -393,11 +399,26 @@ class PutGroup(Group):
         self._batch.ask(node, ReplicaPuts(puts), partial(self._on_reply, slot, node))
 
     def _ask_fallback(self, slot: int) -> bool:
-        """Ask the next fallback to fill ``slot``. Return False if no fallback is left."""
-        if not self._fallbacks:
+        """Ask the next fallback to fill ``slot``. Return False if none is left that would count."""
+        route, primary = self._route, self._primaries[slot]
+        fallback = route.machines.next_stand_in(route.fallbacks_up, primary, self._stand_ins)
+        if fallback is None:
+            self._leave_spare_hint(slot)
             return False
-        self._ask(slot, self._fallbacks.pop(0))
+        self._stand_ins[fallback] = primary
+        self._ask(slot, fallback)
         return True
+
+    def _leave_spare_hint(self, slot: int) -> None:
+        """Send a hint to a machine that counts for another slot, and do not wait for the reply.
+
+        The hint adds no safety, but it updates a returning primary sooner than anti-entropy does.
+        """
+        unused = [node for node in self._route.fallbacks_up if node not in self._stand_ins]
+        if unused and slot not in self._slots_with_spare:
+            self._slots_with_spare += (slot,)
+            hints = [replace(put, hinted_for=self._primaries[slot]) for put in self._puts]
+            self._batch.ask(unused[0], ReplicaPuts(hints), ignore)
 
     def _ask_primaries_for_pw(self) -> None:
         """Also ask primaries that are believed down if PW needs them. Hints do not count for PW."""

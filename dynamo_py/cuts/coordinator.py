@@ -110,9 +110,9 @@ class CutCoordinator:
         """Renew or release a cut on all nodes of the region. A majority has to answer."""
         view, keeps = self._view(), isinstance(asked, RenewCut)
         answered = await self._ask(view, view.local_nodes, KeepSnapshot(asked.cut, user, keeps))
-        if len(answered) < (required := majority(len(view.local_nodes))):
+        if not view.units.is_majority(answered):
             text = "this node cannot reach a majority of the members: ask another one"
-            raise QuorumNotMet(text, required=required)
+            raise QuorumNotMet(text, required=majority(view.units.total))
         return Done()
 
     async def _ask(

@@ -83,6 +83,7 @@ class MemberAnswers:
             is_primary=bool(view.placement.partitions_of(view.me)),
             joined_with_roster=own_entry is not None and own_entry.joined_with_roster,
             members=view.local_nodes.keys(),
+            units=view.units,
             up=view.up,
             has_other_regions=bool(view.remote),
             has_neighbourhoods=self._sponsors.are_needed,

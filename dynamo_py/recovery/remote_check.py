@@ -210,8 +210,8 @@ class RemoteCheck:
 
     async def _ask_region(self, view: ClusterView, region: str) -> RegionAnswer:
         """Ask a region's sponsors, and then all of its members if that is necessary."""
-        members = view.nodes_in(region)
-        up = sorted(view.up.intersection(members))
+        members = view.units_in(region)
+        up = sorted(view.up.intersection(view.nodes_in(region)))
         has_neighbourhoods = self._sponsors.are_needed
         sponsors = await self._sponsors.ask(region) if has_neighbourhoods else SponsorsAnswer()
         answer = rules.answer_of_sponsors(sponsors, members=members, up=up)

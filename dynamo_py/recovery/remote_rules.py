@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.wire.peer.tombstones import Watermark
 
@@ -73,34 +73,33 @@ def unchecked_peers(
 
 
 def answer_of_sponsors(
-    sponsors: SponsorsAnswer, *, members: Collection[bytes], up: Collection[bytes]
+    sponsors: SponsorsAnswer, *, members: FailureUnits[bytes], up: Collection[bytes]
 ) -> RegionAnswer | None:
     """Return a region's answer, or None if its sponsors leave it to all of its ``members``."""
     # Asking all members helps only if the sponsors have not settled the question, and none that is
     # needed is silent.
     if not (sponsors.is_conclusive or sponsors.awaited):
         return None
-    is_majority_up = len(up) >= majority(len(members))
-    return RegionAnswer(sponsors.watermark, sponsors.is_conclusive and is_majority_up)
+    return RegionAnswer(sponsors.watermark, sponsors.is_conclusive and members.is_majority(up))
 
 
 def answer_of_members(
     sponsors: SponsorsAnswer,
     replies: Mapping[bytes, Watermark],
     *,
-    members: Collection[bytes],
+    members: FailureUnits[bytes],
     has_neighbourhoods: bool,
 ) -> RegionAnswer:
     """Return a region's answer. ``has_neighbourhoods`` is this node's knowledge of the cluster."""
     # With neighbourhoods, a majority may have missed a purge. A directory from before the switch
     # has not asked the sponsors, so it must learn of the switch before these replies count.
-    watermarks = [
-        reply.sequence
-        for reply in replies.values()
+    watermarks = {
+        node: reply.sequence
+        for node, reply in replies.items()
         if has_neighbourhoods or not reply.has_neighbourhoods
-    ]
-    is_complete = len(watermarks) >= majority(len(members))
-    return RegionAnswer(max([sponsors.watermark, *watermarks]), is_complete)
+    }
+    is_complete = members.is_majority(watermarks)
+    return RegionAnswer(max([sponsors.watermark, *watermarks.values()]), is_complete)
 
 
 def highest_watermark(

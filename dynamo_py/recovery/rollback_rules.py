@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.recovery.sources import overlap_every_majority
 from dynamo_py.recovery.sponsors import SponsorsAnswer
@@ -44,6 +45,8 @@ class StartFacts(NamedTuple):
 
     members: Collection[bytes]
     """The members of this node's region, including this node."""
+    units: FailureUnits[bytes]
+    """The same members, grouped by machine."""
     up: Set[bytes]
     """The members of all regions that gossip does not report as down."""
     has_other_regions: bool
@@ -134,8 +137,9 @@ def should_ask_regions(facts: StartFacts) -> bool:
     if not facts.had_replicas:
         return False
     # If all members that have answered are bootstrapping, they may have lost their watermarks with
-    # their disks, and are about to copy this node.
-    if facts.reports and all(report.filling for report in facts.reports.values()):
+    # their disks, and are about to copy this node. The nodes of its own machine are as old as it.
+    reports = _reports_of(facts, facts.units.apart_from(facts.me, facts.members))
+    if reports and all(report.filling for report in reports):
         return True
     # The directory was rolled back, but does not seem too old. A purge that failed midway may have
     # stored its watermarks only in another region.
@@ -156,17 +160,13 @@ def has_answered(facts: StartFacts, node: bytes) -> bool:
 
 def is_majority_up(facts: StartFacts) -> bool:
     """Return whether a majority of this node's region is up."""
-    return _is_majority(facts, [node for node in facts.members if node in facts.up])
+    return facts.units.is_majority(facts.up)
 
 
 def has_majority_answered(facts: StartFacts) -> bool:
     """Return whether the members that have answered form a majority together with this node."""
     answered = [node for node in _other_members(facts) if has_answered(facts, node)]
-    return _is_majority(facts, [facts.me, *answered])
-
-
-def _is_majority(facts: StartFacts, nodes: Collection[bytes]) -> bool:
-    return len(nodes) >= majority(len(facts.members))
+    return facts.units.is_majority([facts.me, *answered])
 
 
 def expected_to_answer(facts: StartFacts, nodes: Iterable[bytes]) -> set[bytes]:

@@ -7,6 +7,7 @@ from itertools import chain, combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.coordinator.replicas.quorum import GetTally, Needs, PutTally
 
 PRIMARIES = (b"p0", b"p1", b"p2", b"p3")
@@ -154,7 +155,8 @@ class DumbRead:
 @given(st.integers(1, 4), st.data())
 def test_a_get_tally_agrees_with_a_simple_model(n, data):
     wanted = data.draw(needs(n))
-    tally, model = GetTally(PRIMARIES[:n], wanted), DumbRead(PRIMARIES[:n], wanted)
+    tally = GetTally(ReplicaMachines(PRIMARIES[:n], {}), wanted)
+    model = DumbRead(PRIMARIES[:n], wanted)
     for node in data.draw(st.permutations((*PRIMARIES[:n], *FALLBACKS))):
         tally.asked(node)
         model.open.add(node)
@@ -180,7 +182,7 @@ def test_a_get_tally_agrees_with_a_simple_model(n, data):
 
 
 def test_an_incomplete_copy_has_no_vote():
-    tally = GetTally(PRIMARIES[:3], Needs(2, 0))
+    tally = GetTally(ReplicaMachines(PRIMARIES[:3], {}), Needs(2, 0))
     for node, complete in ((b"p0", True), (b"p1", False)):
         tally.asked(node)
         tally.answered(node, is_voting=complete)
@@ -190,7 +192,7 @@ def test_an_incomplete_copy_has_no_vote():
 
 
 def test_a_fallback_has_no_vote():
-    tally = GetTally(PRIMARIES[:3], Needs(1, 0))
+    tally = GetTally(ReplicaMachines(PRIMARIES[:3], {}), Needs(1, 0))
     tally.asked(b"f0")
     tally.answered(b"f0", is_voting=True)
     assert not tally.is_met
@@ -198,7 +200,7 @@ def test_a_fallback_has_no_vote():
 
 
 def test_silent_replicas_are_waited_for_only_while_answers_are_lacking():
-    tally = GetTally(PRIMARIES[:3], Needs(2, 0))
+    tally = GetTally(ReplicaMachines(PRIMARIES[:3], {}), Needs(2, 0))
     for node in (b"p0", b"p1", b"p2"):
         tally.asked(node)
     tally.stop_waiting_for_silent()

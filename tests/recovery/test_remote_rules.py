@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.recovery import remote_rules as rules
 from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.wire.peer.tombstones import Watermark
@@ -79,7 +80,8 @@ def decide(row):
             passed=set(row.nodes("passed")),
             pending=set(row.nodes("pending")),
         )
-    members = [b"x", b"y", b"z"]
+    nodes = [b"x", b"y", b"z"]
+    members = FailureUnits(dict.fromkeys(nodes, ""), 3)
     sponsors = SponsorsAnswer(
         row.number("watermark"), awaited=row.nodes("awaited"), is_conclusive=row.flag("conclusive")
     )
@@ -87,7 +89,7 @@ def decide(row):
         return shown(rules.answer_of_sponsors(sponsors, members=members, up=row.nodes("up")))
     replies = {
         node: Watermark(int(digit), row.flag("they_have_neighbourhoods"))
-        for node, digit in zip(members, row.text("replies"), strict=False)
+        for node, digit in zip(nodes, row.text("replies"), strict=False)
     }
     is_large = row.flag("large")
     return shown(

@@ -11,6 +11,7 @@ import trio
 from msgspec import structs
 
 from discards import copies_of
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.view import DOWN, UP, NodeView
@@ -89,6 +90,7 @@ class Members:
         self.view.up = self.view.local_up = {self.ids[k] for k in ups}
         self.view.name_of = lambda node: f"n{self.ids.index(node)}"
         self.view.members = {}
+        self.view.units = FailureUnits(dict.fromkeys(self.ids, ""), 3)
         self.view.preference_list = lambda partition: SimpleNamespace(primaries=())
         self.view.placement = SimpleNamespace(partitions_of=lambda node: frozenset(range(4)))
         self.view.placement_of = lambda node: SimpleNamespace(digest=lambda partition: 1)

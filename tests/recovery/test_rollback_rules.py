@@ -10,6 +10,7 @@ from itertools import product
 
 import pytest
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.recovery import rollback_rules as rules
 from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress
@@ -58,6 +59,9 @@ majority   answered=bc watermark=11 tables=b                        no
 majority   answered=bc watermark=11 tables=bc                       yes
 majority   members=abcd answered=b                                  no
 majority   members=abcd answered=bc                                 yes
+majority   sisters=abc answered=bc                                  no
+majority   sisters=abc answered=bd                                  yes
+majority   sisters=cde answered=b                                   yes
 majority   members=ab                                               no
 majority   members=a                                                yes
 up         up=abc                                                   yes
@@ -178,14 +182,15 @@ def reports_in(row):
 
 
 def facts_in(row):
-    reports = reports_in(row)
+    reports, members = reports_in(row), row.nodes("members", "abcde")
     return rules.StartFacts(
         me=b"a",
         opened=OPENED,
         had_replicas=not row.flag("empty"),
         is_primary=not row.flag("no_partitions"),
         joined_with_roster=row.flag("joined_with_roster"),
-        members=row.nodes("members", "abcde"),
+        members=members,
+        units=FailureUnits({node: "big" * (node in row.nodes("sisters")) for node in members}, 3),
         up=set(row.nodes("up", "abcde")),
         has_other_regions=row.flag("regions"),
         has_neighbourhoods=row.flag("large"),

@@ -15,6 +15,7 @@ from functools import lru_cache
 from operator import itemgetter
 from typing import NamedTuple
 
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Quorum
@@ -89,10 +90,9 @@ def missing_nodes(view: ClusterView, partition: int, needs: Needs) -> tuple[str,
     """Return the names of the down primaries if the quorum is impossible without them."""
     route = view.route(partition)
     down = [view.name_of(node) for node in route.primaries if not view.is_up(node)]
-    primaries_up = len(route.primaries) - len(down)
-    is_possible = (
-        primaries_up + len(route.fallbacks_up) >= needs.answers and primaries_up >= needs.primaries
-    )
+    primaries_up = view.up.intersection(route.primaries)
+    replicas_up = route.machines.count((*primaries_up, *route.fallbacks_up))
+    is_possible = replicas_up >= needs.answers and len(primaries_up) >= needs.primaries
     return () if is_possible else tuple(down)
 
 
@@ -114,7 +114,8 @@ class PutTally:
 
     A slot is filled when its primary stores the record, or when a fallback stores a hint for that
     primary. A slot counts only once, even if both nodes end up with the record. Otherwise, the
-    failure of one node could destroy two of the replicas that were counted.
+    failure of one node could destroy two of the replicas that were counted. For the same reason,
+    the caller asks only the fallbacks that `ReplicaMachines` allows.
     """
 
     def __init__(self, primaries: tuple[bytes, ...], needs: Needs) -> None:
@@ -209,8 +210,9 @@ class GetTally:
     degraded.
     """
 
-    def __init__(self, primaries: tuple[bytes, ...], needs: Needs) -> None:
-        self._primaries = primaries
+    def __init__(self, machines: ReplicaMachines, needs: Needs) -> None:
+        self._machines = machines
+        self._primaries = machines.primaries
         self._needs = needs
         self._asked: set[bytes] = set()
         """The nodes that were asked and have not answered."""
@@ -255,7 +257,10 @@ class GetTally:
     @property
     def is_enough(self) -> bool:
         """Whether there are enough replies for a degraded result, if no better replies arrive."""
-        return len(self._answers) >= self._needs.answers and self.primaries >= self._needs.primaries
+        needed = self._needs.answers
+        if self.primaries < self._needs.primaries or len(self._answers) < needed:
+            return False
+        return self.primaries >= needed or self._machines.count(self._answers) >= needed
 
     @property
     def is_waiting(self) -> bool:

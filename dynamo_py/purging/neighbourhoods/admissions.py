@@ -173,7 +173,7 @@ class PartitionAdmissions:
     async def _poll_sponsors(self, partitions: Mask) -> SponsorPoll:
         """Ask the sponsors in this region, then in all regions, and finally every member."""
         view = self._view()
-        poll = SponsorPoll(partitions, len(view.local_nodes))
+        poll = SponsorPoll(partitions, view.region)
         await self._polls.ask_listed(poll, view.local_nodes)
         await self._polls.ask_listed(poll, view.nodes)
         others = view.nodes.keys() - {view.me}

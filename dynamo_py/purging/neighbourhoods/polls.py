@@ -37,10 +37,10 @@ FAILED_S = 0.02
 
 @dataclass
 class SponsorPoll:
-    """The progress of one poll about ``partitions``, in a region of ``region_size`` members."""
+    """The progress of one poll about ``partitions``, among the sponsors in ``region``."""
 
     partitions: Mask
-    region_size: int
+    region: str
     asked: set[bytes] = field(default_factory=set)
     answers: dict[bytes, SponsorAnswer] = field(default_factory=dict)
     replies: list[RosterShared] = field(default_factory=list)
@@ -67,10 +67,18 @@ class SponsorPolls:
 
     def facts(self, poll: SponsorPoll, members: Mapping[bytes, NodeView]) -> SponsorFacts:
         """Return the current facts of a poll that may need the answers of ``members``."""
-        me = self._view().me
+        view = self._view()
+        me = view.me
         return SponsorFacts(
             partitions=poll.partitions,
-            region_size=poll.region_size,
+            region_size=len(view.nodes_in(poll.region)),
+            region_machines=view.units_in(poll.region).total,
+            machines={
+                node: (seen.region, view.units_in(seen.region).unit_of(node))
+                for node, seen in members.items()
+                if seen.machine
+            },
+            own_machine=(view.region, view.units.unit_of(me)),
             others={node: seen.zone for node, seen in members.items() if node != me},
             listings={node: self._roster.partitions_of(node) for node in self._roster.listings},
             asked=frozenset(poll.asked),
@@ -116,11 +124,13 @@ def _live_in_order(view: ClusterView, members: Collection[bytes]) -> list[bytes]
     """Return the other live ``members``, in the order in which to ask them.
 
     Token owners come first, because the other nodes are new, or in another region. The ids start
-    after this node's id, so that different nodes ask different sponsors.
+    after this node's id, so that different nodes ask different sponsors. The machines take turns,
+    because the sponsors have to be on several of them.
     """
     owners = set(view.ring.nodes)
-    live = view.up.intersection(members) - {view.me}
-    return sorted(live, key=lambda node: (node not in owners, node < view.me, node))
+    live = sorted(view.up.intersection(members) - {view.me}, key=lambda n: (n < view.me, n))
+    turns = {node: at for nodes in view.units.grouped(live) for at, node in enumerate(nodes)}
+    return sorted(live, key=lambda node: (node not in owners, turns.get(node, 0)))
 
 
 def _answer_in(reply: RosterShared, me: bytes) -> SponsorAnswer:

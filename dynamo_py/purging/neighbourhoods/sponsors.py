@@ -90,7 +90,7 @@ class RosterSponsors:
         """Ask the sponsors, and repeat that if this node has gained partitions meanwhile."""
         while True:
             members = self._view().nodes_in(region)
-            poll = SponsorPoll(partitions(), len(members))
+            poll = SponsorPoll(partitions(), region)
             await self._polls.ask_listed(poll, members)
             # The poll is complete if it has covered all current partitions.
             if not partitions() & ~poll.partitions:

@@ -10,8 +10,8 @@ of one poll, and answers one question:
     for_other_regions    Have other regions checked the nodes that an empty node would copy?
 
 A set of partitions is a bit mask, so each rule is evaluated for all partitions at once. Every
-threshold of a decision is applied by `_at_least`. docs/design/neighbourhoods.md gives the reasons
-for the thresholds, under "Lost disks" and "Old data directories".
+threshold has to be met by machines as well as by nodes. docs/design/neighbourhoods.md gives the
+reasons for the thresholds, under "Lost disks" and "Old data directories".
 
 A node is *listed* for the partitions of which it may have records. A sponsor is *running* once it
 has ruled out a rollback of its own directory, and *starting* until then. A *silent* node has not
@@ -21,8 +21,8 @@ last purge in which it took part, and other nodes store it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Set
-from typing import NamedTuple
+from collections.abc import Collection, Hashable, Iterable, Mapping, Set
+from typing import NamedTuple, TypeVar
 
 from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.replica.roster.masks import Mask
@@ -33,9 +33,13 @@ STARTING_SPONSORS = 5
 """Replaces `SPONSORS` among starting nodes, because a whole zone may have been rolled back."""
 LISTED_SUBSTITUTES = 7
 """Number of listed nodes that have to answer if too few sponsors are running."""
+MACHINES_MIN = 2
+"""Minimum number of machines that several sponsors must be on, however small their region is."""
 ZONES_MIN = 3
 """Minimum number of zones at which a starting node does not wait for one silent zone."""
 _ALL_PARTITIONS: Mask = -1
+
+Counted = TypeVar("Counted", bound=Hashable)
 
 
 class SponsorAnswer(NamedTuple):
@@ -60,6 +64,11 @@ class SponsorFacts(NamedTuple):
     """The partitions that the poll is about."""
     region_size: int
     """The number of members in the region of the sponsors."""
+    region_machines: int
+    """The number of `FailureUnits` in that region."""
+    machines: Mapping[bytes, Hashable]
+    """The unit of failure of each member. A node without an entry is alone on its machine."""
+    own_machine: Hashable
     others: Mapping[bytes, str]
     """The other members whose answers may be needed, each with its zone."""
     listings: Mapping[bytes, Mask]
@@ -156,7 +165,7 @@ def for_starting(
     # A wiped node has to ask all members of its own region for the progress to continue from.
     needs_no_history = directory.is_empty and not (is_own_region and directory.has_listing)
     may_skip_members = is_large_region and (directory.had_listing or needs_no_history)
-    with_most_listed = _at_least(_capped(facts, LISTED_SUBSTITUTES), _listed_answers(facts))
+    with_most_listed = _with_enough(facts, LISTED_SUBSTITUTES, _listed_answers(facts))
     return SponsorsAnswer(
         watermark=watermark,
         progress=progress,
@@ -180,13 +189,13 @@ def for_other_regions(facts: SponsorFacts) -> bool:
 
 def _with_enough_sponsors(facts: SponsorFacts) -> Mask:
     """Return the partitions for which `SPONSORS` running sponsors have answered."""
-    return _at_least(_capped(facts, SPONSORS), _running_sponsors(facts))
+    return _with_enough(facts, SPONSORS, _running_sponsors(facts))
 
 
 def _vouched_for(facts: SponsorFacts) -> Mask:
     """Like `_with_enough_sponsors`, but listed nodes may substitute for all sponsors but one."""
     with_one_sponsor = _at_least(1, _running_sponsors(facts))
-    with_many_listed = _at_least(LISTED_SUBSTITUTES, _listed_answers(facts))
+    with_many_listed = _at_least(LISTED_SUBSTITUTES, _by_machine(facts, _listed_answers(facts)))
     with_substitutes = with_one_sponsor & (with_many_listed | _with_all_listed(facts))
     return _with_enough_sponsors(facts) | with_substitutes
 
@@ -200,7 +209,11 @@ def _known_to_starting_sponsors(facts: SponsorFacts, partners: Collection[bytes]
     sponsors = _all_sponsors(facts)
     with_partners = sponsors | dict.fromkeys(partners, facts.partitions)
     with_enough = _at_least(_capped(facts, STARTING_SPONSORS), with_partners)
-    return _at_least(1, sponsors) & (with_enough | _with_all_listed_outside_one_zone(facts))
+    # If this node was rolled back, so were the other nodes of its machine.
+    machines_needed = min(STARTING_SPONSORS, max(1, facts.region_machines // 2))
+    with_enough &= _at_least(machines_needed, _on_other_machines(facts, with_partners))
+    with_one_sponsor = _at_least(1, _on_other_machines(facts, sponsors))
+    return with_one_sponsor & (with_enough | _with_all_listed_outside_one_zone(facts))
 
 
 def _with_all_listed(facts: SponsorFacts) -> Mask:
@@ -254,8 +267,33 @@ def _capped(facts: SponsorFacts, threshold: int) -> int:
     return min(threshold, max(1, facts.region_size // 2))
 
 
-def _at_least(threshold: int, masks: Mapping[bytes, Mask] | Mapping[str, Mask]) -> Mask:
-    """Return the partitions for which at least ``threshold`` of the nodes or zones count."""
+def _with_enough(facts: SponsorFacts, threshold: int, masks: Mapping[bytes, Mask]) -> Mask:
+    """Return the partitions for which ``threshold`` nodes on different machines count.
+
+    In a small region, half of the members on half of the machines are enough.
+    """
+    nodes_needed = _capped(facts, threshold)
+    machines_needed = min(nodes_needed, max(MACHINES_MIN, facts.region_machines // 2))
+    return _at_least(nodes_needed, masks) & _at_least(machines_needed, _by_machine(facts, masks))
+
+
+def _by_machine(facts: SponsorFacts, masks: Mapping[bytes, Mask]) -> dict[Hashable, Mask]:
+    """Return, for each machine, the partitions for which any of its nodes counts."""
+    merged: dict[Hashable, Mask] = {}
+    for node, mask in masks.items():
+        machine = facts.machines.get(node, node)
+        merged[machine] = merged.get(machine, 0) | mask
+    return merged
+
+
+def _on_other_machines(facts: SponsorFacts, masks: Mapping[bytes, Mask]) -> dict[Hashable, Mask]:
+    merged = _by_machine(facts, masks)
+    merged.pop(facts.own_machine, None)
+    return merged
+
+
+def _at_least(threshold: int, masks: Mapping[Counted, Mask]) -> Mask:
+    """Return the partitions for which at least ``threshold`` nodes, machines or zones count."""
     counts = _Counts(threshold)
     for mask in masks.values():
         counts.add(mask)

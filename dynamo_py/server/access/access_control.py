@@ -21,6 +21,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.access import NOBODY, PASSWORD, AccessMap, first_admin
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig, SecurityConfig
@@ -132,7 +133,7 @@ class AccessControl:
         If they have, the caller should check its open connections with `is_valid`.
         """
         # The node is isolated unless half of the cluster, or half of its own region, is up.
-        if len(view.up) * 2 >= len(view.nodes) or len(view.local_up) * 2 >= len(view.local_nodes):
+        if view.units.is_at_least_half(view.up) or (view.remote and _is_half_of_cluster_up(view)):
             self._isolated_since_s = None
         elif self._isolated_since_s is None:
             self._isolated_since_s = self._monotonic()
@@ -401,3 +402,8 @@ def _first_admin(config: NodeConfig) -> str:
     except InvalidRequest as error:
         raise InvalidRequest(f"{file} does not hold a user's name: {error.message}") from error
     return name
+
+
+def _is_half_of_cluster_up(view: ClusterView) -> bool:
+    machines = {node: seen.machine_id for node, seen in view.nodes.items()}
+    return FailureUnits(machines, view.ring.replicas).is_at_least_half(view.up)

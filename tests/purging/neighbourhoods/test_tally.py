@@ -18,7 +18,7 @@ import pytest
 from dynamo_py.purging.neighbourhoods import tally
 
 # The result says whether the node may enter, and how many silent nodes it waits for. "all" means
-# that it has to ask every member.
+# that it has to ask every member. A second word has the members' machines. This node is on "m".
 ENTERING = """
 AAA--------.      enters
 AA---------.      waits:9
@@ -41,6 +41,15 @@ A--               waits:2
 AA--              enters
 AA---             waits:3
 L-                waits:1
+
+AAAA-------.      aaaabbbbmmmm    waits:7
+AA--A------.      aaaabbbbmmmm    enters
+AA------A--.      aaaabbbbmmmm    enters
+A---A------.      aaaabbbbmmmm    waits:9
+AAAA----LLLL      aaaabbbbmmmm    waits:4
+AAAALLLLLLLL      aaaabbbbmmmm    enters
+AAAA-------.      aabbccddeemm    waits:7
+A-A-A------.      aabbccddeemm    enters
 """
 
 # "alone" means that the sponsors' answers make those of most other members unnecessary, and
@@ -92,6 +101,13 @@ SLLLLL-------.                                    waits:7
 SLLLLLo------.                                    waits:6
 LLLLLL-----.                                      remote:5
 
+AAAA-------.  machines=mmmmaaaabbbb               waits:7
+AA--A------.  machines=mmmmaaaabbbb               alone
+SSSSS------.  machines=mmmmmaaabbbb               waits:6
+SSSSS------.  machines=mmmmaaaabbbb               majority
+SSSSS------.  machines=mmmaabbccddd               waits:6
+S-------....  machines=mmmmaaaabbbb partners=8,9,10,11    waits:7
+
 SS--                                              majority
 S---                                              waits:3
 LL--                                              remote:2
@@ -117,7 +133,7 @@ def rows(table):
     return pytest.mark.parametrize("row", [" ".join(r.split()) for r in table.splitlines() if r])
 
 
-def facts_of(members, *, zones="", watermark=0, progress=0):
+def facts_of(members, *, zones="", machines="", watermark=0, progress=0):
     """Return the facts about partition 0. Each member is named by its position."""
     kinds = dict(enumerate(members))
     answers = {
@@ -131,6 +147,9 @@ def facts_of(members, *, zones="", watermark=0, progress=0):
     return tally.SponsorFacts(
         partitions=1,
         region_size=len(members) + 1,
+        region_machines=len({*machines, "m"}) if machines else len(members) + 1,
+        machines=dict(enumerate(machines)),
+        own_machine="m",
         others=dict(enumerate(zones or "a" * len(members))),
         listings={node: int(kind not in "o.") for node, kind in kinds.items() if kind != "?"},
         asked={*answers, *(node for node, kind in kinds.items() if kind == "x")},
@@ -144,10 +163,8 @@ def start(members, given):
     def number(name):
         return int(given.get(name, 0))
 
-    zones = given.get("zones", "")
-    facts = facts_of(
-        members, zones=zones, watermark=number("watermark"), progress=number("progress")
-    )
+    places = {name: given.get(name, "") for name in ("zones", "machines")}
+    facts = facts_of(members, **places, watermark=number("watermark"), progress=number("progress"))
     directory = tally.DirectoryFacts(
         opened=5,
         is_empty="empty" in given,
@@ -167,8 +184,8 @@ def start(members, given):
 
 @rows(ENTERING)
 def test_the_answers_that_let_a_node_enter(row):
-    members, expected = row.split()
-    decision = tally.for_entering(facts_of(members))
+    members, *machines, expected = row.split()
+    decision = tally.for_entering(facts_of(members, machines="".join(machines)))
     result = "enters" if decision.sponsored else f"waits:{len(decision.awaited)}"
     assert result + ",all" * decision.needs_every_member == expected
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from builders import build_authentication
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.access import NOBODY, TOKEN, AccessMap
 from dynamo_py.errors import NodeUnavailable, PermissionDenied
 from dynamo_py.runtime.environment import Certificate
@@ -30,8 +31,8 @@ TRUST_S = 100.0
 
 
 def view_of(up: int, members: int = 3, access: AccessMap = NOBODY) -> Any:
-    live, nodes = range(up), range(members)
-    return SimpleNamespace(up=live, local_up=live, nodes=nodes, local_nodes=nodes, access=access)
+    units = FailureUnits(dict.fromkeys(range(members), ""), 3)
+    return SimpleNamespace(up=range(up), units=units, remote={}, access=access)
 
 
 def connection(*, certificate: Certificate | None = None, is_encrypted: bool = True) -> Any:

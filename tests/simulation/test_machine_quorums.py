@@ -1,0 +1,82 @@
+"""Quorums and majorities count machines, however many nodes each machine runs."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py.errors import QuorumNotMet
+from dynamo_py.testing import Simulation
+from simulated_feeds import until
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"k{number}" for number in range(20)]
+
+
+def cluster(*sizes, **settings):
+    machines = dict(zip("abcde", sizes, strict=False))
+    return Simulation(seed=1, machines=machines, partitions=32, is_formed=True, **settings)
+
+
+def machines_of(sim, names):
+    return {host.server for host in sim.hosts if host.name in names}
+
+
+@pytest.mark.parametrize("sizes", [(3, 3, 3), (7, 2, 2, 2)])
+def test_a_machine_that_is_cut_off_neither_acknowledges_nor_answers_alone(sizes):
+    async def main(sim):
+        bucket, alone = sim.store.bucket("orders"), sim.numbers_on("a")
+        sim.split(alone, [k for k in sim.nodes if k not in alone])
+        await until(lambda: all(len(sim.nodes[k].view.up) == len(alone) for k in alone))
+        for key in KEYS:
+            assert len(machines_of(sim, (await bucket.put(key, b"paid")).acked)) >= 2
+            assert (await bucket.get(key)).values == (b"paid",)
+
+    cluster(*sizes).run(main)
+
+
+def test_a_dead_machine_gets_hints_that_do_not_count():
+    async def main(sim):
+        bucket = sim.store.bucket("orders")
+        sim.power_off("c")
+        await until(lambda: all(len(node.view.up) == 4 for node in sim.nodes.values()))
+        for key in KEYS:
+            stored = await bucket.put(key, b"paid")
+            assert (machines_of(sim, stored.acked), stored.degraded) == ({"a", "b"}, False)
+        await until(lambda: len(sim.nodes[1].view.hinted) == 2)
+        with pytest.raises(QuorumNotMet, match=r"of the 3 replicas.* is down"):
+            await bucket.put("more", b"paid", w=3)
+
+        sim.crash(sim.numbers_on("b")[0])
+        for key in KEYS:
+            assert machines_of(sim, (await bucket.put(f"new {key}", b"paid")).acked) == {"a", "b"}
+
+    cluster(2, 2, 2).run(main)
+
+
+def test_one_of_only_two_machines_stays_writable():
+    async def main(sim):
+        assert "on 2 machines" in " ".join((await sim.store.admin.status()).warnings)
+        sim.power_off("a")
+        await until(lambda: all(len(node.view.up) == 3 for node in sim.nodes.values()))
+        for key in KEYS:
+            await sim.store.bucket("orders").put(key, b"paid")
+            assert (await sim.store.bucket("orders").get(key)).exists
+
+    cluster(3, 3).run(main)
+
+
+@pytest.mark.parametrize("sizes", [(4, 1, 1), (9, 2, 2)])
+def test_the_small_machines_serve_without_the_large_one_after_a_power_failure(sizes):
+    async def main(sim):
+        bucket = sim.store.bucket("orders")
+        await bucket.overwrite_many(dict.fromkeys(KEYS, b"paid"))
+        await sim.wait_converged()
+        sim.power_off("a", "b", "c")
+        await trio.sleep(1)
+        sim.power_on("b", "c")
+        for key in KEYS:
+            assert (await bucket.get(key, timeout=20)).values == (b"paid",)
+
+    cluster(*sizes).run(main)
