@@ -26,6 +26,7 @@ and go straight into the tables. The tables have a write-ahead log of their own.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -33,6 +34,7 @@ import trio
 from dynamo_py.errors import StorageError
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.engine import STEP_ROWS, Engine
+from dynamo_py.storage.engines.logged import LoggedEngine
 
 CHECKPOINT_LOG_BYTES = 32 * 1024 * 1024
 """Log size at which a checkpoint starts immediately. A restart reads up to twice this much,
@@ -66,6 +68,21 @@ PAUSE_FACTOR = 10.0
 """The longest pause after a step, as a multiple of the step's duration."""
 IDLE_PAUSE_FACTOR = 1.0
 """Replaces `PAUSE_FACTOR` while nothing is being committed."""
+
+RECLAIM_INTERVAL_S = 1.0
+"""Time between two checks of whether the disk needs the space of replaced rows."""
+
+
+async def reclaim_space(engine: LoggedEngine, offload: Offload) -> None:
+    """Release the space of replaced rows whenever the disk needs it, until cancelled.
+
+    Checkpoints do that too, but none runs on a node that is idle or rejects writes.
+    """
+    while True:
+        await trio.sleep(RECLAIM_INTERVAL_S)
+        with suppress(StorageError):  # If the error lasts, the next checkpoint reports it.
+            if engine.should_reclaim_space():
+                await offload(engine.reclaim_space)
 
 
 class Checkpoints:

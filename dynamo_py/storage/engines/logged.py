@@ -72,6 +72,10 @@ RESERVE_BYTES_MAX = 64 * 1024 * 1024
 """Disk space reserved for deletes and for moving the log into the tables. On a small disk, the
 reserve is a sixteenth of the disk instead."""
 
+PREPARING_FREE_BYTES_MIN = 256 * 1024 * 1024
+"""Additional free space that is required to preallocate a whole segment. Only later writes release
+that space, so the nodes that share a small disk could otherwise keep each other from writing."""
+
 _key_of, _space_of = attrgetter("key"), attrgetter("space")
 
 
@@ -530,7 +534,7 @@ class LoggedEngine:
 
     def _begin_checkpoint(self) -> None:
         """Switch to a new segment and a new memtable."""
-        if self._has_room:
+        if self.disk_space(PREPARING_FREE_BYTES_MIN) is DiskSpace.ALL:
             self._log.prepare_segment()
         with self._write_lock:
             self._log.begin_segment()
@@ -571,6 +575,21 @@ class LoggedEngine:
         self._tables.compact(rows, has_room=self._has_room, is_idle=is_idle)
         self._tables.checkpoint()
         self._is_compacting = self._tables.needs_compacting(has_room=self._has_room)
+
+    @property
+    def keeps_replaced_rows(self) -> bool:
+        """Whether the tables need `reclaim_space`, because they do not reuse a row's space."""
+        return not isinstance(self._tables, SqliteTables)
+
+    def should_reclaim_space(self) -> bool:
+        """Return whether `reclaim_space` has work, without blocking."""
+        assert self.keeps_replaced_rows
+        return self._tables.needs_compacting(has_room=self._has_room)
+
+    def reclaim_space(self) -> None:
+        """Start to drop the replaced rows from the tables' files, even if the log is empty."""
+        with self._checkpoint_lock:
+            self._tables.compact(STEP_ROWS, has_room=self._has_room, is_idle=False)
 
     def _set_full(self) -> None:
         """Hand the recent memtable to the next checkpoint, and start an empty recent memtable."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import random
-import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
@@ -21,6 +19,7 @@ from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
 from few_descriptors import free_descriptors
 from killed_stores import copy_as_killed
+from small_disks import run_on_small_disk
 
 pytest.importorskip("rocksdict")
 
@@ -291,8 +290,4 @@ engine.close()
 
 @pytest.mark.slow
 def test_checkpoints_resume_after_a_full_disk(tmp_path: Path):
-    mount = 'mount -t tmpfs -o size=250m small "$0" && cd "$0" && exec "$@"'
-    wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, str(tmp_path)]
-    if shutil.which("unshare") is None or subprocess.run([*wrapper, "true"]).returncode:
-        pytest.skip("cannot mount a small file system with unshare")
-    subprocess.run([*wrapper, sys.executable, "-c", FULL_DISK], check=True, timeout=50)
+    run_on_small_disk(tmp_path, "250m", "-c", FULL_DISK)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -32,14 +33,11 @@ from dynamo_py.errors import DiskFull, StorageError, SyncFailed
 from dynamo_py.runtime.process_limits import explanation, files_max
 from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, KeyRange
+from dynamo_py.storage.engines.rocksdb.space import write_buffer_bytes
 from dynamo_py.storage.engines.sqlite_file import marked_damage
 
 BLOCK_CACHE_BYTES = 48 * 1024 * 1024
 """Size of the cache for all blocks. It includes indexes and filters, which grow with the store."""
-WRITE_BUFFER_BYTES = 32 * 1024 * 1024
-"""Size of each of RocksDB's two memtables."""
-FILE_BYTES = 16 * 1024 * 1024
-"""Size of the files that a compaction writes, and thus the unit of `RocksDatabase.read_ahead`."""
 OPEN_FILES_MAX = 4096
 """Maximum number of open files. RocksDB gets at most a quarter of the process's limit."""
 STALL_POLL_S, STALL_POLLS_MAX = 0.01, 6000
@@ -55,7 +53,7 @@ _SYNCED = Struct(">qq")
 """The number of a write, and its negation as a check."""
 
 
-def _options(cache: rocksdict.Cache) -> rocksdict.Options:
+def _options(cache: rocksdict.Cache, buffer_bytes: int) -> rocksdict.Options:
     """Return the settings of the database, which keeps all its blocks in ``cache``."""
     blocks = rocksdict.BlockBasedOptions()
     blocks.set_format_version(5)  # A newer rocksdict must not change the disk format.
@@ -71,8 +69,12 @@ def _options(cache: rocksdict.Cache) -> rocksdict.Options:
     options = rocksdict.Options(raw_mode=True)
     options.set_block_based_table_factory(blocks)
     options.set_compression_type(rocksdict.DBCompressionType.lz4())
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
-    options.set_target_file_size_base(FILE_BYTES)
+    # All sizes follow the memtable's, including the space that RocksDB preallocates for its log.
+    options.set_write_buffer_size(buffer_bytes)
+    options.set_target_file_size_base(buffer_bytes // 2)  # The unit of `read_ahead`.
+    options.set_max_bytes_for_level_base(8 * buffer_bytes)
+    options.set_max_manifest_file_size(buffer_bytes // 2)
+    options.set_manifest_preallocation_size(buffer_bytes // 8)
     # Compared with the defaults of 4 and 10, each compaction rewrites fewer old rows per new row.
     options.set_level_zero_file_num_compaction_trigger(8)
     options.set_max_bytes_for_level_multiplier(6)
@@ -82,9 +84,8 @@ def _options(cache: rocksdict.Cache) -> rocksdict.Options:
     options.set_bytes_per_sync(1024 * 1024)  # A large sync would delay the commit log's syncs.
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_max_open_files(min(OPEN_FILES_MAX, files_max() // 4))
-    options.set_max_manifest_file_size(FILE_BYTES)
     # These settings limit RocksDB's log of messages, not its write-ahead log.
-    options.set_max_log_file_size(1024 * 1024)
+    options.set_max_log_file_size(min(1024 * 1024, buffer_bytes // 4))
     options.set_keep_log_file_num(4)
     options.set_stats_dump_period_sec(0)
     return options
@@ -136,10 +137,13 @@ class RocksDatabase:
         self._read_ahead: deque[KeyRange] = deque(maxlen=SCANS_MAX)
         self._compaction: threading.Thread | None = None
         self._lookups = ThreadPoolExecutor(LOOKUP_THREADS, "lookup")
-        self._options = _options(self._cache)
+        self.has_failed_compaction = False
+        """Whether the last compaction from `start_compaction` has ended early."""
         self._must_reopen = False
         with self._translating(is_open=False):
             self.path.mkdir(mode=0o700, exist_ok=True)
+            buffer_bytes = write_buffer_bytes(shutil.disk_usage(self.path).total)
+            self._options = _options(self._cache, buffer_bytes)
             if mode == "rebuild":
                 self._synced_path.unlink(missing_ok=True)
                 (self.path / "MANIFEST-000000").touch()  # RocksDB rejects an empty directory.
@@ -352,16 +356,47 @@ class RocksDatabase:
         """Whether the compaction from `start_compaction` is running."""
         return self._compaction is not None and self._compaction.is_alive()
 
-    def start_compaction(self) -> None:
-        """Start to drop all replaced and deleted rows from the files, in a thread."""
+    def sizes(self) -> tuple[int, int, int]:
+        """Return the size of the disk, its free space, and the size of the sorted files."""
+        try:
+            disk = shutil.disk_usage(self.path)
+        except OSError as error:
+            raise StorageError(f"{self.path} could not be read ({error.strerror})") from error
+        return disk.total, disk.free, self._number("live-sst-files-size")
 
-        def compact() -> None:
-            self._db.compact_range(None, None)  # The next write reports a failure.
+    def _number(self, name: str) -> int:
+        return self._db.property_int_value(f"rocksdb.{name}") or 0
 
-        thread = threading.Thread(target=compact, name="compaction", daemon=True)
+    def start_compaction(self, lock: threading.Lock) -> None:
+        """Start to drop all replaced and deleted rows from the files, in a thread.
+
+        ``lock`` is the lock of `written`. Raises `StorageError` if RocksDB rejects writes.
+        """
+        # The empty write reports damage or a failed sync, which opening again would hide.
+        with self.written({}, lock):
+            if self.has_failed_compaction:
+                # Once a compaction has run out of space, RocksDB starts no other until the whole
+                # input would fit on the disk again, however small the output is.
+                self._must_reopen = True
+                self._reopen()
+                self.has_failed_compaction = False
+        thread = threading.Thread(target=self._compact, name="compaction", daemon=True)
         with suppress(RuntimeError):  # Without a free thread, only ordinary compactions run.
             thread.start()
             self._compaction = thread
+
+    def _compact(self) -> None:
+        # rocksdict does not report the outcome, so look for new errors and for files left behind.
+        errors, files = self._number("background-errors"), self._upper_files()
+        self._db.compact_range(None, None)
+        has_errors = self._number("background-errors") > errors
+        self.has_failed_compaction = has_errors or bool(files & self._upper_files())
+
+    def _upper_files(self) -> set[tuple[int, str]]:
+        """Return the level and the name of each file that has not reached the last level."""
+        files = {(file["level"], file["name"]) for file in self._db.live_files()}
+        last_level = max([1, *(level for level, _ in files)])
+        return {(level, name) for level, name in files if level < last_level}
 
     def close(self) -> None:
         """Stop the compactions, and release files and memory."""

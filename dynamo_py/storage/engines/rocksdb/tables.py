@@ -45,6 +45,7 @@ from dynamo_py.storage.engine import (
     with_prefix,
 )
 from dynamo_py.storage.engines.rocksdb.database import SCANS_MAX, RocksDatabase
+from dynamo_py.storage.engines.rocksdb.space import SPARE_BYTES_MAX, SpaceUsage
 from dynamo_py.storage.engines.scrub import WHOLE, StorePart
 from dynamo_py.storage.engines.sqlite import checksum
 from dynamo_py.storage.engines.sqlite_file import damage_marker, marked_damage
@@ -61,10 +62,6 @@ LONG_PAGE_ROWS = 100
 """Minimum number of rows in a page for which the next page of the same scan is read ahead."""
 LONG_PART_BYTES = 512 * 1024
 """Minimum size of a part whose scans are read ahead."""
-SPARE_BYTES_MAX = 1024 * 1024 * 1024
-"""Disk space kept free for compactions, which write their output before they remove their input."""
-FREED_BYTES_MIN = 1024 * 1024
-"""Minimum amount of deleted data that is worth a compaction of all files."""
 
 LARGE, TOTAL, SUMS, HEAD = b"\x80", b"\xfc", b"\xfd", b"\xfe"
 PART, _PARTITION_OFFSET = Struct(">BQ"), 2**63
@@ -161,11 +158,15 @@ class RocksTables:
         """The value of the row at `TOTAL`."""
         self._peak_bytes = 0
         """The highest size of all rows since the last compaction of all files."""
+        self._replaced_bytes = 0
+        """The size of the rows that were replaced or deleted since that compaction."""
         with ExitStack() as opened:
             self.database = RocksDatabase(path, check=_check_files)
             opened.callback(self.database.close)
             self._head = decode_head(self.database.get(HEAD), path)
             self._count(stored_sums(self.database))
+            self._has_inherited_files = bool(self.sums)
+            """Whether the files may have rows that an earlier process has replaced."""
             # An earlier process has found damage, so verify all rows before using them.
             if damage_marker(path).exists():
                 with suppress(DamagedStore) if opens_malformed else nullcontext():
@@ -329,6 +330,7 @@ class RocksTables:
         # The keys to write to RocksDB. The value None deletes a key.
         written: dict[bytes, bytes | None] = {}
         sums: dict[StorePart, PartSums] = {}
+        replaced_bytes = 0
         for (space, partition), its_changes in groupby(changes, _part_of):
             rows = checksums = size_bytes = 0
             for change, (stored_key, old) in zip(its_changes, replaced, strict=False):
@@ -339,6 +341,7 @@ class RocksTables:
                     rows -= 1
                     checksums -= sum_
                     size_bytes -= len(key) + length
+                    replaced_bytes += len(key) + length
                     written[stored_key] = None
                     if length > INLINE_BYTES_MAX:
                         written.update(dict.fromkeys(pieces_of(stored_key, length)))
@@ -362,6 +365,7 @@ class RocksTables:
                     written[_prefix(*part)] = b""
                 sums[part] = before.plus(rows, checksums, size_bytes)
         self._write(written, sums)
+        self._replaced_bytes += replaced_bytes
 
     def store_sums(self, sums: Mapping[StorePart, PartSums]) -> None:
         """Replace the sums of some parts, without changing their rows."""
@@ -410,14 +414,22 @@ class RocksTables:
         self.store_sums({WHOLE: self.sums.get(WHOLE, PartSums()).plus(count)})
 
     def needs_compacting(self, *, has_room: bool) -> bool:
-        # RocksDB compacts as new rows arrive, so deletes alone might never free any space.
-        worthwhile_bytes = FREED_BYTES_MIN + self._peak_bytes // (4 if has_room else 64)
-        has_shrunk = self._peak_bytes - self._size_bytes >= worthwhile_bytes
-        return has_shrunk and not self.database.is_compacting
+        if self.database.is_compacting:
+            return False
+        usage = SpaceUsage(
+            *self.database.sizes(),
+            row_bytes=self._size_bytes,
+            peak_row_bytes=self._peak_bytes,
+            replaced_bytes=self._replaced_bytes,
+            has_uncounted_rows=self._has_inherited_files or self.database.has_failed_compaction,
+        )
+        return usage.needs_compacting(has_room=has_room)
 
     def compact(self, rows: int, *, has_room: bool, is_idle: bool) -> None:
-        self._peak_bytes = self._size_bytes
-        self.database.start_compaction()
+        if self.needs_compacting(has_room=has_room):
+            self.database.start_compaction(self._lock)
+            self._peak_bytes, self._replaced_bytes = self._size_bytes, 0
+            self._has_inherited_files = False
 
     def close(self) -> None:
         self.database.close()
