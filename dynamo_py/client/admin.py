@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 
-import msgspec
-
-from dynamo_py.client import strong
+from dynamo_py.client import draining, strong
 from dynamo_py.client.properties import (
     KEEP,
     BucketProperties,
@@ -25,6 +23,7 @@ from dynamo_py.client.users import User, scope_of, user_from
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
 from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.loop.real_clock import new_token
 from dynamo_py.wire.client import cluster as wire
 from dynamo_py.wire.client.activity import Activity, GetActivity
@@ -44,6 +43,7 @@ from dynamo_py.wire.client.members import (
     REMOVE,
     REPLACE,
     Changed,
+    ChangeMachine,
     ChangeMember,
     ClearChanges,
     CommitChanges,
@@ -75,6 +75,12 @@ def _region_name(name: object) -> str:
     raise InvalidRequest(f"region: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}")
 
 
+def _machine_name(name: object) -> str:
+    if isinstance(name, str) and name and name.isprintable():
+        return name
+    raise InvalidRequest(f"machine: the name of a machine, not {name!r}")
+
+
 def _replica_count(count: object) -> int:
     if type(count) is int and 0 < count <= REPLICAS_MAX:
         return count
@@ -91,6 +97,10 @@ class Admin:
     default. With ``staged=True``, it waits for the next `commit`, and you can review it with `plan`
     on any node. A change that may lose data raises `WrongState` with the reason, unless you pass
     ``force=True``.
+
+    The calls that end in ``_machine`` act on all nodes of a machine together, and are safe to
+    repeat. A machine's name is its ``machine`` setting, which defaults to the name of its first
+    node. Write ``REGION/NAME`` if several regions have a machine of that name.
     """
 
     def __init__(self, requests: Requests) -> None:
@@ -186,16 +196,61 @@ class Admin:
         Raises `WrongState` if too few nodes would remain for quorums, unless ``force`` is set.
         """
         message = DrainNode(node, force)
-        # Repeating the request polls the drain. If a poll fails, its error must say that the drain
-        # may have started.
+        # If a poll fails, its error must say that the drain may have started.
         with as_one_call(self._requests) as requests:
-            first = last = await ask_for(requests, message, timeout_s=timeout)
-            while last.delivering:
-                if on_progress is not None:
-                    on_progress(last.delivering)
-                last = await ask_for(requests, message, timeout_s=timeout)
-        # Only the first reply tells whether the node was already drained before this call.
-        return msgspec.structs.replace(last, already=first.already)
+            return await draining.drain_node(requests, message, on_progress or ignore, timeout)
+
+    async def leave_machine(
+        self, machine: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
+    ) -> Changed:
+        """Decommission all nodes of a machine in one change. See `leave`."""
+        message = ChangeMachine(LEAVE, _machine_name(machine), "", force, staged)
+        return await self._change(message, timeout)
+
+    async def remove_machine(
+        self, machine: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
+    ) -> Changed:
+        """Permanently remove all nodes of a dead machine in one change. See `remove`."""
+        message = ChangeMachine(REMOVE, _machine_name(machine), "", force, staged)
+        return await self._change(message, timeout)
+
+    async def replace_machine(
+        self,
+        machine: str,
+        successor: str,
+        *,
+        staged: bool = False,
+        force: bool = False,
+        timeout: float = PLAN_S,
+    ) -> Changed:
+        """Permanently remove a dead machine, and give its tokens to the machine ``successor``.
+
+        Start ``successor`` with the ``stage`` setting. It may have a different number of nodes.
+        The call raises `WrongState` until all its ``processes`` are waiting to join.
+        """
+        old, new = _machine_name(machine), _machine_name(successor)
+        return await self._change(ChangeMachine(REPLACE, old, new, force, staged), timeout)
+
+    async def drain_machine(
+        self,
+        machine: str,
+        *,
+        force: bool = False,
+        on_progress: Callable[[int], object] | None = None,
+        timeout: float = PLAN_S,
+    ) -> dict[str, Drained | None]:
+        """Drain all nodes of a machine together. See `drain`.
+
+        Returns the result for each node's name, or None for a node that is down.
+
+        Raises `WrongState`, and drains no node, if the other machines could not form quorums,
+        unless ``force`` is set. If a node fails during the call, the machine may be partly drained,
+        and the error's outcome is ``unknown``.
+        """
+        with as_one_call(self._requests) as requests:
+            return await draining.drain_machine(
+                requests, _machine_name(machine), on_progress or ignore, timeout, is_forced=force
+            )
 
     async def commit(self, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
         """Commit all staged membership changes. Raises `WrongState` if there are none."""
@@ -206,7 +261,7 @@ class Admin:
         return await self._change(ClearChanges(), timeout)
 
     async def _change(
-        self, message: ChangeMember | CommitChanges | ClearChanges, timeout_s: float
+        self, message: ChangeMember | ChangeMachine | CommitChanges | ClearChanges, timeout_s: float
     ) -> Changed:
         return await ask_for(self._requests, message, timeout_s=timeout_s)
 

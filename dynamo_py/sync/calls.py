@@ -70,6 +70,10 @@ class Admin:
     default. With ``staged=True``, it waits for the next `commit`, and you can review it with `plan`
     on any node. A change that may lose data raises `WrongState` with the reason, unless you pass
     ``force=True``.
+
+    The calls that end in ``_machine`` act on all nodes of a machine together, and are safe to
+    repeat. A machine's name is its ``machine`` setting, which defaults to the name of its first
+    node. Write ``REGION/NAME`` if several regions have a machine of that name.
     """
 
     def __init__(self, calls: AsyncAdmin, runner: Runner) -> None:
@@ -176,6 +180,64 @@ class Admin:
         """
         return self._runner.run(
             self._calls.drain(node, force=force, on_progress=on_progress, timeout=timeout)
+        )
+
+    def leave_machine(
+        self, machine: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
+    ) -> Changed:
+        """Decommission all nodes of a machine in one change. See `leave`."""
+        return self._runner.run(
+            self._calls.leave_machine(machine, staged=staged, force=force, timeout=timeout)
+        )
+
+    def remove_machine(
+        self, machine: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
+    ) -> Changed:
+        """Permanently remove all nodes of a dead machine in one change. See `remove`."""
+        return self._runner.run(
+            self._calls.remove_machine(machine, staged=staged, force=force, timeout=timeout)
+        )
+
+    def replace_machine(
+        self,
+        machine: str,
+        successor: str,
+        *,
+        staged: bool = False,
+        force: bool = False,
+        timeout: float = PLAN_S,
+    ) -> Changed:
+        """Permanently remove a dead machine, and give its tokens to the machine ``successor``.
+
+        Start ``successor`` with the ``stage`` setting. It may have a different number of nodes.
+        The call raises `WrongState` until all its ``processes`` are waiting to join.
+        """
+        return self._runner.run(
+            self._calls.replace_machine(
+                machine, successor, staged=staged, force=force, timeout=timeout
+            )
+        )
+
+    def drain_machine(
+        self,
+        machine: str,
+        *,
+        force: bool = False,
+        on_progress: Callable[[int], object] | None = None,
+        timeout: float = PLAN_S,
+    ) -> dict[str, Drained | None]:
+        """Drain all nodes of a machine together. See `drain`.
+
+        Returns the result for each node's name, or None for a node that is down.
+
+        Raises `WrongState`, and drains no node, if the other machines could not form quorums,
+        unless ``force`` is set. If a node fails during the call, the machine may be partly drained,
+        and the error's outcome is ``unknown``.
+        """
+        return self._runner.run(
+            self._calls.drain_machine(
+                machine, force=force, on_progress=on_progress, timeout=timeout
+            )
         )
 
     def commit(self, *, force: bool = False, timeout: float = PLAN_S) -> Changed:

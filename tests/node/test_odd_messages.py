@@ -30,7 +30,7 @@ from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.membership import Gossip
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "wire.json").read_text())
-THAT_END_IT = ("ChangeMember", "CommitChanges", "DrainNode", "Table")
+THAT_END_IT = ("ChangeMachine", "ChangeMember", "CommitChanges", "DrainNode", "Table")
 """Right messages with these names remove the node, or have it refuse clients."""
 THIS_NODES = {"partition": 0, "placement_digest": 0, "data_type": "", "quorum": Quorum()}
 """Fields by which else most messages would be refused at once."""

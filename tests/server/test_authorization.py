@@ -74,7 +74,9 @@ from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import (
     LEAVE,
+    ChangeMachine,
     ChangeMember,
+    CheckDrain,
     ClearChanges,
     CommitChanges,
     DrainNode,
@@ -164,6 +166,8 @@ REQUESTS: dict[str, list[Message]] = {
         SetHome("us"),
         SetReplicas(5),
         DrainNode("n1"),
+        ChangeMachine(LEAVE, "n1"),
+        CheckDrain("n1"),
         GetConfig("n1"),
         SetConfig("n1", [("log_level", "debug")]),
         ChangeUser(REMOVE, "ann"),

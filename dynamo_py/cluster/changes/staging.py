@@ -16,10 +16,12 @@ Invariant: staging a change affects neither `claimants` nor `owners_for_claim`.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo_py import ring
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.members import (
     JOINING,
     LEAVING,
@@ -58,6 +60,8 @@ class MemberStatus(NamedTuple):
     incomplete: int | None
     """The number of the member's replicas that are still bootstrapping; None if it did not
     reply."""
+    partitions: frozenset[int] = frozenset()
+    """The partitions of which the member is a primary. Only the checks of a removal use them."""
 
 
 # --- token owners according to the committed states -----------------------------------------------
@@ -101,10 +105,13 @@ def _last_successor(node: bytes, members: MemberMap) -> bytes:
 # --- staging and committing ----------------------------------------------------------------------
 
 
-def stage(members: MemberMap, change: StateRequest) -> list[MemberEntry]:
+def stage(
+    members: MemberMap, change: StateRequest, *, may_be_staged: bool = False
+) -> list[MemberEntry]:
     """Return the entries that stage ``change``.
 
     Raises `WrongState` if there is no such node, or if the node is already in the requested state.
+    Unless ``may_be_staged`` is set, it is also an error if the same change is staged already.
     """
     entry = _require_member(members, change.node)
     if entry.state == JOINING and change.state == LEAVING:
@@ -118,7 +125,8 @@ def stage(members: MemberMap, change: StateRequest) -> list[MemberEntry]:
         # A successor that is still waiting to join has to join in the same commit.
         if successor_entry.state == JOINING:
             entries.append(_next_version(successor_entry, staged=MEMBER))
-    _refuse_no_change(entry, change.state, successor)
+    if not may_be_staged or entry.state == change.state:
+        _refuse_no_change(entry, change.state, successor)
     return [_next_version(entry, staged=change.state, successor=successor), *entries]
 
 
@@ -315,9 +323,12 @@ def refuse_unsafe(
     """
     removed = [e for e in before.present if e.state != JOINING and after.is_removed(e.node)]
     _refuse_too_few(before, after, max(replicas, target_replicas))
-    # By default, a write is acknowledged by a majority of its replicas. If that many members are
-    # removed, they may be the only nodes that have it.
-    if len(removed) > replicas // 2:
+    machines = {e.node: machine_of(e) for e in before.present if e.state != JOINING}
+    units = FailureUnits(machines, replicas)
+    # By default, a write is acknowledged by a majority of its replicas, or by fallbacks on as many
+    # machines. If that many are removed, they may be the only ones that have it.
+    lost = Counter(p for e in removed if e.node in status for p in status[e.node].partitions)
+    if max([units.count(entry.node for entry in removed), *lost.values()]) > replicas // 2:
         raise WrongState(
             f"{_names(removed)} may have the only copies of some writes, since {replicas} replicas"
             " are kept: start them if that is possible, or remove fewer at a time; --force gives"
@@ -333,17 +344,42 @@ def refuse_unsafe(
             )
     # A bootstrap may end before a staged change is committed, so only a commit checks for one.
     if removed and is_commit:
-        _refuse_while_incomplete(before, after, status, removed)
+        # A node that stands for the same machine, but for other partitions, is no second failure.
+        unaffected = {
+            node: status[node]._replace(incomplete=0)
+            for node in _in_same_failure(before, units, removed)
+            if node in status and status[node].partitions.isdisjoint(lost)
+        }
+        _refuse_while_incomplete(before, after, {**status, **unaffected}, removed)
+
+
+def _in_same_failure(
+    members: MemberMap, units: FailureUnits[bytes], removed: Sequence[MemberEntry]
+) -> set[bytes]:
+    """Return the nodes on the machines of ``removed``, and the successors of former nodes there.
+
+    If a dead machine is replaced node by node, the former are down, and the latter bootstrap.
+    """
+    machines = set(map(machine_of, removed))
+    sisters = [entry for entry in members.entries if machine_of(entry) in machines]
+    if units.count(entry.node for entry in sisters) > len(machines):
+        return set()  # The region has so few machines that each node is a unit of failure.
+    return {entry.successor if entry.state == REMOVED else entry.node for entry in sisters}
 
 
 def _refuse_too_few(before: MemberMap, after: MemberMap, replicas: int) -> None:
-    left = len(holders(after))
-    # A cluster that already has too few members may still make changes that do not shrink it.
-    if left < replicas and left < len(holders(before)):
-        raise WrongState(
-            f"{left} {'member' if left == 1 else 'members'} would be left, and {replicas} replicas"
-            " are to be kept: let another node join first, or --force"
-        )
+    """Raise `WrongState` if fewer members or machines than ``replicas`` would hold data."""
+    old, new = holders(before), holders(after)
+    for noun, joiner, count, left in (
+        ("member", "node", len(old), len(new)),
+        ("machine", "machine", len(set(map(machine_of, old))), len(set(map(machine_of, new)))),
+    ):
+        # A cluster that already has too few may still make changes that do not shrink it.
+        if left < replicas and left < count:
+            raise WrongState(
+                f"{left} {noun}{'' if left == 1 else 's'} would be left, and {replicas} replicas"
+                f" are to be kept: let another {joiner} join first, or --force"
+            )
 
 
 def _refuse_leaving_while_down(
@@ -387,6 +423,11 @@ def _refuse_while_incomplete(
 def holders(members: MemberMap) -> list[MemberEntry]:
     """Return the members that hold data or will be assigned some."""
     return [entry for entry in members.present if entry.state == MEMBER and entry.weight]
+
+
+def machine_of(entry: MemberEntry) -> str:
+    """Return the name of the member's machine, which defaults to the member's own name."""
+    return entry.machine or entry.name
 
 
 def _names(entries: Sequence[MemberEntry]) -> str:

@@ -33,7 +33,13 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.backups import AccessOutcome, RestoreAccess, RestoreUsers
 from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.client.fencing import RaiseTokens
-from dynamo_py.wire.client.members import ChangeMember, ClearChanges, CommitChanges, DrainNode
+from dynamo_py.wire.client.members import (
+    ChangeMachine,
+    ChangeMember,
+    ClearChanges,
+    CommitChanges,
+    DrainNode,
+)
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ADD, CHANGE, ChangeGrant, ChangeUser
 from dynamo_py.wire.client.values import Scan
@@ -61,7 +67,15 @@ TEXT_MAX = 200
 LIST_MAX = 20
 """Maximum number of items of a list in the log."""
 
-SHARED = (ChangeMember, CommitChanges, ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
+SHARED = (
+    ChangeMember,
+    ChangeMachine,
+    CommitChanges,
+    ChangeUser,
+    ChangeGrant,
+    RestoreAccess,
+    RestoreUsers,
+)
 """The requests that appear in every member's audit log when they succeed."""
 DONE = "done"
 
@@ -276,6 +290,12 @@ def _audit_fields(message: Message) -> Iterator[tuple[str, object]]:
         case ChangeMember():
             yield "action", f"member {message.kind}"
             yield "member", message.node
+            yield "staged", message.is_staged
+            yield "force", message.force
+        case ChangeMachine():
+            yield "action", f"machine {message.kind}"
+            yield "machine", message.machine
+            yield "successor", message.other
             yield "staged", message.is_staged
             yield "force", message.force
         case CommitChanges():

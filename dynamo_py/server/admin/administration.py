@@ -34,7 +34,7 @@ from dynamo_py.wire.client.cluster import (
     Status,
 )
 from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
-from dynamo_py.wire.client.members import DrainNode
+from dynamo_py.wire.client.members import CheckDrain, DrainNode
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.users import ChangeGrant
 from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, Vitals
@@ -93,6 +93,7 @@ class Administration:
             GetVitals: lambda asked: self._vitals(membership.view, asked),
             Explain: self._explain,
             DrainNode: self._drain,
+            CheckDrain: self.draining.check_machine,
             **dict.fromkeys((ExpireCursors, RecordBackup), self._tell_all),
         }
         self._handlers = one_table(own, handlers, of=OF_CLIENTS - set(ABOUT_KEYS))

@@ -16,6 +16,7 @@ from dataclasses import replace
 
 import trio
 
+from dynamo_py.cluster.changes.machines import members_on
 from dynamo_py.cluster.view import DOWN, ClusterView, NodeView
 from dynamo_py.diagnosis.examination import probed
 from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
@@ -23,9 +24,10 @@ from dynamo_py.errors import WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.client.cluster import HintFigures
-from dynamo_py.wire.client.members import Drained, HintsLeft
+from dynamo_py.wire.client.members import CheckDrain, Drained, HintsLeft
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY
 from dynamo_py.wire.client.vitals import GetVitals, NodeVitals, Vitals
+from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import NodeFacts
 
 PROGRESS_S = 0.5
@@ -86,15 +88,23 @@ class Draining:
         delivering, left = self._remaining_hints()
         return Drained(was_drained, delivering, left)
 
+    async def check_machine(self, asked: CheckDrain) -> Done:
+        """Raise `WrongState` if the cluster cannot spare a machine, which may be in any region."""
+        view = self._view()
+        stopping = [entry.node for entry in members_on(view.members, asked.machine)]
+        if reason := await self._why_needed(view, stopping):
+            raise WrongState(
+                f"machine {asked.machine} is not drained: {reason}. --force drains it even so"
+            )
+        return Done()
+
     async def _check(self, *, is_forced: bool) -> None:
         """Raise `WrongState` if the cluster cannot spare this node, unless ``is_forced`` is set."""
         # Set this before the check, so that two nodes that drain concurrently see each other.
         self.is_asked = True
         try:
             view = self._view()
-            if view.remote:  # Other regions cannot cover for this node, so do not wait for them.
-                view = replace(view, up=view.local_up)
-            if not is_forced and (reason := await self._why_needed(view)):
+            if not is_forced and (reason := await self._why_needed(view, [view.me])):
                 raise WrongState(
                     f"{view.name_of(view.me)} is not drained: {reason}. --force drains it even so"
                 )
@@ -103,13 +113,16 @@ class Draining:
             self.is_asked = self.is_drained
             raise
 
-    async def _why_needed(self, view: ClusterView) -> str:
-        """Return the reason why the cluster cannot spare this node, or "" if it can.
+    async def _why_needed(self, view: ClusterView, stopping: Sequence[bytes]) -> str:
+        """Return the reason why the cluster cannot spare these nodes, or "" if it can.
 
         The members' stats are checked first. Only then do the members probe their disks and links.
         """
+        if view.remote:  # Other regions cannot cover for the nodes, so do not wait for them.
+            in_region = view.nodes_in(view.nodes[stopping[0]].region)
+            view = replace(view, up=view.up.intersection(in_region))
         stats = await self._stats(view)
-        if reason := why_needed(view, stats, []):
+        if reason := why_needed(view, stopping, stats, []):
             return reason
         # Probe only the members that have just answered, so that no silent member is awaited.
         answering = replace(view, up=frozenset(node for node, found in stats.items() if found))
@@ -118,7 +131,7 @@ class Draining:
             PROBE_S,
         )
         # Ask again, because a disk that hangs in the probe can silence its whole node.
-        return why_needed(view, await self._stats(answering), vitals)
+        return why_needed(view, stopping, await self._stats(answering), vitals)
 
     def _remaining_hints(self) -> tuple[int, list[HintsLeft]]:
         """Return the number of hints still being delivered, and the hints that will stay here."""
@@ -144,26 +157,31 @@ class Draining:
 
 
 def why_needed(
-    view: ClusterView, stats: Mapping[bytes, NodeFacts | None], vitals: Sequence[NodeVitals]
+    view: ClusterView,
+    stopping: Sequence[bytes],
+    stats: Mapping[bytes, NodeFacts | None],
+    vitals: Sequence[NodeVitals],
 ) -> str:
-    """Return the reason why the cluster cannot spare this node, or "" if it can be drained."""
-    if len(view.nodes) == 1:
-        return "it is the only node, and nobody else has its data"
-    if len(view.local_nodes) == 1:
-        return f"it is the only node of region {view.regions[view.region].name}"
+    """Return the reason why the cluster cannot spare some nodes of one machine, or "" if it can."""
+    region = view.nodes[stopping[0]].region
+    others = view.nodes_in(region).keys() - set(stopping)
+    if not others:
+        only = f"it is the only {'node' if len(stopping) == 1 else 'machine'}"
+        if len(view.nodes) == len(stopping):
+            return f"{only}, and nobody else has its data"
+        return f"{only} of region {view.regions[region].name}"
     unavailable = {
-        node: why
-        for node in view.local_nodes
-        if node != view.me and (why := _why_unavailable(view.nodes[node], stats.get(node)))
+        node: why for node in others if (why := _why_unavailable(view.nodes[node], stats.get(node)))
     }
-    remaining = view.local_nodes.keys() - unavailable.keys() - {view.me}
+    remaining = others - unavailable.keys()
     # Also rule out the nodes in which the probes have found a fault.
     unfit = unfit_nodes(vitals, {view.name_of(node) for node in remaining})
     unavailable |= {node: why for node in remaining if (why := unfit.get(view.name_of(node), ""))}
     remaining -= unavailable.keys()
-    # Only the partitions of which this node is a primary are affected by the drain.
-    lists = [each.primaries for each in view.placement.preference_lists]
-    own_lists = [primaries for primaries in lists if view.me in primaries]
+    # The drain affects only the partitions of which a stopping node is a primary.
+    placement = view.placement_in(region)
+    lists = [each.primaries for each in placement.preference_lists]
+    own_lists = [primaries for primaries in lists if any(node in primaries for node in stopping)]
     if not own_lists:
         return ""
     # Count the partitions in which the nodes that are left are no majority.
@@ -176,9 +194,9 @@ def why_needed(
         )
     # A bucket may ask for more than a majority, so check each bucket's own quorums too.
     primaries_left = min(len(remaining.intersection(primaries)) for primaries in own_lists)
-    owners_left = len(remaining.intersection(view.ring.nodes))
+    units_left = view.units_in(region).count(remaining.intersection(placement.ring.nodes))
     for entry in view.buckets.entries:
-        quorum = _unmet_quorum(entry, len(own_lists[0]), owners_left, primaries_left)
+        quorum = _unmet_quorum(entry, len(own_lists[0]), units_left, primaries_left)
         if quorum:
             return f"requests to bucket {entry.bucket} would fail, which has {quorum}{because}"
     return ""
@@ -193,7 +211,7 @@ def _why_unavailable(seen: NodeView, found: NodeFacts | None) -> str:
     return "is still being filled" if found.starting or found.incomplete else ""
 
 
-def _unmet_quorum(entry: BucketEntry, replicas: int, owners_left: int, primaries_left: int) -> str:
+def _unmet_quorum(entry: BucketEntry, replicas: int, units_left: int, primaries_left: int) -> str:
     """Return a quorum of the bucket that the remaining nodes could not meet, such as ``w=all``.
 
     Returns "" if all quorums could be met.
@@ -202,8 +220,9 @@ def _unmet_quorum(entry: BucketEntry, replicas: int, owners_left: int, primaries
     numbers = {ALL: replicas, MAJORITY: replicas // 2 + 1, EVERYWHERE: replicas // 2 + 1}
     for name in ("r", "w", "dw", "pr", "pw"):
         value = getattr(entry.properties, name)
-        # Only primaries count for PR and PW. Any token owner can stand in for the others.
-        available = primaries_left if name in ("pr", "pw") else owners_left
+        # Only primaries count for PR and PW. For the others, any unit of failure that owns
+        # tokens can stand in.
+        available = primaries_left if name in ("pr", "pw") else units_left
         if numbers.get(value, value) > available:
             return f"{name}={'all' if value == ALL else value}"
     return ""

@@ -23,6 +23,7 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py import ring
+from dynamo_py.cluster.changes import machines
 from dynamo_py.cluster.changes import staging as changes
 from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING, loss_without, may_tear_transactions
 from dynamo_py.cluster.changes.planning import ClusterLayout, combined, plan_of
@@ -46,6 +47,7 @@ from dynamo_py.wire.client.members import (
     REMOVE,
     REPLACE,
     Changed,
+    ChangeMachine,
     ChangeMember,
     ClearChanges,
     CommitChanges,
@@ -57,6 +59,7 @@ from dynamo_py.wire.client.members import (
     ReplicasPlan,
     SetReplicas,
 )
+from dynamo_py.wire.client.settings import GetConfig
 from dynamo_py.wire.levels import LEVEL_WITH_LARGE_CLUSTERS, LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import GetNodeFacts, GetTable, MemberEntry, NodeFacts, Table
 from dynamo_py.wire.peer.transfers import GetSizes
@@ -71,6 +74,7 @@ SIZES_S = 2.0
 SIZES_RETRY_S = 0.2
 """Delay before asking the nodes again for partition sizes that they are still computing."""
 
+_Change = ChangeMember | ChangeMachine | CommitChanges | ClearChanges
 _STATE_OF = {JOIN: MEMBER, LEAVE: LEAVING, REMOVE: REMOVED, REPLACE: REMOVED}
 
 log = get_logger(__name__)
@@ -100,14 +104,15 @@ class MemberRequests:
             GetPlan: self.plan,
             GetLoss: self.loss,
             SetReplicas: self.set_replicas,
-            **dict.fromkeys((ChangeMember, CommitChanges, ClearChanges), self.change),
+            **dict.fromkeys((ChangeMember, ChangeMachine), self.change),
+            **dict.fromkeys((CommitChanges, ClearChanges), self.change),
         }
 
     async def loss(self, asked: GetLoss) -> Loss:
         """Estimate the data that could be lost if the named members were removed."""
         return loss_without(self._membership.view, asked.nodes)
 
-    async def change(self, message: ChangeMember | CommitChanges | ClearChanges) -> Changed:
+    async def change(self, message: _Change) -> Changed:
         """Apply, stage, commit or clear membership changes. Raises `WrongState` on rejection."""
         if not self._is_serving():
             self._refuse_unless_forced_removal(message)
@@ -116,14 +121,14 @@ class MemberRequests:
             match message:
                 case ChangeMember():
                     return await self._change(message)
+                case ChangeMachine():
+                    return await self._change_machine(message)
                 case CommitChanges():
                     return await self._commit(message)
                 case ClearChanges():
                     return await self._decide(changes.clear(self._membership.state.members))
 
-    def _refuse_unless_forced_removal(
-        self, message: ChangeMember | CommitChanges | ClearChanges
-    ) -> None:
+    def _refuse_unless_forced_removal(self, message: _Change) -> None:
         """Reject a change on a node that is not serving yet, with one exception.
 
         A forced removal is allowed if the node still waits for members that are down after
@@ -153,8 +158,7 @@ class MemberRequests:
 
     def _is_majority_up(self, region: str) -> bool:
         view = self._membership.view
-        nodes = view.nodes_in(region)
-        return 2 * sum(map(view.is_up, nodes)) > len(nodes)
+        return view.units_in(region).is_majority(view.up)
 
     # --- the number of replicas ---------------------------------------------------------------
 
@@ -211,7 +215,54 @@ class MemberRequests:
             return self._changed([])
         if change.state == MEMBER and members.named(change.node) is None:
             raise self._unknown_joiner(change.node)
-        entries = changes.stage(members, change)
+        return await self._stage_or_apply(asked, members, changes.stage(members, change))
+
+    async def _change_machine(self, asked: ChangeMachine) -> Changed:
+        """Stage or apply one change of all nodes of a machine. A repeated request succeeds."""
+        if asked.kind not in (LEAVE, REMOVE, REPLACE):
+            raise InvalidRequest(f"a machine's change is leave, remove or replace: {asked.kind!r}")
+        if bool(asked.other) != (asked.kind == REPLACE):
+            raise InvalidRequest("replace needs a second machine, and the other changes take none")
+        members = self._membership.state.members
+        if asked.kind == REPLACE:
+            entries = machines.stage_replacement(members, asked.machine, asked.other)
+            if not asked.force:
+                await self._refuse_unready([entry for entry in entries if entry.staged == MEMBER])
+        else:
+            entries = machines.stage_departure(members, asked.machine, _STATE_OF[asked.kind])
+        if not entries:
+            return self._changed([])
+        return await self._stage_or_apply(asked, members, entries)
+
+    async def _refuse_unready(self, joiners: list[MemberEntry]) -> None:
+        """Raise `WrongState` unless all processes of the machine of ``joiners`` are running.
+
+        Otherwise, the first nodes to start would get the data of the whole machine.
+        """
+        if not joiners:
+            return
+        view = self._membership.view
+        machine = changes.machine_of(joiners[0])
+        configs = await ask_members(self._peers, view, (e.node for e in joiners), GetConfig(""))
+        if silent := [entry.name for entry in joiners if entry.node not in configs]:
+            raise WrongState(
+                f"machine {machine} is not ready: no answer from {listed(silent)}; try again when"
+                " all its nodes are up"
+            )
+        settings = chain.from_iterable(config.settings for config in configs.values())
+        expected = max((int(row.value) for row in settings if row.name == "processes"), default=1)
+        in_region = view.members.in_region(joiners[0].region).present
+        count = sum(changes.machine_of(entry) == machine for entry in in_region)
+        if count < expected:
+            raise WrongState(
+                f"machine {machine} is not ready: the cluster knows only {count} of its {expected}"
+                " nodes; try again when all have started"
+            )
+
+    async def _stage_or_apply(
+        self, asked: ChangeMember | ChangeMachine, members: MemberMap, entries: list[MemberEntry]
+    ) -> Changed:
+        """Check and store the staged ``entries``, and commit them unless ``asked`` only stages."""
         if asked.is_staged:
             # Check the members as they would be once all staged changes are committed.
             after = changes.after_commit(members.merged(entries))
@@ -334,7 +385,14 @@ class MemberRequests:
             for node in nodes.keys() - view.up:
                 if all(view.holders(p).isdisjoint(removed) for p in placement.partitions_of(node)):
                     incomplete[node] = 0
-        return {node: MemberStatus(view.is_up(node), incomplete.get(node)) for node in nodes}
+        return {
+            node: MemberStatus(
+                view.is_up(node),
+                incomplete.get(node),
+                placement.partitions_of(node) if removed else frozenset(),
+            )
+            for node in nodes
+        }
 
     # --- the plan -----------------------------------------------------------------------------
 
@@ -455,8 +513,8 @@ def _region_named(view: ClusterView, name: str) -> RegionEntry:
     return view.regions[view.region]
 
 
-def _is_forced_removal(message: ChangeMember | CommitChanges | ClearChanges) -> bool:
-    if isinstance(message, ChangeMember):
+def _is_forced_removal(message: _Change) -> bool:
+    if isinstance(message, ChangeMember | ChangeMachine):
         return message.force and message.kind in (REMOVE, REPLACE)
     return isinstance(message, CommitChanges) and message.force
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo_py.wire.client.cluster import Reason
-from dynamo_py.wire.messages import Counter, Message, Name, Request, message, request, unless
+from dynamo_py.wire.messages import Counter, Done, Message, Name, Request, message, request, unless
 from dynamo_py.wire.rights import ADMIN_ALL, READ_ALL
 
 JOIN = "join"
@@ -19,7 +19,7 @@ REPLACE = "replace"
 
 @message(91, fields_before=(2, 2, 2, 2, 2))
 class Changed(Message, frozen=True):
-    """The reply to `ChangeMember`, `CommitChanges` and `ClearChanges`."""
+    """The reply to `ChangeMember`, `ChangeMachine`, `CommitChanges` and `ClearChanges`."""
 
     done: list[str]
     """The changes that this request made, as human-readable lines."""
@@ -52,6 +52,27 @@ class ChangeMember(Request[Changed], frozen=True):
     attempt: Counter = 0
     """0 for the first attempt, and one higher for each retry. A retry succeeds if an earlier
     attempt has already made the change."""
+
+
+@request(107, changes_state=True, needs=ADMIN_ALL, since=5)
+class ChangeMachine(Request[Changed], frozen=True):
+    """Make all nodes of a machine leave, or remove or replace them, in one change.
+
+    The request is safe to repeat. It fails with `WrongState`, and changes no node, if the machine
+    does not exist or if data may be lost.
+    """
+
+    kind: Name
+    """The change: ``leave``, ``remove`` or ``replace``."""
+    machine: str
+    """The name of the machine, or ``REGION/NAME`` if several regions have a machine of that
+    name."""
+    other: str = ""
+    """For ``replace``, the name of the new machine, whose nodes are waiting to join."""
+    force: bool = False
+    """Whether to make the change even if data may be lost."""
+    is_staged: bool = False
+    """Whether to stage the change, so that it takes effect only with the next `CommitChanges`."""
 
 
 @request(92, changes_state=True, needs=ADMIN_ALL)
@@ -225,6 +246,17 @@ class DrainNode(Request[Drained], frozen=True):
     """The name of the node to drain."""
     force: bool = False
     """Whether to drain the node even if too few nodes would remain to form quorums."""
+
+
+@request(108, changes_state=False, needs=ADMIN_ALL, since=5)
+class CheckDrain(Request[Done], frozen=True):
+    """Check that all nodes of a machine can be drained together, without draining any of them.
+
+    The request fails with `WrongState` if too few nodes would remain to form quorums.
+    """
+
+    machine: str
+    """The name of the machine, as in `ChangeMachine`."""
 
 
 class ReplicaSpace(NamedTuple):

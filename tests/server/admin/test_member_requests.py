@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 import pytest
 import trio
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, REMOVED
 from dynamo_py.cluster.state import ClusterState, founding_table
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
@@ -89,6 +90,7 @@ class Cluster:
             nodes=nodes,
             local_nodes=nodes,
             nodes_in=lambda region: nodes,
+            units_in=lambda region: FailureUnits(dict.fromkeys(nodes, ""), 2),
             region="",
             remote={},
             members=self.state.members,

@@ -10,7 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.command import command
+from dyn_cli.cluster.machine_option import chosen_name, machine_option
+from dyn_cli.framework.command import command, usage_error
+from dyn_cli.framework.connection import ask
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, note
 
 if TYPE_CHECKING:
@@ -44,53 +47,94 @@ async def join(store: Store, timeout_s: float, node: str, staged: bool) -> Answe
     return _answer(done, f"{node} is already {'staged or ' if staged else ''}a member")
 
 
-@command("leave", timeout_s=CHANGE_S)
-@click.argument("node")
+@command("leave")
+@click.argument("node", required=False)
+@machine_option(help="Let all nodes of this machine leave, in one change.")
 @_stage
 @_force
-async def leave(store: Store, timeout_s: float, node: str, **options: Any) -> Answer:
+def leave(settings: Settings, node: str | None, machine: str | None, **options: Any) -> Answer:
     """Move a node's data to the other nodes, then stop it.
 
-    NODE must be up. The command is rejected if fewer nodes than replicas would remain.
+    NODE must be up. The command is rejected if fewer nodes or machines than replicas would remain.
     """
-    return _answer(await store.admin.leave(node, timeout=timeout_s, **options))
+    name = chosen_name(node, machine)
+
+    async def change(store: Store, timeout_s: float) -> Answer:
+        if not machine:
+            return _answer(await store.admin.leave(name, timeout=timeout_s, **options))
+        done = await store.admin.leave_machine(name, timeout=timeout_s, **options)
+        return _answer(done, f"machine {name} is leaving or has left already")
+
+    return ask(settings, change, timeout_s=CHANGE_S)
 
 
-@command("remove", timeout_s=CHANGE_S)
-@click.argument("node")
+@command("remove")
+@click.argument("node", required=False)
+@machine_option(help="Remove all nodes of this machine, in one change.")
 @_stage
 @_force
-async def remove(store: Store, timeout_s: float, node: str, **options: Any) -> Answer:
-    """Permanently remove a dead node.
+def remove(settings: Settings, node: str | None, machine: str | None, **options: Any) -> Answer:
+    """Permanently remove a dead node or machine.
 
     The other nodes take over its tokens and copy its partitions from the remaining replicas. Writes
     that only NODE had are lost.
 
     The command is rejected if NODE is up (use `leave` instead), if another node may still need its
-    data, or if fewer nodes than replicas would remain.
+    data, or if fewer nodes or machines than replicas would remain.
 
-    If a majority of the nodes is lost, remove them with --force so that the rest can continue. The
-    command first reports which data may be lost.
+    If a majority of the machines is lost, remove them with --force so that the rest can continue.
+    The command first reports which data may be lost.
     """
-    removing = store.admin.remove(node, timeout=timeout_s, **options)
-    done = await _with_loss_report(store, removing, node, is_forced=options["force"])
-    return _answer(done, f"{node} is removed already")
+    name = chosen_name(node, machine)
+
+    async def change(store: Store, timeout_s: float) -> Answer:
+        call = store.admin.remove_machine if machine else store.admin.remove
+        removing = call(name, timeout=timeout_s, **options)
+        done = await _with_loss_report(store, removing, node, machine, is_forced=options["force"])
+        return _answer(done, f"{'machine ' if machine else ''}{name} is removed already")
+
+    return ask(settings, change, timeout_s=CHANGE_S)
 
 
-@command("replace", timeout_s=CHANGE_S)
-@click.argument("old")
-@click.argument("new")
+@command("replace")
+@click.argument("old", required=False)
+@click.argument("new", required=False)
+@machine_option(
+    nargs=2,
+    metavar="OLD NEW",
+    help="Replace all nodes of machine OLD by the staged nodes of machine NEW, in one change.",
+)
 @_stage
 @_force
-async def replace(store: Store, timeout_s: float, old: str, new: str, **options: Any) -> Answer:
+def replace(
+    settings: Settings,
+    old: str | None,
+    new: str | None,
+    machine: tuple[str, str] | None,
+    **options: Any,
+) -> Answer:
     """Permanently remove a dead node and give its tokens to NEW.
 
     NEW must be a member, or a node that was started with --stage and is waiting to join. The
     command is rejected in the same cases as `remove`.
+
+    With --machine, the two machines may have different numbers of processes. The command is
+    rejected until all processes of the new machine are waiting to join.
     """
-    replacing = store.admin.replace(old, new, timeout=timeout_s, **options)
-    done = await _with_loss_report(store, replacing, old, is_forced=options["force"])
-    return _answer(done, f"{old} is replaced by {new} already")
+    dead, successor = machine or (old, new)
+    if dead is None or successor is None or (machine and old is not None):
+        raise usage_error("give either two nodes as OLD NEW, or two machines as --machine OLD NEW")
+
+    async def change(store: Store, timeout_s: float) -> Answer:
+        call = store.admin.replace_machine if machine else store.admin.replace
+        replacing = call(dead, successor, timeout=timeout_s, **options)
+        done = await _with_loss_report(
+            store, replacing, old, dead if machine else None, is_forced=options["force"]
+        )
+        subject = f"machine {dead}" if machine else dead
+        return _answer(done, f"{subject} is replaced by {successor} already")
+
+    return ask(settings, change, timeout_s=CHANGE_S)
 
 
 @command("commit", timeout_s=CHANGE_S)
@@ -112,30 +156,43 @@ async def clear(store: Store, timeout_s: float) -> Answer:
 
 
 async def _with_loss_report(
-    store: Store, change: Awaitable[Changed], *nodes: str, is_forced: bool
+    store: Store,
+    change: Awaitable[Changed],
+    node: str | None = None,
+    machine: str | None = None,
+    *,
+    is_forced: bool,
 ) -> Changed:
-    """Await a change that removes ``nodes``, and report which data may be lost.
+    """Await the removal of a node, a machine or the staged nodes, and report what may be lost.
 
     The report is printed before a forced change, or after a change has been rejected.
     """
     from dynamo_py.errors import WrongState
 
     if is_forced:
-        await _print_loss(store, *nodes)
+        await _print_loss(store, node, machine)
         return await change
     try:
         return await change
     except WrongState as error:
         refusal = error
-    await _print_loss(store, *nodes)
+    await _print_loss(store, node, machine)
     raise refusal
 
 
-async def _print_loss(store: Store, *nodes: str) -> None:
-    """Print which data may be lost with ``nodes``. A failure only causes a warning."""
-    from dynamo_py.errors import DynamoError
+async def _print_loss(store: Store, node: str | None, machine: str | None) -> None:
+    """Print which data a removal may lose. A failure only causes a warning."""
+    from dynamo_py.errors import DynamoError, WrongState
+    from dynamo_py.wire.machine_names import nodes_on
 
+    nodes = [] if node is None else [node]
     try:
+        if machine is not None:
+            status = await store.admin.status()
+            try:
+                nodes = [each.id for each in nodes_on(status, machine)]
+            except WrongState:
+                return  # The reply to the change explains what is wrong with the name.
         lines = loss_lines(await store.admin.loss(*nodes))
         for line in lines:
             note(line)

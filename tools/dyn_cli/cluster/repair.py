@@ -1,6 +1,6 @@
 """The commands `repair` and `check`, which compare all replicas.
 
-`check` also reports whether a node can be stopped safely.
+`check` also reports whether a node or a machine can be stopped safely.
 
 The comparison runs on the nodes, so it finishes even if the command is interrupted.
 """
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from dyn_cli.cluster.in_sync import InSync, described
+from dyn_cli.cluster.machine_option import chosen_name, machine_option
 from dyn_cli.cluster.waiting import POLL_S, wait_for
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
@@ -55,6 +56,18 @@ def repair(settings: Settings, partition: int | None) -> Answer:
     )
 
 
+class Stopping(NamedTuple):
+    """The node or machine that is to be stopped."""
+
+    name: str
+    is_machine: bool
+    region: str
+    nodes: Sequence[str]
+
+    def __str__(self) -> str:
+        return f"machine {self.name}" if self.is_machine else self.name
+
+
 class Checked(NamedTuple):
     """The result of `check`."""
 
@@ -62,16 +75,17 @@ class Checked(NamedTuple):
     out_of_sync: Sequence[PairSync]
     silent: Sequence[str]
     """The nodes that did not respond."""
-    node: str | None
+    stopping: Stopping | None
     reasons: Sequence[str]
-    """The reasons why ``node`` should not be stopped. Empty if stopping it is safe."""
+    """The reasons against the stop. Empty if it is safe."""
     ignored: Sequence[str]
-    """The nodes that are down, but share no partition with ``node``."""
+    """The nodes that are down, but do not matter for the stop."""
 
 
 @command("check")
 @click.argument("node", required=False)
-def check(settings: Settings, node: str | None) -> Answer:
+@machine_option(help="Check that all nodes of this machine are safe to stop together.")
+def check(settings: Settings, node: str | None, machine: str | None) -> Answer:
     """Check that replicas are equal and NODE is safe to stop.
 
     The command compares all replicas, and waits up to 10 s (or --timeout) for differing replicas to
@@ -84,31 +98,37 @@ def check(settings: Settings, node: str | None) -> Answer:
     Example:
       dyn-cli check n2 && dyn-cli dev stop 2
     """
+    name = chosen_name(node, machine) if machine else node
     timeout_s = settings.timeout_s or CHECK_S
     found = with_store_in_trio(
-        settings, lambda store: _check(store, node, timeout_s), timeout_s=None
+        settings,
+        lambda store: _check(store, name, timeout_s, is_machine=bool(machine)),
+        timeout_s=None,
     )
     status = ExitStatus.DONE if found.in_sync and not found.reasons else ExitStatus.ANSWER_IS_NO
     return Answer(_document(found), _text(found), status)
 
 
-async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
-    """Poll until the replicas are equal or the time is up, then judge whether ``node`` can stop."""
+async def _check(
+    store: Store, name: str | None, timeout_s: float, *, is_machine: bool = False
+) -> Checked:
+    """Poll until the replicas are equal or the time is up, then judge whether ``name`` can stop."""
     import trio
 
     from dynamo_py.errors import ProtocolError
 
     deadline_s = trio.current_time() + timeout_s
     status = await store.admin.status()
+    stopping = None if name is None else _find(status, name, is_machine=is_machine)
     # Quorums count within a region, so other regions neither need the node nor cover for it.
     # Without a node, `region` is "", and all regions are compared.
-    region = "" if node is None else _region_of(node, status)
+    region = "" if stopping is None else stopping.region
     in_other_regions = {
         member.name for member in status.nodes if region and member.region != region
     }
     condition = InSync()
     while True:
-        ignored = [] if node is None else await _down_elsewhere(store, node, status)
+        ignored = [] if stopping is None else await _ignored(store, stopping, status)
         pending = await condition.pending(store, status, in_other_regions.union(ignored))
         if not pending or trio.current_time() >= deadline_s:
             break
@@ -131,19 +151,27 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     if ignored:
         nodes = await _without_hints_for(store, ignored, nodes)
     reasons = []
-    if node is not None:
-        reasons += _reasons(node, nodes, replicas, pairs, out_of_sync)
-        reasons += await _why_others_are_unfit(store, node, nodes)
+    if stopping is not None:
+        reasons += _reasons(stopping, nodes, replicas, pairs, out_of_sync)
+        reasons += await _why_others_are_unfit(store, stopping, nodes)
     if own_region and 0 < own_region.target_replicas < replicas:
         reasons.append(f"the number of replicas is being lowered to {own_region.target_replicas}")
-    return Checked(not pending, out_of_sync, condition.report.silent, node, reasons, ignored)
+    return Checked(not pending, out_of_sync, condition.report.silent, stopping, reasons, ignored)
 
 
-async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
-    """Return the nodes of a large region that are down, and share no partition with ``node``.
+async def _ignored(store: Store, stopping: Stopping, status: Status) -> list[str]:
+    """Return the nodes that are down, but do not matter for the stop."""
+    # A dead process must not block the restart of its machine, which may be the remedy.
+    own = [n.name for n in status.nodes if n.name in stopping.nodes and n.state == "down"]
+    is_running = len(own) < len(stopping.nodes)
+    return (own if is_running else []) + await _down_elsewhere(store, stopping, status)
+
+
+async def _down_elsewhere(store: Store, stopping: Stopping, status: Status) -> list[str]:
+    """Return the nodes of a large region that are down, and share no partition with ``stopping``.
 
     Large means more than `NEIGHBOURS_MIN` nodes. In a smaller region, every node that is down
-    counts against stopping ``node``, so the result is empty.
+    counts against the stop, so the result is empty.
     """
     from dynamo_py.client.routing.router import Routing
     from dynamo_py.ring import NEIGHBOURS_MIN
@@ -152,10 +180,10 @@ async def _down_elsewhere(store: Store, node: str, status: Status) -> list[str]:
     if len(status.nodes) <= NEIGHBOURS_MIN or not is_any_down:
         return []
     ring = await store.admin.ring()
-    own_ids = [member.node for member in ring.nodes if member.name == node]
-    if len(ring.nodes) <= NEIGHBOURS_MIN or len(own_ids) != 1:
+    own_ids = [member.node for member in ring.nodes if member.name in stopping.nodes]
+    if len(ring.nodes) <= NEIGHBOURS_MIN or len(own_ids) != len(stopping.nodes):
         return []  # The ring may belong to another region.
-    sharing = Routing(ring).sharing_with(own_ids[0]).union(own_ids)
+    sharing = set(own_ids).union(*map(Routing(ring).sharing_with, own_ids))
     return sorted(n.name for n in ring.nodes if n.state == "down" and n.node not in sharing)
 
 
@@ -177,8 +205,10 @@ async def _without_hints_for(
     return [n if n.name in unknown else replace(n, hints=counts[n.name]) for n in nodes]
 
 
-async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeStatus]) -> list[str]:
-    """Return a line for each other node that could not cover for ``node``, with the reason.
+async def _why_others_are_unfit(
+    store: Store, stopping: Stopping, nodes: Sequence[NodeStatus]
+) -> list[str]:
+    """Return a line for each other node that could not cover for ``stopping``, with the reason.
 
     Equal replicas do not prove that the other nodes can write. They are therefore asked for their
     *vitals*, a report for which they test their disks and links.
@@ -187,7 +217,7 @@ async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeSta
     from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
     from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
 
-    others = [other for other in nodes if other.name != node and other.state == "up"]
+    others = [other for other in nodes if other.name not in stopping.nodes and other.state == "up"]
     with_vitals = [
         other
         for other in others
@@ -206,60 +236,71 @@ async def _why_others_are_unfit(store: Store, node: str, nodes: Sequence[NodeSta
     return [f"{name} {reason}" for name, reason in sorted(unfit.items())]
 
 
-def _region_of(node: str, status: Status) -> str:
+def _find(status: Status, name: str, *, is_machine: bool) -> Stopping:
+    """Look up a node or a machine. Raises `AnswerIsNo` if the cluster does not have it."""
+    from dynamo_py.errors import WrongState
+    from dynamo_py.wire.machine_names import nodes_on
+
+    if is_machine:
+        try:
+            nodes = nodes_on(status, name)
+        except WrongState as error:
+            raise AnswerIsNo(error.message) from None
+        return Stopping(name, is_machine, nodes[0].region, [node.name for node in nodes])
     regions = {seen.name: seen.region for seen in status.nodes}
-    if node not in regions:
-        raise AnswerIsNo(f"the cluster has no node {node!r}: its nodes are {', '.join(regions)}")
-    return regions[node]
+    if name not in regions:
+        raise AnswerIsNo(f"the cluster has no node {name!r}: its nodes are {', '.join(regions)}")
+    return Stopping(name, is_machine, regions[name], [name])
 
 
 def _reasons(
-    node: str,
+    stopping: Stopping,
     nodes: Sequence[NodeStatus],
     replicas: int,
     pairs: Sequence[PairSync],
     out_of_sync: Sequence[PairSync],
 ) -> list[str]:
-    """Return the reasons why ``node`` should not be stopped, given its region's nodes and N."""
+    """Return the reasons against the stop, given the region's nodes and N."""
+    own = set(stopping.nodes)
     reasons = []
     for member in nodes:
-        if member.name != node and member.state != "up":
+        if member.name not in own and member.state != "up":
             reasons.append(f"{member.name} is already {member.state}")
         # `incomplete` counts replicas that are not in sync, and so cannot join a read quorum.
-        if member.name != node and member.incomplete > 0:
+        if member.name not in own and member.incomplete > 0:
             reasons.append(
                 f"{member.name} is still copying {counted(member.incomplete, 'partition')}"
             )
         # A stopped node cannot deliver its hints.
-        if member.name == node and member.hints > 0:
-            reasons.append(f"{node} holds {counted(member.hints, 'hint')} for other nodes")
-    behind = {pair.partition for pair in out_of_sync if node in (pair.node, pair.peer)}
+        if member.name in own and member.hints > 0:
+            reasons.append(f"{member.name} holds {counted(member.hints, 'hint')} for other nodes")
+    behind = {pair.partition for pair in out_of_sync if own & {pair.node, pair.peer}}
     if behind:
         differ = "differs" if len(behind) == 1 else "differ"
         partitions = counted(len(behind), "partition")
-        reasons.append(f"{partitions} of {node} {differ} from other replicas")
-    return reasons + _lost_quorums(node, nodes, replicas, pairs)
+        reasons.append(f"{partitions} of {stopping} {differ} from other replicas")
+    return reasons + _lost_quorums(stopping, nodes, replicas, pairs)
 
 
 def _lost_quorums(
-    node: str, nodes: Sequence[NodeStatus], replicas: int, pairs: Sequence[PairSync]
+    stopping: Stopping, nodes: Sequence[NodeStatus], replicas: int, pairs: Sequence[PairSync]
 ) -> list[str]:
-    """Return a reason if some keys would lack a majority of their replicas without ``node``.
+    """Return a reason if some keys would lack a majority of their replicas after the stop.
 
     ``pairs`` are the pairs of replicas that anti-entropy compares. They show which nodes hold each
     partition.
     """
     # Only nodes that own tokens (parts of the ring) hold replicas.
-    owners = [member.name for member in nodes if member.tokens > 0]
+    owners = {member.name for member in nodes if member.tokens > 0}
+    own = set(stopping.nodes)
     if replicas == 1:  # There are no pairs that would show the node's partitions.
-        return [f"{node} has the only replica of some keys"] if node in owners else []
+        return [f"{stopping} has the only replica of some keys"] if own & owners else []
     primaries: defaultdict[int, set[str]] = defaultdict(set)
     for pair in pairs:
         primaries[pair.partition] |= {pair.node, pair.peer}
     majority = replicas // 2 + 1
-    # If a partition has only just a majority of its replicas, it needs every one of them.
-    is_needed = any(node in names and len(names) <= majority for names in primaries.values())
-    if is_needed or len(owners) <= majority:
+    is_needed = any(names & own and len(names - own) < majority for names in primaries.values())
+    if is_needed or len(owners - own) < majority:
         return [f"some keys would have fewer than {majority} replicas to answer"]
     return []
 
@@ -273,9 +314,12 @@ def _document(found: Checked) -> dict[str, object]:
         "partitions": [{"partition": p, "problems": by_partition[p]} for p in sorted(by_partition)],
         "silent": found.silent,
     }
-    if found.node is not None:
-        is_safe = not found.reasons
-        document |= {"node": found.node, "safe_to_stop": is_safe, "reasons": found.reasons}
+    if (stopping := found.stopping) is not None:
+        if stopping.is_machine:
+            document |= {"machine": stopping.name, "nodes": stopping.nodes}
+        else:
+            document["node"] = stopping.name
+        document |= {"safe_to_stop": not found.reasons, "reasons": found.reasons}
     if found.ignored:
         document["ignored"] = found.ignored
     return document
@@ -285,8 +329,10 @@ def _text(found: Checked) -> Iterator[str]:
     yield "all replicas are equal" if found.in_sync else "not all replicas are equal:"
     yield from (f"  {name} does not answer" for name in found.silent)
     for name in found.ignored:
-        yield f"  {name} is down and was not checked: it shares no partition with {found.node}"
+        is_own = found.stopping is not None and name in found.stopping.nodes
+        relation = "is on" if is_own else "shares no partition with"
+        yield f"  {name} is down and was not checked: it {relation} {found.stopping}"
     yield from (f"  {line}" for line in described(found.out_of_sync))
-    if found.node is not None:
-        yield f"{found.node} {'should not be stopped:' if found.reasons else 'can be stopped'}"
+    if found.stopping is not None:
+        yield f"{found.stopping} {'should not be stopped:' if found.reasons else 'can be stopped'}"
     yield from (f"  {reason}" for reason in found.reasons)
