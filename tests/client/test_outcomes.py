@@ -278,4 +278,4 @@ def test_a_request_that_needs_more_than_the_right_to_read_changes_state():
         if declared.needs and declared.needs.right in ("write", "admin")
         if not declared.changes_state
     }
-    assert reads == {"GetAccess", "GetConfig"}
+    assert reads == {"CheckDrain", "GetAccess", "GetConfig"}

@@ -69,6 +69,9 @@ from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 ALONE_AFTER_S = 3.0
 """How long after its start a node waits for the other members before it accepts a forced removal
 without a majority."""
+NEW_MACHINE_S = 3.0
+"""How long a replacement waits for nodes of the new machine that are still starting."""
+NEW_MACHINE_POLL_S = 0.25
 SIZES_S = 2.0
 """How long to wait for the sizes of all partitions."""
 SIZES_RETRY_S = 0.2
@@ -223,41 +226,46 @@ class MemberRequests:
             raise InvalidRequest(f"a machine's change is leave, remove or replace: {asked.kind!r}")
         if bool(asked.other) != (asked.kind == REPLACE):
             raise InvalidRequest("replace needs a second machine, and the other changes take none")
+        if asked.kind == REPLACE and not asked.force:
+            await self._wait_for_new_machine(asked)
         members = self._membership.state.members
         if asked.kind == REPLACE:
             entries = machines.stage_replacement(members, asked.machine, asked.other)
-            if not asked.force:
-                await self._refuse_unready([entry for entry in entries if entry.staged == MEMBER])
         else:
             entries = machines.stage_departure(members, asked.machine, _STATE_OF[asked.kind])
         if not entries:
             return self._changed([])
         return await self._stage_or_apply(asked, members, entries)
 
-    async def _refuse_unready(self, joiners: list[MemberEntry]) -> None:
-        """Raise `WrongState` unless all processes of the machine of ``joiners`` are running.
+    async def _wait_for_new_machine(self, asked: ChangeMachine) -> None:
+        """Raise `WrongState` unless all processes of the new machine are running soon.
 
         Otherwise, the first nodes to start would get the data of the whole machine.
         """
-        if not joiners:
-            return
+        deadline_s = trio.current_time() + NEW_MACHINE_S
+        while reason := await self._why_not_ready(asked):
+            if trio.current_time() >= deadline_s:
+                raise WrongState(
+                    f"machine {asked.other} is not ready: {reason}; try again when all its nodes"
+                    " are up"
+                )
+            await trio.sleep(NEW_MACHINE_POLL_S)
+
+    async def _why_not_ready(self, asked: ChangeMachine) -> str:
+        """Return the reason why the new machine cannot join as a whole, or "" if it can."""
         view = self._membership.view
-        machine = changes.machine_of(joiners[0])
+        entries = machines.stage_replacement(view.members, asked.machine, asked.other)
+        joiners = [entry for entry in entries if entry.staged == MEMBER]
+        if not joiners:
+            return ""
         configs = await ask_members(self._peers, view, (e.node for e in joiners), GetConfig(""))
         if silent := [entry.name for entry in joiners if entry.node not in configs]:
-            raise WrongState(
-                f"machine {machine} is not ready: no answer from {listed(silent)}; try again when"
-                " all its nodes are up"
-            )
+            return f"no answer from {listed(silent)}"
         settings = chain.from_iterable(config.settings for config in configs.values())
         expected = max((int(row.value) for row in settings if row.name == "processes"), default=1)
         in_region = view.members.in_region(joiners[0].region).present
-        count = sum(changes.machine_of(entry) == machine for entry in in_region)
-        if count < expected:
-            raise WrongState(
-                f"machine {machine} is not ready: the cluster knows only {count} of its {expected}"
-                " nodes; try again when all have started"
-            )
+        count = sum(changes.machine_of(e) == changes.machine_of(joiners[0]) for e in in_region)
+        return f"the cluster knows only {count} of its {expected} nodes" if count < expected else ""
 
     async def _stage_or_apply(
         self, asked: ChangeMember | ChangeMachine, members: MemberMap, entries: list[MemberEntry]
