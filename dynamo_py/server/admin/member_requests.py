@@ -94,8 +94,13 @@ class MemberRequests:
         *,
         monotonic: Callable[[], float],
         is_serving: Callable[[], bool],
+        processes: int,
     ) -> None:
-        """``is_serving`` returns whether a majority of the members has answered since the start."""
+        """``is_serving`` returns whether a majority of the members has answered since the start.
+
+        ``processes`` is this node's setting of that name.
+        """
+        self._processes = processes
         self._monotonic = monotonic
         self._is_serving = is_serving
         self._started_s = monotonic()
@@ -258,14 +263,23 @@ class MemberRequests:
         joiners = [entry for entry in entries if entry.staged == MEMBER]
         if not joiners:
             return ""
-        configs = await ask_members(self._peers, view, (e.node for e in joiners), GetConfig(""))
-        if silent := [entry.name for entry in joiners if entry.node not in configs]:
+        processes = await self._processes_of({entry.node for entry in joiners})
+        if silent := [entry.name for entry in joiners if entry.node not in processes]:
             return f"no answer from {listed(silent)}"
-        settings = chain.from_iterable(config.settings for config in configs.values())
-        expected = max((int(row.value) for row in settings if row.name == "processes"), default=1)
+        expected = max(processes.values())
         in_region = view.members.in_region(joiners[0].region).present
         count = sum(changes.machine_of(e) == changes.machine_of(joiners[0]) for e in in_region)
         return f"the cluster knows only {count} of its {expected} nodes" if count < expected else ""
+
+    async def _processes_of(self, nodes: set[bytes]) -> dict[bytes, int]:
+        """Return the setting ``processes`` of each of these nodes that answers."""
+        view = self._membership.view
+        configs = await ask_members(self._peers, view, nodes - {view.me}, GetConfig(""))
+        found = {view.me: self._processes} if view.me in nodes else {}
+        for node, config in configs.items():
+            settings = {row.name: row.value for row in config.settings}
+            found[node] = int(settings.get("processes", 1))
+        return found
 
     async def _stage_or_apply(
         self, asked: ChangeMember | ChangeMachine, members: MemberMap, entries: list[MemberEntry]

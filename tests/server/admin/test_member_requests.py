@@ -17,12 +17,14 @@ from dynamo_py.server.admin import member_requests
 from dynamo_py.server.admin.member_requests import MemberRequests
 from dynamo_py.wire.client.members import (
     Changed,
+    ChangeMachine,
     ChangeMember,
     ClearChanges,
     CommitChanges,
     GetPlan,
     Plan,
 )
+from dynamo_py.wire.client.settings import Config, GetConfig, SettingInForce
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import GetNodeFacts, MemberEntry, NodeFacts, Table
 from dynamo_py.wire.peer.transfers import GetSizes, PartitionSize, Sizes
@@ -66,6 +68,7 @@ class Cluster:
         self.state.merge([], [*others, waiting])
         self.down: set[str] = set()
         self.now_s = 0.0
+        self.processes = 1
         self.is_serving, self.is_large = True, False
         self.incomplete: dict[str, int] = {}
         self.on_stats: Callable[[], None] = lambda: None
@@ -78,6 +81,7 @@ class Cluster:
             inline,
             monotonic=lambda: self.now_s,
             is_serving=lambda: self.is_serving,
+            processes=1,
         )
 
     @property
@@ -123,6 +127,8 @@ class Cluster:
         self.asked.append((name, message))
         if name in self.down:
             on_reply(NodeUnavailable("gone"))
+        elif isinstance(message, GetConfig):
+            on_reply(Config(name, [SettingInForce("processes", str(self.processes), "1", "", "")]))
         else:
             assert isinstance(message, GetSizes)
             on_reply(self.sizes.get(name, Sizes([])))
@@ -142,6 +148,31 @@ async def cluster() -> Cluster:
 
 
 # --- changes --------------------------------------------------------------------------------------
+
+
+async def test_a_replacement_needs_all_processes_of_the_new_machine(cluster, autojump_clock):
+    asked = ChangeMachine("replace", "n3", "n4")
+    cluster.down = {"n3", "n4"}
+    with pytest.raises(WrongState, match="no answer from n4"):
+        await cluster.ask(asked)
+    cluster.down, cluster.processes = {"n3"}, 8
+    with pytest.raises(WrongState, match="only 1 of its 8 nodes"):
+        await cluster.ask(asked)
+    cluster.processes = 1
+    assert (await cluster.ask(asked)).done == ["n3 is replaced by n4", "n4 joins"]
+
+
+async def test_the_change_of_a_machine_commits_only_its_own_staged_changes(cluster):
+    await cluster.ask(ChangeMachine("leave", "n2", is_staged=True))
+    assert cluster.state_of("n2") == MEMBER
+    assert await cluster.ask(ChangeMachine("leave", "n2")) == changed(["n2 leaves"], ["n4 joins"])
+
+
+async def test_a_node_without_a_majority_removes_a_machine_only_by_force(survivor):
+    survivor.now_s = member_requests.ALONE_AFTER_S
+    with pytest.raises(WrongState, match="most members do not answer"):
+        await survivor.ask(ChangeMachine("remove", "n3"))
+    assert (await survivor.ask(ChangeMachine("remove", "n3", force=True))).done == ["n3 is removed"]
 
 
 async def test_a_change_is_committed_at_once_and_staged_changes_stay_staged(cluster):
@@ -303,6 +334,8 @@ async def test_a_replacement_stores_the_successor(cluster):
 @pytest.mark.parametrize(
     "asked",
     [
+        ChangeMachine("join", "n4"),
+        ChangeMachine("replace", "n2"),
         ChangeMember("rename", "n2"),
         ChangeMember("replace", "n2"),
         ChangeMember("leave", "n2", "n3"),
