@@ -22,6 +22,7 @@ import trio
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.real_environment import in_thread, real_environment
+from dynamo_py.node.systemd.service import NodeService
 from dynamo_py.observability.log import get_logger, write_repeated_lines
 from dynamo_py.observability.output import finish_output
 from dynamo_py.runtime.environment import Environment
@@ -66,11 +67,11 @@ LAG_SAMPLE_S = 1.0
 """Maximum interval between measurements of the event loop's lag. Every timer measures the lag."""
 
 
-def run(config: NodeConfig) -> None:
+def run(config: NodeConfig, service: NodeService | None = None) -> None:
     """Run a node until it receives SIGTERM, SIGINT or SIGHUP, or has left its cluster.
 
     Returns after the requests in flight have finished. Raises a `DynamoError`, such as
-    `NodeRemoved`, if the node cannot start or keep running.
+    `NodeRemoved`, if the node cannot start or keep running. Pass ``service`` under systemd.
     """
     with StopSignals() as signals:
         # Raise the limit on open files, and let the allocator return large blocks to the system.
@@ -85,7 +86,7 @@ def run(config: NodeConfig) -> None:
         with suppress(RuntimeError):  # If no thread can be started, the import below does the work.
             loading.start()
         try:
-            _run_with_restarts(config, environment, signals)
+            _run_with_restarts(config, environment, signals, service)
         except (MemoryError, RuntimeError) as error:
             # Only a shortage of memory or threads has an explanation. Anything else is a bug.
             if (reason := explanation(error)) is None:
@@ -98,7 +99,9 @@ def run(config: NodeConfig) -> None:
                 loading.join()
 
 
-def _run_with_restarts(config: NodeConfig, environment: Environment, signals: StopSignals) -> None:
+def _run_with_restarts(
+    config: NodeConfig, environment: Environment, signals: StopSignals, service: NodeService | None
+) -> None:
     """Run the node, and start it again after it has set a damaged store aside.
 
     That happens only once, unless an operator deletes the damaged files in between.
@@ -109,7 +112,7 @@ def _run_with_restarts(config: NodeConfig, environment: Environment, signals: St
 
             node = Node(config, environment, storage)
             try:
-                run_alone(_run_until_signal, node, signals)
+                run_alone(_run_until_signal, node, signals, service)
                 return
             finally:
                 config = node.config  # Keep the settings that were changed at runtime.
@@ -182,7 +185,7 @@ def _use_batch_scheduling() -> None:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
-async def _run_until_signal(node: Node, signals: StopSignals) -> None:
+async def _run_until_signal(node: Node, signals: StopSignals, service: NodeService | None) -> None:
     """Run the node and the process's housekeeping, until a signal arrives or the node ends."""
     started = trio.Event()
     stopped = trio.Event()
@@ -192,6 +195,8 @@ async def _run_until_signal(node: Node, signals: StopSignals) -> None:
         waiting.start_soon(_give_back_memory_periodically)
         waiting.start_soon(_write_repeated_lines_periodically)
         waiting.start_soon(_enforce_memory_limit, node, MemoryLimits())
+        if service is not None:
+            waiting.start_soon(service.report, node, started)
         with trio.CancelScope() as starting:
             waiting.start_soon(_cancel_start, starting, started, stopped)
             async with node.running():
@@ -205,6 +210,8 @@ async def _run_until_signal(node: Node, signals: StopSignals) -> None:
                 waiting.start_soon(_log_once_ready, node)
                 _sample_lag_periodically(node.timers)
                 await stopped.wait()
+                if service is not None and signals.is_received:
+                    service.report_stop()
                 write_repeated_lines(is_end=True)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import json
 import logging
+import os
 import sys
 from collections.abc import Callable, Hashable
 from datetime import datetime
@@ -57,6 +58,8 @@ def get_logger(name: str) -> Logger:
 
 
 _LOST = "lines are missing here, since they could not be written"
+_PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6), (logging.NOTSET, 7))
+"""The syslog priority for the records from each level upwards."""
 
 
 class _Handler(logging.StreamHandler[TextIO]):
@@ -66,6 +69,8 @@ class _Handler(logging.StreamHandler[TextIO]):
     """A monotonic clock in seconds. It must be set before anything is logged."""
     process = ""
     """The process name to show on each line, or an empty string."""
+    is_journal = False
+    """Whether the lines go to systemd's journal."""
 
     def __init__(self) -> None:
         super().__init__(sys.stderr)
@@ -87,6 +92,14 @@ class _Handler(logging.StreamHandler[TextIO]):
                 # First write the held-back lines with the same fields, to keep the lines in order.
                 self._write(self._repeated.earlier(facts, now_s))
             super().emit(record)
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Format a record. The journal takes each line's priority from a prefix such as ``<4>``."""
+        text = super().format(record)
+        if not self.is_journal:
+            return text
+        priority = next(priority for level, priority in _PRIORITIES if record.levelno >= level)
+        return "\n".join(f"<{priority}>{line}" for line in text.split("\n"))
 
     def write_repeated(self, *, is_end: bool) -> None:
         """For each kind of suppressed line that is due, write the last line with a repeat count."""
@@ -129,11 +142,21 @@ def log_to_stderr(monotonic: Callable[[], float], process: str = "") -> None:
     _handler.monotonic, _handler.process = monotonic, process
     # `setStream` would flush the previous stream, which may be closed.
     _handler.stream = sys.stderr
+    _handler.is_journal = _is_journal(sys.stderr)
     if (output := output_of(sys.stderr)) is not None:
         output.text_of_loss = _handler.text_of_loss
     logging.getLogger().addHandler(_handler)
     logging.captureWarnings(True)
     set_logging("info", "text")
+
+
+def _is_journal(stream: TextIO) -> bool:
+    """Return whether ``stream`` leads to the journal. A redirected child has the variable too."""
+    try:
+        status = os.fstat(stream.fileno())
+    except (AttributeError, OSError, ValueError):  # The stream is missing, or is not a file.
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
 def write_repeated_lines(*, is_end: bool = False) -> None:

@@ -73,7 +73,7 @@ async def test_a_signal_ends_a_node_that_waits_for_its_seed(number, signals):
             yield
 
     with trio.fail_after(20):
-        await process._run_until_signal(cast(Any, Waiting()), signals)
+        await process._run_until_signal(cast(Any, Waiting()), signals, None)
 
 
 def test_a_node_that_stops_goes_on_stopping_at_further_signals_but_ctrl_c_ends_it(signals):
@@ -89,7 +89,7 @@ def test_a_node_that_stops_goes_on_stopping_at_further_signals_but_ctrl_c_ends_i
 def test_a_process_starts_its_node_again_once_to_replace_its_store(signals, tmp_path, monkeypatch):
     nodes = []
 
-    def meet_damage(main, node, signals):
+    def meet_damage(main, node, signals, service):
         nodes.append(node)
         node._storage.keep_peers(["127.0.0.1:2", "127.0.0.1:3"])
         raise DamagedStore("a page is malformed")
@@ -98,7 +98,7 @@ def test_a_process_starts_its_node_again_once_to_replace_its_store(signals, tmp_
     monkeypatch.setattr(process, "collect_all", lambda: None)
     config = NodeConfig(name="n1", data_dir=str(tmp_path), peer_listen="127.0.0.1:1")
     with pytest.raises(DamagedStore, match="salvage"):
-        process._run_with_restarts(config, process.real_environment(), signals)
+        process._run_with_restarts(config, process.real_environment(), signals, None)
     assert (len(nodes), len(list(tmp_path.glob("*.damaged-*Z")))) == (2, 1)
 
 

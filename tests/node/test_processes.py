@@ -10,6 +10,8 @@ import pytest
 
 from dynamo_py.config import NodeConfig
 from dynamo_py.node import processes
+from dynamo_py.node.systemd.notifications import SERVING, ChildReports
+from dynamo_py.node.systemd.service import MISCONFIGURED, REMOVED
 
 PID = 10**9
 """Above all that the system gives to processes."""
@@ -94,3 +96,76 @@ def test_a_node_that_does_not_stop_as_it_should_shows_in_the_status(system):
     system.signals = [(1.0, signal.SIGINT)]
     system.ends = {PID: (22.0, 1)}
     assert processes.run_each(CONFIGS, system.monotonic) == 1
+
+
+class Systemd:
+    """Stands in for the supervisor's notifier, and makes the children report."""
+
+    interval_s, watchdog_s = 1.0, 10.0
+
+    def __init__(self, system: System, monkeypatch, *ready: range) -> None:
+        """``ready`` has the seconds at which each process reports, in the order of their starts."""
+        self._system = system
+        self.is_ready = False
+        self.fed_s: list[float] = []
+        self.status = ""
+        remaining = iter(ready)
+
+        class Reports(ChildReports):
+            def __init__(self, watchdog_s: float) -> None:
+                super().__init__(watchdog_s)
+                self.seconds = next(remaining, ())
+
+            def receive(self, now_s: float) -> None:
+                if now_s in self.seconds:
+                    self.notifier.report(SERVING, is_ready=True)
+                super().receive(now_s)
+
+        monkeypatch.setattr(processes, "ChildReports", Reports)
+        system.signals = [(60.0, signal.SIGTERM)]
+
+    def report(self, status: str, *, is_ready: bool) -> None:
+        self.status = status
+        self.is_ready |= is_ready
+        if self.is_ready:
+            self.fed_s.append(self._system.now_s)
+
+    def report_stop(self) -> None:
+        pass
+
+    def run(self) -> object:
+        return processes.run_each(CONFIGS, self._system.monotonic, self)
+
+
+def test_the_service_is_ready_with_its_slowest_node_whose_recovery_is_no_hang(system, monkeypatch):
+    systemd = Systemd(system, monkeypatch, range(1, 60), range(40, 60))
+    assert systemd.run() == 0
+    assert (systemd.fed_s[0], len(system.starts)) == (40, 2)
+
+
+def test_a_hung_node_is_aborted_and_starves_the_watchdog_until_it_exits(system, monkeypatch):
+    systemd = Systemd(system, monkeypatch, range(1, 60), range(1, 6))
+    system.ends = {PID + 1: (30.0, -signal.SIGABRT)}
+    assert systemd.run() == 0
+    assert system.sent[:2] == [(PID + 1, signal.SIGABRT), (PID + 1, signal.SIGCONT)]
+    assert systemd.fed_s == [*range(1, 16), *range(30, 60)]
+    assert systemd.status == "1 of 2 nodes are serving requests; n1-2: starting"
+
+
+def test_one_misconfigured_node_fails_the_start(system, monkeypatch):
+    systemd = Systemd(system, monkeypatch, range(1, 60))
+    system.ends = {PID + 1: (3.0, MISCONFIGURED)}
+    assert (systemd.run(), systemd.is_ready, system.now_s) == (MISCONFIGURED, False, 4)
+
+
+@pytest.mark.parametrize(("status", "starts"), [(REMOVED, 2), (5, 3)])
+def test_a_removed_or_failed_node_does_not_hold_up_the_others(system, monkeypatch, status, starts):
+    systemd = Systemd(system, monkeypatch, range(1, 60))
+    system.ends = {PID + 1: (3.0, status)}
+    assert (systemd.run(), systemd.fed_s[0], len(system.starts)) == (0, 3, starts)
+
+
+@pytest.mark.parametrize("status", [REMOVED, 137])
+def test_systemd_restarts_the_service_unless_all_nodes_are_removed(system, monkeypatch, status):
+    system.ends = {PID: (3.0, REMOVED), PID + 1: (5.0, status)}
+    assert Systemd(system, monkeypatch).run() == status

@@ -126,3 +126,18 @@ def test_the_log_goes_to_the_present_stderr_though_the_former_one_is_closed(writ
     logs.log_to_stderr(lambda: 0.0)
     log.info("node started", node="n1")
     assert present.getvalue().endswith("node started node=n1\n")
+
+
+@pytest.mark.parametrize("is_journal", [True, False])
+def test_each_line_has_a_priority_only_in_the_journal(written, tmp_path, monkeypatch, is_journal):
+    with (tmp_path / "stream").open("w") as stream:
+        status = (tmp_path / "stream" if is_journal else tmp_path).stat()
+        monkeypatch.setenv("JOURNAL_STREAM", f"{status.st_dev}:{status.st_ino}")
+        monkeypatch.setattr(written, "fileno", stream.fileno)
+        monkeypatch.setattr("sys.stderr", written)
+        logs.log_to_stderr(lambda: 0.0)
+    log.info("started")
+    log.warning("slow")
+    log.error("failed", error=ValueError("a second line"))
+    prefixes = [line[:3] for line in written.getvalue().splitlines() if line.startswith("<")]
+    assert prefixes == (["<6>", "<4>", "<3>", "<3>"] if is_journal else [])

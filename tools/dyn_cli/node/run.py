@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import faulthandler
+import os
 import shlex
 import sys
 import time
@@ -19,6 +21,7 @@ from dyn_cli.node.settings import config_of
 
 if TYPE_CHECKING:
     from dynamo_py.config import NodeConfig
+    from dynamo_py.node.systemd.notifications import Notifier
 
 
 @command("run")
@@ -50,6 +53,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.node import process
     from dynamo_py.node.process_configs import configs_of
+    from dynamo_py.node.systemd.notifications import notifier_of
     from dynamo_py.observability.log import log_to_stderr, set_logging
 
     log_to_stderr(time.monotonic)
@@ -58,12 +62,15 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     # `config.given` has the settings that the user has set explicitly.
     if "processes" in config.given:
         _warn_of_missing_nodes(config)
+    notifier = notifier_of(os.environ)
     if config.processes > 1:
         try:
             configs = configs_of(config)
         except InvalidRequest as error:
             raise usage_error(error.message) from None
-        return run_nodes(configs)
+        return run_nodes(configs, notifier)
+    if notifier is not None:
+        return _run_supervised(config, notifier)
     process.run(config)
     return ExitStatus.DONE
 
@@ -98,27 +105,40 @@ def _offer_security(config: NodeConfig) -> None:
     )
 
 
-def run_nodes(configs: Sequence[NodeConfig]) -> int:
+def run_nodes(configs: Sequence[NodeConfig], notifier: Notifier | None = None) -> int:
     """Fork one process per node, run the nodes, and return the exit status.
 
     The function returns both in the parent and in each child. Every log line names its node.
     """
+    from dynamo_py.node.processes import run_each
+    from dynamo_py.observability.log import log_to_stderr, set_logging
+
+    # In a child, the result is the node to run. In the parent, it is the exit status.
+    child = run_each(configs, time.monotonic, notifier)
+    if isinstance(child, int):
+        return child
+    log_to_stderr(time.monotonic, child.config.name)
+    set_logging(child.config.log_level, child.config.log_format)
+    return _run_supervised(child.config, child.notifier)
+
+
+def _run_supervised(config: NodeConfig, notifier: Notifier | None) -> int:
+    """Run a node for a supervisor: log the error that ends the node, and return the exit status."""
     from dynamo_py.errors import DynamoError
     from dynamo_py.node import process
-    from dynamo_py.node.processes import run_each
-    from dynamo_py.observability.log import get_logger, log_to_stderr, set_logging
+    from dynamo_py.node.systemd.service import NodeService
+    from dynamo_py.observability.log import get_logger
 
-    # In a child, the result is its node's configuration. In the parent, it is the exit status.
-    own = run_each(configs, time.monotonic)
-    if isinstance(own, int):
-        return own
-    log_to_stderr(time.monotonic, own.name)
-    set_logging(own.log_level, own.log_format)
+    service = None
+    if notifier is not None:
+        service = NodeService(notifier)
+        faulthandler.enable()  # The watchdog's SIGABRT then shows where the node hangs.
     try:
-        process.run(own)
+        process.run(config, service)
     except DynamoError as error:
         get_logger("dynamo_py.node.process").error("node has to end", reason=error.message)
-        return status_of(error)
+        final_status = service.final_status(error) if service else None
+        return final_status or status_of(error)
     return ExitStatus.DONE
 
 
