@@ -152,6 +152,7 @@ nav:
       - Cold reads: docs/design/cold-reads.md
       - Connections: docs/design/connections.md
       - Membership in large clusters: docs/design/membership.md
+      - Machines: docs/design/machines.md
       - Token assignment: docs/design/claim.md
       - Ownership transfer: docs/design/ownership-transfer.md
       - Anti-entropy: docs/design/anti-entropy.md
