@@ -112,6 +112,16 @@ def test_a_machine_is_drained_entirely_or_not_at_all_even_with_members_of_releas
     cluster(a=2, b=3, c=2).run(main)
 
 
+def test_sister_nodes_cannot_cover_for_a_drained_machine_in_the_quorum_of_a_bucket():
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket("b", w="all")
+        await sim.wait_converged()
+        with pytest.raises(WrongState, match="bucket b would fail, which has w=all"):
+            await sim.store.admin.drain_machine("a")
+
+    cluster(a=2, b=2, c=1).run(main)
+
+
 def test_the_only_machine_is_not_safe_to_stop_although_each_of_its_nodes_is():
     async def main(sim: Simulation) -> None:
         assert not (await _check(sim.store, "n1", 10)).reasons

@@ -17,6 +17,7 @@ from dataclasses import replace
 import trio
 
 from dynamo_py.cluster.changes.machines import members_on
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.cluster.view import DOWN, ClusterView, NodeView
 from dynamo_py.diagnosis.examination import probed
 from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
@@ -194,9 +195,11 @@ def why_needed(
         )
     # A bucket may ask for more than a majority, so check each bucket's own quorums too.
     primaries_left = min(len(remaining.intersection(primaries)) for primaries in own_lists)
-    units_left = view.units_in(region).count(remaining.intersection(placement.ring.nodes))
+    owners = remaining.intersection(placement.ring.nodes)
+    machines = placement.ring.machines
+    copies_left = min(ReplicaMachines.of(each, machines).count(owners) for each in set(own_lists))
     for entry in view.buckets.entries:
-        quorum = _unmet_quorum(entry, len(own_lists[0]), units_left, primaries_left)
+        quorum = _unmet_quorum(entry, len(own_lists[0]), copies_left, primaries_left)
         if quorum:
             return f"requests to bucket {entry.bucket} would fail, which has {quorum}{because}"
     return ""
@@ -211,7 +214,7 @@ def _why_unavailable(seen: NodeView, found: NodeFacts | None) -> str:
     return "is still being filled" if found.starting or found.incomplete else ""
 
 
-def _unmet_quorum(entry: BucketEntry, replicas: int, units_left: int, primaries_left: int) -> str:
+def _unmet_quorum(entry: BucketEntry, replicas: int, copies_left: int, primaries_left: int) -> str:
     """Return a quorum of the bucket that the remaining nodes could not meet, such as ``w=all``.
 
     Returns "" if all quorums could be met.
@@ -220,9 +223,8 @@ def _unmet_quorum(entry: BucketEntry, replicas: int, units_left: int, primaries_
     numbers = {ALL: replicas, MAJORITY: replicas // 2 + 1, EVERYWHERE: replicas // 2 + 1}
     for name in ("r", "w", "dw", "pr", "pw"):
         value = getattr(entry.properties, name)
-        # Only primaries count for PR and PW. For the others, any unit of failure that owns
-        # tokens can stand in.
-        available = primaries_left if name in ("pr", "pw") else units_left
+        # Only primaries count for PR and PW. The others also count fallbacks.
+        available = primaries_left if name in ("pr", "pw") else copies_left
         if numbers.get(value, value) > available:
             return f"{name}={'all' if value == ALL else value}"
     return ""

@@ -14,7 +14,7 @@ import trio.testing
 from dynamo_py.server.access import audit
 from dynamo_py.server.access.audit import FILE, AuditLog
 from dynamo_py.wire.client.buckets import SetBucket
-from dynamo_py.wire.client.members import REMOVE, ChangeMember, ClearChanges
+from dynamo_py.wire.client.members import REMOVE, ChangeMachine, ChangeMember, ClearChanges
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ADD, ChangeGrant, ChangeUser
 from dynamo_py.wire.client.values import Quorum, Scan
@@ -66,6 +66,12 @@ async def test_a_change_is_a_line_with_who_what_and_the_outcome(log, tmp_path):
         "prefix": "a/",
         "outcome": "done",
     }
+
+
+async def test_the_replacement_of_a_machine_names_both_machines(log, tmp_path):
+    log.changed("ann", REMOTE, ChangeMachine("replace", "c", "d"), "done", is_admin=True)
+    (line,) = await written(log, tmp_path)
+    assert (line["action"], line["machine"], line["successor"]) == ("machine replace", "c", "d")
 
 
 async def test_the_log_has_no_values_or_secrets(log, tmp_path):
