@@ -94,11 +94,14 @@ class PartitionCopier:
         source: bytes,
         partitions: Collection[int],
         on_fetched: Callable[[list[int]], Awaitable[None]],
+        *,
+        is_urgent: bool = False,
     ) -> None:
         """Fetch ``partitions`` from ``source``, after this node has become their primary.
 
         ``on_fetched`` is called with each group of partitions that has been fetched. A partition
-        whose exchange fails is left out, so that the caller tries it again.
+        whose exchange fails is left out, so that the caller tries it again. ``is_urgent`` bypasses
+        the throttle, because the partitions cannot serve meanwhile.
         """
         await self._logs.follow_clock(source)
         # This leaves out the partitions for which the source knows another placement.
@@ -112,7 +115,7 @@ class PartitionCopier:
                 if is_remote(self._context.view(), source):
                     await RemotePuller(self._context, self._anti_entropy).pull(partition, source)
                 else:
-                    await self._anti_entropy.exchange(partition, source)
+                    await self._anti_entropy.exchange(partition, source, is_urgent=is_urgent)
                 await on_fetched([partition])
             except DynamoError as error:
                 log.debug("not exchanged", partition=partition, reason=error.message)

@@ -24,6 +24,7 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.copying.departing_logs import DepartingLogs
 from dynamo_py.copying.former_logs import FormerLogs
+from dynamo_py.copying.history import PlacementHistory
 from dynamo_py.copying.log_handover import LogHandover
 from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.node.connections import Connections
@@ -47,6 +48,7 @@ from dynamo_py.recovery.discard import discard_all
 from dynamo_py.recovery.progress import OwnProgress
 from dynamo_py.recovery.rollback_detection import DirectoryState, RecoveryActions, RollbackDetection
 from dynamo_py.recovery.stored_reports import StoredReports
+from dynamo_py.recovery.witnesses import WitnessedBootstrap
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
@@ -61,6 +63,7 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.upkeep.index_builder import IndexBuilder
 from dynamo_py.upkeep.log_trimming import LogTrimmer
 from dynamo_py.wire.client.cluster import Reason, Transfers
+from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.reasons import sentences
 
 
@@ -122,6 +125,8 @@ class Background:
         self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
         self._copier = PartitionCopier(context, self.anti_entropy, copies.store, handover, logs)
         self.receiver = TransferReceiver(context, self._copier, copies.trees)
+        self.history = PlacementHistory(context, in_sync_replicas)
+        self._membership.state.on_deciding.subscribe(self._on_deciding)
         self.cleanup = Cleanup(
             context,
             self.anti_entropy,
@@ -130,6 +135,7 @@ class Background:
             handover,
             copies.eraser(),
             logged=log.coverage,
+            history=self.history,
         )
         self.former_logs = FormerLogs(
             context, log, departing, is_receiving=self.receiver.is_receiving
@@ -140,6 +146,7 @@ class Background:
         self.bootstrap = Bootstrap(
             context, in_sync_replicas, copies.trees, self._copier, self.receiver
         )
+        self._witnessed = WitnessedBootstrap(context, self.bootstrap, self._copier)
 
     def _construct_upkeep(
         self, config: NodeConfig, replicas: InSyncReplicas, environment: Environment, clock: Clock
@@ -247,6 +254,7 @@ class Background:
             connections.links,
             self._copies.replica.hints,
             is_empty=self._may_leave,
+            is_needed=self.history.is_needed,
             on_left=connections.removal.on_left,
         )
 
@@ -332,6 +340,12 @@ class Background:
         # `coverage` lists the partitions whose change logs this node still keeps.
         return self._is_empty() and not self._copies.change_log.coverage
 
+    def _on_deciding(self, entries: list[TableEntry]) -> None:
+        """Record the placement that a transfer is about to store, if it has any successors."""
+        mirror = self._copies.replica.mirror
+        if replaced := list(filter(mirror.is_replaced, mirror.partitions)):
+            self.history.on_handover(self._membership.state.placement_with(entries), replaced)
+
     def _on_replaced(self, partition: int) -> None:
         self.former_logs.on_replaced(partition)
         self.cleanup.on_replaced(partition)
@@ -353,6 +367,8 @@ class Background:
             ("replica steps", partial(step_when_ready, self._membership, self.context.peers)),
             ("leave", self._departure.run),
             ("bootstrap", self.bootstrap.run),
+            ("bootstrap from witnesses", self._witnessed.run),
+            ("expiry of histories", self.history.expire),
             ("hash trees", self.tree_builder.run),
             ("renewal of hash trees", self.tree_builder.renew),
             ("saving of hash trees", partial(save_trees, self._copies.saved_trees)),
@@ -425,6 +441,7 @@ class Background:
         """Handle the discovery of a damaged record in ``partition``."""
         self.damage_times.add(partition)
         self.receiver.discard_confirmation(partition)
+        self.history.on_loss(partition)
         self.bootstrap.on_damage(partition)
         self.scrubber.on_damage(Space.RECORDS, partition)
 
@@ -452,7 +469,9 @@ class Background:
         # feed's cursors reach. Advance the log's clock beyond any time that they can have used.
         if any(nodes and view.nodes.keys().isdisjoint(nodes) for nodes in former):
             self._copies.change_log.clock.skip_lost_promises(has_source=False)
+        self.history.on_placement(before)
         self.bootstrap.on_placement(before)
+        self._witnessed.notify()
         # This must come after `bootstrap`, which asks the receiver for its confirmed replicas.
         self.receiver.on_placement()
         self._departing_logs.on_placement(before)

@@ -8,7 +8,8 @@ ring may have changed without a transfer, through a merge of two rings, and then
 hold records that exist nowhere else.
 
 A replica also stays until the primaries have taken over its change log
-(`dynamo_py.copying.former_logs`).
+(`dynamo_py.copying.former_logs`), and while a new primary may need it as a witness
+(`dynamo_py.copying.history`).
 
 Records are deleted only as long as the replica still has exactly the contents that were confirmed
 or sent. cleanup_rules.py asserts these conditions before each deletion.
@@ -31,6 +32,7 @@ import trio
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.copying.history import PlacementHistory
 from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.observability.log import get_logger
@@ -77,9 +79,11 @@ class Cleanup:
         eraser: Eraser,
         *,
         logged: Collection[int],
+        history: PlacementHistory,
     ) -> None:
         """``logged`` always has the partitions whose change log on this node is running."""
         self._logged = logged
+        self._history = history
         self._anti_entropy = anti_entropy
         self._tree_builder = tree_builder
         self._trees = tree_builder.trees
@@ -215,6 +219,8 @@ class Cleanup:
 
     async def _remove(self, partition: int) -> None:
         """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
+        if await self._history.is_needed([partition]):
+            raise NodeUnavailable("a new primary is still bootstrapping")
         self._check_unneeded(partition)  # It may have returned since the list was made.
         # A sender may still resume a transfer to this node from before the restart.
         if self._receiver.is_recently_started():
@@ -318,6 +324,7 @@ class Cleanup:
         """Assert that the block may delete records, then note the new root. It must not await."""
         self._assert_may_delete(evidence)
         assert_unchanged(evidence, self._root(evidence.partition))
+        self._history.before_deleting(evidence.partition)
         yield
         evidence.root = self._root(evidence.partition)
 
@@ -356,6 +363,7 @@ class Cleanup:
             assert not any(key.startswith(STRONG_KEYS) for key in skipped), (
                 "the records of a strong bucket are read before they are deleted"
             )
+            self._history.before_deleting(partition)
 
         await self._eraser.erase(partition, self._throttle.permit, check)
 

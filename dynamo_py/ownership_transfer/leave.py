@@ -13,7 +13,7 @@ exited. If no member can be reached, the node still exits after `ANNOUNCE_S` (se
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -42,10 +42,12 @@ class Departure:
         hints: Hints,
         *,
         is_empty: Callable[[], bool],
+        is_needed: Callable[[], Awaitable[bool]],
         on_left: Callable[[], None],
     ) -> None:
         """``is_empty`` returns whether this node has no record, hint, log or promise to hand over.
 
+        ``is_needed`` returns whether a new primary may still need to hear that from this node.
         ``on_left`` is called when this node has left the cluster and another member knows that it
         has left.
         """
@@ -53,14 +55,16 @@ class Departure:
         self._links = links
         self._hints = hints
         self._is_empty = is_empty
+        self._is_needed = is_needed
         self._on_left = on_left
 
     async def run(self) -> None:
         """Wait until this node is leaving and holds no data, then end its membership."""
         while True:
             changed = self._membership.changed
+            is_released = await self._is_released()
             if self._is_in_state(LEAVING):
-                if self._holds_nothing():
+                if is_released and self._holds_nothing():
                     await self._leave()
                 with trio.move_on_after(CHECK_S):
                     await changed.wait()
@@ -68,6 +72,9 @@ class Departure:
                 await trio.sleep_forever()  # The process is about to exit.
             else:
                 await changed.wait()
+
+    async def _is_released(self) -> bool:
+        return self._is_in_state(LEAVING) and self._holds_nothing() and not await self._is_needed()
 
     def _is_in_state(self, state: str) -> bool:
         entry = self._membership.state.members.get(self._membership.view.me)

@@ -10,6 +10,8 @@ other modules gather those facts and act on the decisions. Read them in this ord
 Bootstrapping a replica
     sources              pure: the nodes that a replica must copy before it is in sync
     bootstrap            the loop that copies them
+    witness_rules        pure: whether the nodes that answer have every write
+    witnesses            finishes a bootstrap without the sources that have failed during a move
     refill               sources in other regions, if this region has lost a partition
 
 Detecting a rollback

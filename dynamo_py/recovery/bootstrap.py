@@ -16,13 +16,15 @@ keeps the list of sources, `sources` decides which nodes are on it, and `dynamo_
 copies them.
 
 After a change of placement, the sources are all primaries from before and after the change. All of
-them are needed, because a single change can give a partition more than one new primary. A source
-that is itself bootstrapping is treated like any other source, so this node does not wait for it to
-recover the records that it has lost.
+them are copied, because a single change can give a partition more than one new primary. If one of
+them fails, `witnesses` can finish the bootstrap without it.
+
+This node does not wait for a source to recover the records that the source has lost. But a depleted
+replica does wait for a new primary to copy the former primaries, which it does not know itself.
 
 If this region has lost the partition, the replica also has sources in the other regions (`refill`).
 
-A step up of N is the exception, because it adds exactly one primary. If a source is down, a
+A step up of N is a simpler case, because it adds exactly one primary. If a source is down, a
 majority of the earlier primaries is enough, provided that they are in sync. Otherwise, one failure
 during a step from 3 to 4 would leave only two replicas that count.
 
@@ -40,10 +42,11 @@ from functools import partial
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import ask
+from dynamo_py.background.peer_calls import ANSWER_S, ask
 from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
 from dynamo_py.cluster.view import Placement
 from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
+from dynamo_py.copying.history import HistoryInquiry
 from dynamo_py.copying.remote_puller import is_remote
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.observability.log import get_logger
@@ -58,6 +61,7 @@ from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES
 from dynamo_py.wire.peer.ballots import AskPromise
 
 RETRY_S = 0.2
@@ -98,6 +102,8 @@ class Bootstrap:
         """The placement digest of each replica that bootstraps only because of a step up of N."""
         self._damaged: set[int] = set()
         """The partitions that are copying their live sources because of damage."""
+        self.current_sources: Nodes = ()
+        """The source that the loop is copying, if there is any."""
         in_sync_replicas.on_dropped.subscribe(self._damaged.discard)
 
     def on_placement(self, before: Placement) -> None:
@@ -246,17 +252,37 @@ class Bootstrap:
         view = self._view()
         return any(view.is_up(source) for source in self._in_sync_replicas.sources(partition))
 
+    def new_replicas(self) -> dict[int, Nodes]:
+        """Return the sources of each replica that bootstraps only because tokens have moved."""
+        replicas = self._in_sync_replicas
+        return {p: replicas.sources(p) for p in replicas.incomplete() if self._is_new(p)}
+
+    def _is_new(self, partition: int) -> bool:
+        replicas = self._in_sync_replicas
+        is_intact = replicas.is_intact(partition) and partition not in replicas.quarantined
+        return is_intact and rules.may_skip_sources(self._facts(partition))
+
+    async def skip_sources(self, partition: int, placement: Placement) -> None:
+        """Finish the bootstrap of a new replica that has all writes from before ``placement``."""
+        digest = placement.digest(partition)
+        with suppress(StorageError):
+            while self._view().placement.digest(partition) == digest and self._is_new(partition):
+                sources = self._in_sync_replicas.sources(partition)
+                await self._record_exchanged(sources[0], {partition: sources})
+
     async def run(self) -> None:
         """Bootstrap replicas from the sources that are up, and wait for more, until cancelled."""
         while True:
             self._update_remote_sources()
             await self._drop_removed_sources()
             for source in self._reachable_sources():
+                self.current_sources = (source,)
                 try:
                     await self._bootstrap_from(source)
                 except DynamoError as error:
                     name = self._view().name_of(source)
                     log.debug("copies not filled", source=name, reason=error.message)
+            self.current_sources = ()
             # A replica that has copied all its live sources restarts at the next damage.
             self._damaged -= {p for p in self._damaged if not self.is_bootstrapping(p)}
             # These replicas were added by a step up of N, and wait only for sources that are down.
@@ -354,6 +380,8 @@ class Bootstrap:
             for partition in self._in_sync_replicas.incomplete()
             if source in (sources := self._in_sync_replicas.sources(partition))
         }
+        for partition in await self._postponed(source, wanted.keys()):
+            del wanted[partition]
         # A quarantined replica exchanges records too, but must not finish its bootstrap.
         counted = wanted.keys() - self._in_sync_replicas.quarantined
         # These new replicas become established once they have copied the source.
@@ -370,6 +398,28 @@ class Bootstrap:
             # The exchange has counted if this source, and no other, has left the list.
             if self._in_sync_replicas.sources(partition) == remaining:
                 self._in_sync_replicas.mark_established(partition)
+
+    async def _postponed(self, source: bytes, partitions: Set[int]) -> list[int]:
+        """Return the depleted replicas for which ``source`` has yet to copy a former primary.
+
+        That former primary may have the only remaining copy of a write that this node has lost.
+        """
+        view = self._view()
+        depleted = [p for p in partitions if not self._in_sync_replicas.is_intact(p)]
+        seen = view.local_nodes.get(source)
+        if not depleted or seen is None or seen.is_known_to_lack(LEVEL_WITH_HISTORIES):
+            return []
+        inquiry = HistoryInquiry(self._peers, view)
+        await inquiry.ask_node(source, depleted, wait_s=ANSWER_S)
+
+        def is_ready(partition: int) -> bool:
+            history = inquiry.witnesses[partition].get(source)
+            return history is not None and not any(
+                node in view.local_up and not view.is_primary(partition, node)
+                for node in history.awaited
+            )
+
+        return [partition for partition in depleted if not is_ready(partition)]
 
     async def _established_on(self, source: bytes, partitions: Set[int]) -> Set[int]:
         """Return the new replicas among ``partitions`` that copying ``source`` establishes."""

@@ -133,6 +133,12 @@ def stand_ins(facts: ReplicaFacts) -> list[bytes]:
     return up if len(up) >= majority(len(earlier)) else []
 
 
+def may_skip_sources(facts: ReplicaFacts) -> bool:
+    """Return whether witnesses can replace the sources. They know only of moves in this region."""
+    is_refill = facts.is_lost or not facts.foreign.isdisjoint(facts.sources)
+    return bool(facts.sources) and not (is_refill or facts.handover)
+
+
 def overlap_every_majority(in_sync_count: int, replica_count: int) -> bool:
     """Return whether this many of a partition's replicas have every write between them."""
     return replica_count - in_sync_count < majority(replica_count)

@@ -1,4 +1,4 @@
-"""Stands in for promises and proposals, where a test has no strong buckets."""
+"""Stands in for promises, proposals and histories, where a test has no strong buckets."""
 
 from __future__ import annotations
 
@@ -16,6 +16,13 @@ async def _drop_leftovers(giver: bytes, partition: int, earlier: Any) -> bool:
     return False
 
 
+async def is_never_needed(partitions: Any = None) -> bool:
+    return False
+
+
+NO_HISTORY = cast(
+    Any, SimpleNamespace(is_needed=is_never_needed, before_deleting=lambda partition: None)
+)
 NO_PROPOSALS = cast(
     Any,
     SimpleNamespace(

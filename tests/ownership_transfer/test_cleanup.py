@@ -29,7 +29,7 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from planted_bugs import with_planted_bugs
-from proposals import NO_PROPOSALS
+from proposals import NO_HISTORY, NO_PROPOSALS
 from replica_pair import key_of
 from single_steps import merge_one
 
@@ -96,6 +96,7 @@ class Holder:
             NO_PROPOSALS,
             eraser,
             logged=self.logged,
+            history=NO_HISTORY,
         )
 
     def fill(self, count, *, partition=P, number=0) -> None:

@@ -16,7 +16,7 @@ from dynamo_py.ownership_transfer.receiver import KEEP_S, TransferReceiver
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from feeds import NO_LOGS
-from proposals import NO_PROPOSALS
+from proposals import NO_HISTORY, NO_PROPOSALS
 from replica_pair import NODES, PARTITION, key_of, play
 from ring import Ring
 
@@ -80,6 +80,7 @@ def test_a_copy_is_removed_after_its_primary_has_every_record_in_it():
             NO_PROPOSALS,
             NO_ERASER,
             logged=(),
+            history=NO_HISTORY,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cleanup.run)

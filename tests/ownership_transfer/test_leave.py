@@ -16,6 +16,7 @@ from dynamo_py.ownership_transfer.leave import Departure
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.wire.peer.membership import Table, TableEntry
 from planted_bugs import with_planted_bugs
+from proposals import is_never_needed
 from single_steps import merge_one
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -62,6 +63,7 @@ def start(make_membership, make_home, nursery, autojump_clock):
             cast(Any, found.links),
             home.replica.hints,
             is_empty=lambda: found.is_empty,
+            is_needed=is_never_needed,
             on_left=on_left,
         )
         nursery.start_soon(departure.run)
@@ -177,7 +179,9 @@ async def test_a_node_that_cannot_store_its_removal_takes_hints_again(
     membership.state.merge([], [member(0, state=LEAVING, version=2)])
     membership.state.decide = fail
     hints = home.replica.hints
-    departure = Departure(membership, None, hints, is_empty=lambda: True, on_left=ignore)
+    departure = Departure(
+        membership, None, hints, is_empty=lambda: True, is_needed=is_never_needed, on_left=ignore
+    )
     with pytest.raises(StorageError):
         await departure.run()
     merge_one(home.replica, 0, b"k", home.record(0), hinted_for=node_id(1))
@@ -193,6 +197,7 @@ async def test_an_empty_primary_stays_in_the_cluster(make_membership, member, au
         Others(membership.state),
         SimpleNamespace(),
         is_empty=lambda: True,
+        is_needed=is_never_needed,
         on_left=ignore,
     )
     with trio.move_on_after(1):

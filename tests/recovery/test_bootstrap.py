@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 import trio
+from msgspec import structs
 
 from builders import build_context
 from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
@@ -14,6 +16,8 @@ from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.recovery.bootstrap import RETRY_S, Bootstrap
 from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.wire.levels import LEVEL
+from dynamo_py.wire.peer.transfers import GetHistories, Histories, ReplicaHistory
 from feeds import NO_LOGS
 from proposals import NO_PROPOSALS
 
@@ -43,7 +47,7 @@ class ScriptedExchanges:
         equal = [p for p in partitions if (p, node) in self.equal]
         return RootComparison(equal, [p for p in partitions if p not in equal])
 
-    async def exchange(self, partition, node):
+    async def exchange(self, partition, node, *, is_urgent):
         self.at_once += 1
         self.at_once_max = max(self.at_once_max, self.at_once)
         try:
@@ -63,7 +67,16 @@ def start(make_home, nursery, autojump_clock):
         home = make_home(owners)
         in_sync_replicas = InSyncReplicas(home.committer, 4)
         anti_entropy = ScriptedExchanges()
-        peers = SimpleNamespace(ask=lambda *asked, wait_s, on_reply: on_reply(GONE))
+        awaited: list[bytes] = []
+
+        def ask(view, node, message, *, wait_s, on_reply):
+            if isinstance(message, GetHistories):
+                history = ReplicaHistory((), [], [], not awaited, tuple(awaited))
+                on_reply(Histories([history] * len(message.asked)))
+            else:
+                on_reply(GONE)
+
+        peers = SimpleNamespace(ask=ask)
         context = build_context(view=lambda: home.view, peers=peers)
         trees: Any = SimpleNamespace(mark_dirty=lambda partition: None)
         taken: set[tuple[int, int]] = set()
@@ -82,6 +95,7 @@ def start(make_home, nursery, autojump_clock):
             anti_entropy=anti_entropy,
             bootstrap=bootstrap,
             taken=taken,
+            awaited=awaited,
         )
 
     return begin
@@ -301,3 +315,18 @@ async def test_at_the_start_partitions_without_a_recorded_copy_are_filled(start,
     assert found.in_sync_replicas.incomplete() == [3]
     await wait_voting(found, 3)
     assert not found.in_sync_replicas.is_held(1)
+
+
+async def test_a_wiped_replica_waits_until_a_new_primary_has_copied_the_former_one(
+    start, autojump_clock
+):
+    found = start([0, 1, 2, 3])
+    view = found.home.view
+    nodes = {node: structs.replace(seen, level=LEVEL) for node, seen in view.nodes.items()}
+    found.home.view = replace(view, nodes=nodes)
+    found.awaited.extend(view.nodes.keys() - set(view.route(0).primaries))
+    found.bootstrap.start_missing()
+    await trio.sleep(WAIT_S)
+    assert not found.in_sync_replicas.is_voting(0)
+    found.awaited.clear()
+    await wait_voting(found, 0)

@@ -37,6 +37,7 @@ from dynamo_py.wire.peer.replicas import (
 )
 from dynamo_py.wire.peer.roster import OfferRecords
 from dynamo_py.wire.peer.tombstones import Collect, CollectBatch, InspectBatch, InspectKeys
+from dynamo_py.wire.peer.transfers import GetHistories
 
 
 class RequestOrder(Enum):
@@ -81,6 +82,8 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
             return ReadNeeds(order, [(p.partition, p.key) for p in puts if p.hinted_for is None])
         case OfferRecords():
             return ReadNeeds(RequestOrder.GET, [(put.partition, put.key) for put in asked.puts])
+        case GetHistories():
+            return ReadNeeds(RequestOrder.GET)
         case Chosen():
             # Each row starts with its partition and its key, here and in `RegionPuts`.
             return ReadNeeds(RequestOrder.PAXOS, [each[:2] for each in asked.records])

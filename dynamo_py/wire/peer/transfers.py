@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, message, node_request
+from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
 from dynamo_py.wire.peer.membership import TableEntry
 
 
@@ -129,3 +130,48 @@ class Sizes(Message, frozen=True):
 @node_request(84, changes_state=False)
 class GetSizes(Request[Sizes], frozen=True):
     """Request the sizes of the partitions that the receiving node is a primary of."""
+
+
+class PastPlacement(NamedTuple):
+    """A placement that a partition has had."""
+
+    entries: tuple[TableEntry, ...]
+    """The ownership table entries that determined the primaries, from the partition's token on."""
+    primaries: tuple[NodeId, ...]
+    """The ids of the primaries."""
+
+
+class ReplicaHistory(NamedTuple):
+    """The recent placements of a partition on one node, without the current placement."""
+
+    since: tuple[TableEntry, ...]
+    """The entries of the placement at which the history begins. The node has lost no records of the
+    partition since then. Empty if the node is still recovering from its start."""
+    counted: list[PastPlacement]
+    """The placements in which the node's replica was in sync."""
+    seen: list[PastPlacement]
+    """The other placements that the node has had, or for which it has confirmed a successor."""
+    is_in_sync: bool
+    """Whether the node's replica is in sync now."""
+    awaited: tuple[NodeId, ...]
+    """The nodes that the replica still has to copy, if only a change of the placement keeps it out
+    of sync. Otherwise empty."""
+
+
+@message(213, since=5)
+class Histories(Message, frozen=True):
+    """The reply to `GetHistories`."""
+
+    histories: list[ReplicaHistory | None]
+    """The history of each partition in request order, or None if its placement differs."""
+
+
+@node_request(212, since=5, changes_state=False)
+class GetHistories(Request[Histories], frozen=True):
+    """Ask a node in which earlier placements its replicas have counted towards quorums.
+
+    A new primary uses the replies to get in sync although one of the former primaries has failed.
+    """
+
+    asked: list[PartitionPlacement]
+    """The partitions to report."""

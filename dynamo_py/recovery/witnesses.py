@@ -1,0 +1,117 @@
+"""Finishes the bootstrap of new primaries without the sources that have fallen silent.
+
+A bootstrap normally copies all its sources. If one of them fails while tokens move, a partition can
+be left without a majority in sync. Each new primary of such a partition then takes these steps:
+
+1. Ask its sources and the primaries for their histories, and then the nodes that these mention.
+2. Check that the nodes that have answered, the *witnesses*, have every write (`witness_rules`).
+3. Copy all witnesses, even those that it has copied before, which may have caught up since.
+4. Ask them again, because a witness may have lost its data during step 3.
+5. Record that the replica is in sync.
+
+These steps are safe even if the silent nodes are running, so they do not wait for the failure
+detector. They have their own loop, because `Bootstrap` may be waiting for a silent node's reply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+
+import trio
+
+from dynamo_py.background.context import BackgroundContext
+from dynamo_py.background.peer_calls import while_up
+from dynamo_py.copying.copier import PartitionCopier
+from dynamo_py.copying.history import HistoryInquiry
+from dynamo_py.errors import DynamoError
+from dynamo_py.observability.log import get_logger
+from dynamo_py.recovery import witness_rules as rules
+from dynamo_py.recovery.bootstrap import Bootstrap
+from dynamo_py.recovery.sources import Nodes
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES
+
+CHECK_S = 0.5
+"""Interval at which a node with new replicas checks whether their sources answer."""
+COPIED_NODES_MAX = 4
+"""Maximum number of witnesses that are copied concurrently."""
+
+log = get_logger(__name__)
+
+
+class WitnessedBootstrap:
+    """The background loop that restores the majorities that a failure during a move has cost."""
+
+    def __init__(
+        self, context: BackgroundContext, bootstrap: Bootstrap, copier: PartitionCopier
+    ) -> None:
+        self._peers = context.peers
+        self._view = context.view
+        self._bootstrap = bootstrap
+        self._copier = copier
+        self._work = Signal()
+
+    def notify(self) -> None:
+        """Wake the loop, because this node may have new replicas."""
+        self._work.set()
+
+    async def run(self) -> None:
+        """Watch the bootstraps of new replicas until cancelled."""
+        while True:
+            while not self._bootstrap.new_replicas():
+                await self._work.wait()
+            await trio.sleep(CHECK_S)
+            if not self._view().members_known_to_lack(LEVEL_WITH_HISTORIES):
+                await self._rescue(self._bootstrap.new_replicas())
+
+    async def _rescue(self, sources: Mapping[int, Nodes]) -> None:
+        """Take all steps once. ``sources`` has the remaining sources of each new replica."""
+        view = self._view()
+        inquiry = HistoryInquiry(self._peers, view)
+        witnesses = inquiry.witnesses
+        # A silent source also delays the replicas that do not need it, so ask that node too.
+        busy = self._bootstrap.current_sources
+        await inquiry.ask({p: {*sources[p], *view.route(p).primaries, *busy} for p in sources})
+        stalled = [p for p in sources if inquiry.silent and not inquiry.has_majority_in_sync(p)]
+        while await inquiry.ask({p: _further_nodes(witnesses[p]) for p in stalled}):
+            pass
+        provable = {p: witnesses[p] for p in stalled if rules.have_every_write(witnesses[p])}
+        copied = await self._copy(provable)
+        again = HistoryInquiry(self._peers, view)
+        await again.ask({p: witnesses[p] for p in copied})
+        finished = [p for p in copied if _all_still_hold(witnesses[p], again.witnesses[p])]
+        finish = partial(self._bootstrap.skip_sources, placement=view.placement)
+        await for_each(finished, finish, at_once=len(finished))
+
+    async def _copy(self, witnesses: Mapping[int, Collection[bytes]]) -> list[int]:
+        """Copy each partition from its witnesses. Return the partitions that have copied all."""
+        left = {partition: set(nodes) - {self._view().me} for partition, nodes in witnesses.items()}
+
+        async def copy(node: bytes) -> None:
+            async def record(partitions: list[int]) -> None:
+                await self._copier.sync()
+                for partition in partitions:
+                    left[partition].discard(node)
+
+            try:
+                async with while_up(self._view, node):
+                    wanted = [partition for partition in left if node in left[partition]]
+                    await self._copier.catch_up(node, wanted, record, is_urgent=True)
+            except DynamoError as error:
+                log.debug("not exchanged", source=self._view().name_of(node), reason=error.message)
+
+        await for_each(sorted(set().union(*left.values())), copy, at_once=COPIED_NODES_MAX)
+        return [partition for partition, nodes in left.items() if not nodes]
+
+
+def _further_nodes(witnesses: rules.Witnesses) -> set[bytes]:
+    """Return the nodes whose histories could complete the proof."""
+    if rules.have_every_write(witnesses):
+        return set()
+    return {node for past in rules.relevant(witnesses) for node in past.primaries}
+
+
+def _all_still_hold(earlier: rules.Witnesses, later: rules.Witnesses) -> bool:
+    return all(node in later and rules.still_holds(earlier[node], later[node]) for node in earlier)

@@ -1,0 +1,101 @@
+"""The failure of one machine while tokens move loses no write, and stops no key for long."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import count
+
+import pytest
+import trio
+
+from dynamo_py.errors import DynamoError
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.testing import Simulation
+
+pytestmark = pytest.mark.slow
+
+BUCKETS = ("strong/stock", "carts")
+RECOVERY_S = 5
+
+
+async def start_change(sim, change, processes):
+    if change == "join":
+        sim.add_machine("d", processes)
+    elif change == "grow":
+        sim.add_machine("a", processes)
+    else:
+        for k in sim.numbers_on("d"):
+            await sim.store.admin.leave(f"n{k}")
+
+
+async def wait_for_moment(sim, moment, number):
+    """Wait until ``number`` replicas have bootstrapped, or have been mirrored, or for the end."""
+    seen = set()
+    with trio.move_on_after(8):
+        while len(seen) < number:
+            await trio.sleep(0.002)
+            for k, node in sim.nodes.items():
+                replicas, mirror = node.in_sync_replicas, node.replica.mirror
+                found = replicas.incomplete() if moment == "bootstrap" else mirror.partitions
+                seen.update((k, partition) for partition in found)
+    return len(seen) >= number
+
+
+def fail_during(change, victim, moment, number, *, wipes, seed=1, processes=2, partitions=16):
+    """Run one failure, check all keys, and return whether the failure has hit its moment."""
+    written = [(bucket, f"k{each}") for bucket in BUCKETS for each in range(2 * partitions)]
+
+    async def write(sim):
+        for each in count():
+            bucket, key = BUCKETS[each % 2], f"new{each}"
+            with suppress(DynamoError):
+                await sim.store.bucket(bucket).put(key, b"v")
+                written.append((bucket, key))
+            await trio.sleep(0.1)
+
+    async def check(sim):
+        async def check_key(address):
+            bucket, key = sim.store.bucket(address[0]), address[1]
+            found = await bucket.get(key)
+            assert found.values == (b"v",), address
+            await bucket.put(key, b"v", context=found.context)
+
+        await for_each(written, check_key, at_once=len(written))
+
+    async def main(sim):
+        for bucket in BUCKETS:
+            await sim.store.bucket(bucket).overwrite_many({key: b"v" for _, key in written})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, sim)
+            nursery.start_soon(start_change, sim, change, processes)
+            is_hit = await wait_for_moment(sim, moment, number)
+            sim.wipe(victim) if wipes else sim.power_off(victim)
+            await trio.sleep(RECOVERY_S)
+            nursery.cancel_scope.cancel()
+        assert without_majority(sim, partitions) == []
+        await check(sim)
+        sim.power_on(victim)
+        await sim.wait_converged()
+        await check(sim)
+        return is_hit
+
+    machines = dict.fromkeys("abcd" if change == "leave" else "abc", processes)
+    return Simulation(seed=seed, machines=machines, partitions=partitions, is_formed=True).run(main)
+
+
+def without_majority(sim, partitions):
+    replicas = [node.in_sync_replicas for node in sim.nodes.values()]
+    return [at for at in range(partitions) if sum(each.is_voting(at) for each in replicas) < 2]
+
+
+@pytest.mark.parametrize(
+    ("change", "victim", "moment", "number", "wipes"),
+    [
+        ("join", "b", "bootstrap", 1, True),
+        ("join", "d", "bootstrap", 3, False),
+        ("leave", "a", "bootstrap", 1, False),
+        ("grow", "b", "mirror", 3, True),
+    ],
+)
+def test_all_keys_are_served_after_one_machine_has_failed(change, victim, moment, number, wipes):
+    assert fail_during(change, victim, moment, number, wipes=wipes)
