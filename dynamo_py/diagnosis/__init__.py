@@ -8,6 +8,9 @@ The steps follow Dhalion (Floratou et al., VLDB 2017). Only the first one does I
     condensing.py    merges the findings that many nodes of a large cluster have in common
     summary.py       writes the console's headline
 
+`machines.py` names a machine instead of all its nodes, and `shared_faults.py` merges their
+symptoms. Majorities count machines, through `Situation.units_in`.
+
 The rules decide by figures and typed reasons (`dynamo_py.wire.reasons`), and only quote a node's
 sentences.
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Container, Hashable, Iterable, Sequence, Sized
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence, Sized
 from typing import NamedTuple, TypeVar
 
 from dynamo_py.diagnosis.findings import Finding
+from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.diagnosis.words import NAMED_MAX, counted, disks_of, listed, nodes_named
 from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.reasons.kinds import Kind
@@ -24,7 +25,7 @@ T = TypeVar("T")
 
 
 class _NodeCulprit(NamedTuple):
-    """A culprit that is one node, or a part of one node."""
+    """A culprit that is one node or machine, or a part of one."""
 
     name: str
     describe: Callable[[Sequence[str]], str]
@@ -42,6 +43,32 @@ def condensed_lines(lines: Iterable[str], names: Container[str]) -> list[str]:
         f"{first} (and {counted(len(others), 'similar line')})" if others else first
         for first, *others in _groups(lines, lambda line: _pattern(line, names))
     ]
+
+
+def reasons_by_machine(reasons: Sequence[Reason], machines: Machines) -> list[Reason]:
+    """Merge the reasons that all nodes of a machine share, and blame dead machines for tokens."""
+    alike: dict[Hashable, list[Reason]] = {}
+    for place, reason in enumerate(reasons):
+        machine = machines.of.get(reason.node)
+        if reason.kind == Kind.TOKENS_BLOCKED:  # `summed_token_waits` merges these.
+            down = tuple(map(machines.outage_of, reason.awaited.names))
+            alike[place] = [reason._replace(awaited=reason.awaited._replace(names=down))]
+        elif machine and machine.is_shared:
+            alike.setdefault((machine, _pattern(reason.text, machines.of)), []).append(reason)
+        else:
+            alike[place] = [reason]
+    merged: list[Reason] = []
+    for group in alike.values():
+        first = group[0]
+        if whole := machines.split([each.node for each in group]).machines:
+            if any(each.text != first.text for each in group):
+                example = f" (on {first.node}, and similarly on its other nodes)"
+            else:  # A figure is not the machine's total.
+                example = " (on each node)" if _FIGURE.search(first.text) else ""
+            merged.append(first._replace(node=whole[0].label, text=first.text + example))
+        else:
+            merged += group
+    return merged
 
 
 def summed_token_waits(waits: Iterable[Reason]) -> list[str]:
@@ -65,8 +92,8 @@ def summed_token_waits(waits: Iterable[Reason]) -> list[str]:
     ]
 
 
-def condensed_findings(findings: Iterable[Finding], names: Collection[str]) -> list[Finding]:
-    """Merge the findings that many of the nodes in ``names`` have in common.
+def condensed_findings(findings: Iterable[Finding], machines: Machines) -> list[Finding]:
+    """Merge the findings that many nodes or machines have in common.
 
     The result keeps the order of severity that ``findings`` has.
     """
@@ -74,8 +101,13 @@ def condensed_findings(findings: Iterable[Finding], names: Collection[str]) -> l
     node_culprits = {
         describe([name]): _NodeCulprit(name, describe)
         for describe in (nodes_named, disks_of)
-        for name in names
+        for name in machines.of
+    } | {
+        describe([each.label]): _NodeCulprit(each.label, describe)
+        for describe in (listed, disks_of)
+        for each in machines.shared
     }
+    names = {*machines.of, *(each.title for each in machines.shared)}
 
     def likeness(each: Finding) -> Hashable:
         """Return a key that is equal for findings which differ only in their node and figures."""

@@ -11,6 +11,7 @@ from dynamo_py.diagnosis.rules import (
     disks,
     links,
     members,
+    outages,
     progress,
     security,
     settings,
@@ -20,6 +21,7 @@ from dynamo_py.diagnosis.words import listed
 
 _RULES = (
     disks.findings,
+    outages.findings,
     members.findings,
     links.findings,
     progress.findings,
@@ -30,7 +32,7 @@ _RULES = (
 )
 _BAD_STORES = {Code.DAMAGE, Code.DISK_FAILED, Code.HUNG_DISK, Code.DISK_FULL}
 _BAD_LINKS = {Code.BROKEN_LINK, Code.LOSSY_LINK, Code.SLOW_LINK, Code.REGION_BEHIND}
-_OUTAGES = {*_BAD_STORES, Code.NODE_DOWN, Code.BROKEN_LINK}
+_OUTAGES = {*_BAD_STORES, Code.NODE_DOWN, Code.CERTIFICATE_REJECTED, Code.BROKEN_LINK}
 _HOT_SPOTS = {Code.HOT_KEY, Code.CONTENDED_KEY, Code.HOT_GROUP}
 
 _CAUSES = {
@@ -39,11 +41,10 @@ _CAUSES = {
     Code.REPLICAS_DIFFER: {*_OUTAGES, Code.STUCK_CHANGE},
     Code.NOT_SERVING: {*_OUTAGES, Code.NODE_DRAINED},
     Code.NO_MAJORITY: {*_BAD_STORES, Code.NOT_SERVING, Code.STUCK_CHANGE},
-    Code.NOT_EXAMINED: _BAD_LINKS,
+    Code.NOT_EXAMINED: {*_BAD_LINKS, Code.CERTIFICATE_REJECTED},
     Code.NODE_BUSY: {*_HOT_SPOTS, Code.NOISY_CLIENT, Code.TOMBSTONE_SCANS},
 }
 """The causes that hide each symptom. If a symptom lists nodes, its causes must cover them all."""
-_ORDER = {code: place for place, code in enumerate(Code)}
 
 
 def diagnose(found: Situation) -> list[Finding]:
@@ -51,7 +52,7 @@ def diagnose(found: Situation) -> list[Finding]:
     findings = [finding for rule in _RULES for finding in rule(found)]
     explained = {symptom: _explained_nodes(codes, findings) for symptom, codes in _CAUSES.items()}
     causes = [each for each in findings if not _is_explained(each, explained.get(each.code))]
-    causes.sort(key=lambda each: (-each.severity, _ORDER[each.code]))
+    causes.sort(key=lambda each: each.rank)
     return [_with_waiting_work(cause, found) for cause in causes]
 
 

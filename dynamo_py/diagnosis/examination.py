@@ -16,6 +16,7 @@ import trio
 
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.diagnosis.condensing import is_large
+from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.diagnosis.rules.disks import SLOW_COMMIT_MS
 from dynamo_py.diagnosis.situation import ALL_IN_SYNC, NO_HINTS, NO_LOSS, NO_TRANSFERS, Situation
 from dynamo_py.errors import (
@@ -79,8 +80,7 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
     vitals = await _with_second_opinion(probe)
     await trio.sleep_until(watched_until_s)
     addresses = {node.name: node.address for node in status.nodes}
-    # The node that reaches the most members gives the most complete reports.
-    best_first = sorted(vitals, key=lambda each: (len(each.unreachable), each.lag_ms))
+    best_first = sorted(vitals, key=partial(_isolation, Machines(status.nodes)))
     reporters = [addresses[each.node] for each in best_first if each.node in addresses]
 
     async def ask(message: Request[M], /) -> M:
@@ -100,6 +100,14 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
             latest = {each.node: each for each in reply.nodes if each.node in damaged}
             vitals = [latest.get(each.node, each) for each in vitals]
     return await situation_with(status, vitals, ask)
+
+
+def _isolation(machines: Machines, vitals: NodeVitals) -> tuple[int, int, int]:
+    """Return a key that sorts the best connected node first. Its reports are the most complete."""
+    reached = {vitals.node, *(link.peer for link in vitals.links)} - {*vitals.unreachable}
+    # A large machine that is cut off may still reach more nodes than the other machines do.
+    reached_machines = len(machines.hosting(reached)) if machines.shared else 0
+    return -reached_machines, len(vitals.unreachable), vitals.lag_ms
 
 
 async def _with_second_opinion(

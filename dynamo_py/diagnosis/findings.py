@@ -24,6 +24,7 @@ class Code(StrEnum):
     DISK_FAILED = auto()
     HUNG_DISK = auto()
     DISK_FULL = auto()
+    CERTIFICATE_REJECTED = auto()
     NODE_DOWN = auto()
     FILE_LIMIT = auto()
     BROKEN_LINK = auto()
@@ -66,6 +67,9 @@ class Code(StrEnum):
     TOO_FEW_NODES = auto()
 
 
+_ORDER = {code: place for place, code in enumerate(Code)}
+
+
 class Finding(NamedTuple):
     """One cause of trouble."""
 
@@ -78,6 +82,11 @@ class Finding(NamedTuple):
     """An instruction that makes sense on its own, because the console's headline shows only it."""
     nodes: tuple[str, ...] = ()
     """The nodes whose other symptoms this finding can explain, or that show the symptom."""
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """A key that sorts the worst finding first."""
+        return -self.severity, _ORDER[self.code]
 
     def as_json(self) -> dict[str, str]:
         """Return the fields that `dyn-cli doctor` and the console publish."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.diagnosis.condensing import is_large
+from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.wire.client.activity import NodeActivity
 from dynamo_py.wire.client.cluster import (
     HintFigures,
@@ -20,7 +22,7 @@ from dynamo_py.wire.client.cluster import (
 )
 from dynamo_py.wire.client.members import Loss
 from dynamo_py.wire.client.regions import Region
-from dynamo_py.wire.client.vitals import NodeVitals
+from dynamo_py.wire.client.vitals import NodeVitals, RejectedPeer
 from dynamo_py.wire.reasons import released
 
 NO_LOSS = Loss([], 1, 0, 0, 0)
@@ -28,8 +30,8 @@ NO_HINTS = HintFigures([], 0, [], [])
 NO_TRANSFERS = Transfers([], [], [], [])
 ALL_IN_SYNC = Sync([], [])
 MISSES_MIN = 2
-"""Number of failed probes that show a silent node of a large cluster to be down. Only a few nodes
-probe it."""
+"""Number of machines whose failed probes show a silent node of a large cluster to be down. Only a
+few nodes probe it."""
 
 
 @dataclass(frozen=True)
@@ -86,20 +88,92 @@ class Situation:
         return {each.node: each for each in self.vitals if each.node in self.status_of}
 
     @cached_property
+    def machines(self) -> Machines:
+        """The members, grouped by machine."""
+        return Machines(self.nodes)
+
+    @cached_property
+    def _units(self) -> dict[str, FailureUnits[NodeStatus]]:
+        machines: defaultdict[str, dict[NodeStatus, str]] = defaultdict(dict)
+        for node in self.nodes:
+            machines[node.region][node] = node.machine
+        replicas = {region.name: region.replicas for region in self.regions}
+        return {
+            region: FailureUnits(members, replicas.get(region) or self.status.replicas)
+            for region, members in machines.items()
+        }
+
+    def units_in(self, region: str) -> FailureUnits[NodeStatus]:
+        """Return the members of a region that has members, grouped into units of failure."""
+        return self._units[region]
+
+    def count_units(self, names: Iterable[str]) -> int:
+        """Return the number of failures that it takes to lose these members."""
+        nodes = [self.status_of[name] for name in names]
+        return sum(units.count(nodes) for units in self._units.values())
+
+    def is_majority(self, names: Iterable[str], region: str) -> bool:
+        """Return whether these members are a majority of ``region``."""
+        return self.units_in(region).is_majority(self.status_of[name] for name in names)
+
+    def is_half_down(self, region: str) -> bool:
+        """Return whether ``region`` has members, and those that are running are no majority."""
+        return region in self._units and self.units_in(region).is_at_least_half(self.down)
+
+    @cached_property
     def down(self) -> list[NodeStatus]:
         """The members that send no report, and that are down or answer no other member."""
         reports = self.vitals_of
-        # For each member, the number of nodes whose probes could not reach it.
-        misses = Counter(name for each in reports.values() for name in each.unreachable)
-        # In a small cluster every node probes every member, so all of them must have missed it.
-        misses_needed = min(len(reports), MISSES_MIN) if is_large(self.nodes) else len(reports)
+        # For each member, the nodes whose probes could not reach it.
+        misses: defaultdict[str, set[str]] = defaultdict(set)
+        for each in reports.values():
+            for name in each.unreachable:
+                misses[name].add(each.node)
+        units_needed = min(self.count_units(reports), MISSES_MIN)
 
-        def answers_nobody(node: NodeStatus) -> bool:
+        def is_silent(node: NodeStatus) -> bool:
             has_sent_stats = node.keys >= 0  # The status has -1 for an unknown count.
-            return bool(reports) and not has_sent_stats and misses[node.name] >= misses_needed
+            return node.name not in reports and (node.state == "down" or not has_sent_stats)
 
-        silent = [node for node in self.nodes if node.name not in reports]
-        return [node for node in silent if node.state == "down" or answers_nobody(node)]
+        def are_enough(witnesses: set[str]) -> bool:
+            if is_large(self.nodes):
+                return self.count_units(witnesses) >= units_needed
+            return len(witnesses) == len(reports)  # Every node has probed every member.
+
+        def has_failed(node: NodeStatus) -> bool:
+            # The nodes of a dead machine are declared down one by one, and a probe tests only some
+            # of them. If all of them are silent, the evidence against one counts for all.
+            machine = self.machines.of[node.name]
+            is_whole = machine.is_shared and all(map(is_silent, machine.nodes))
+            nodes = machine.nodes if is_whole else [node]
+            witnesses = {name for each in nodes for name in misses[each.name]}
+            is_declared = any(each.state == "down" for each in nodes)
+            return is_declared or (bool(witnesses) and are_enough(witnesses))
+
+        return [node for node in self.nodes if is_silent(node) and has_failed(node)]
+
+    @cached_property
+    def rejected(self) -> dict[str, RejectedPeer]:
+        """The members whose certificate another member rejects, by name. Most seem to be down."""
+        reported = (each for vitals in self.vitals_of.values() for each in vitals.rejected)
+        rejected = {each.peer: each for each in reported if each.peer in self.status_of}
+        # A probe tests only some nodes, but the nodes of one machine share a certificate.
+        for each in list(rejected.values()):
+            for node in filter(self.is_down, self.machines.of[each.peer].nodes):
+                host = node.address.rpartition(":")[0].strip("[]")
+                if each.missing_host in ("", host):
+                    rejected.setdefault(node.name, each)
+        return rejected
+
+    @cached_property
+    def stopped(self) -> list[NodeStatus]:
+        """The members in `down`, except those whose rejected certificate shows that they run."""
+        return [node for node in self.down if node.name not in self.rejected]
+
+    def is_machine_down(self, node: NodeStatus) -> bool:
+        """Return whether ``node`` shares its machine, and all nodes of that machine are down."""
+        machine = self.machines.of[node.name]
+        return machine.is_shared and all(map(self.is_down, machine.nodes))
 
     @cached_property
     def _down(self) -> frozenset[NodeStatus]:

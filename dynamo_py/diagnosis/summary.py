@@ -15,9 +15,9 @@ from dynamo_py.diagnosis.condensing import condensed_findings, is_large
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.rules import security
-from dynamo_py.diagnosis.rules.members import BRIEF_OUTAGE_MS, outage_ms
+from dynamo_py.diagnosis.rules.outages import BRIEF_OUTAGE_MS, outage_ms
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import counted, listed, share, size, span
+from dynamo_py.diagnosis.words import counted, nodes_named, share, size, span
 from dynamo_py.wire.client.cluster import NodeStatus, TransferFigures
 from dynamo_py.wire.client.vitals import Concern
 
@@ -49,7 +49,7 @@ class Summary:
 
 def starting(name: str, reason: str, exposure: Concern | None = None) -> Summary:
     """Return the summary for a node that has no information about its cluster yet."""
-    findings = [security.exposure([name], exposure)] if exposure else []
+    findings = [security.exposure(nodes_named([name]), exposure)] if exposure else []
     todo = [each.remedy for each in findings]
     return Summary(Tone.BUSY, reason or "this node is starting", todo, findings)
 
@@ -59,7 +59,7 @@ def summarize(found: Situation) -> Summary:
     findings = diagnose(found)
     tasks = [each for each in findings if _is_task(each, found)]
     if is_large(found.nodes):
-        tasks = condensed_findings(tasks, found.status_of)
+        tasks = condensed_findings(tasks, found.machines)
     text = ", ".join((_nodes(found), _replicas(found), _moving(found)))
     return Summary(_tone(found, tasks), text, [each.remedy for each in tasks], findings)
 
@@ -100,7 +100,8 @@ def _nodes(found: Situation) -> str:
     notes = []
     if down:
         since_s = min(map(outage_ms, down)) / 1000
-        notes.append(f"{_names(down)} down" + (f" for {span(since_s)}" if since_s >= 1 else ""))
+        since = f" for {span(since_s)}" if since_s >= 1 else ""
+        notes.append(f"{_names(down, found)} down{since}")
     suspect = [node for node in nodes if node.state == "suspect" and not found.is_down(node)]
     for affected, condition in (
         (suspect, "just stopped responding"),
@@ -108,7 +109,7 @@ def _nodes(found: Situation) -> str:
         ([node for node in nodes if node.disk_full], "out of disk space"),
     ):
         if affected:
-            notes.append(f"{_names(affected)} {condition}")
+            notes.append(f"{_names(affected, found)} {condition}")
     text = f"{up} of {counted(len(nodes), 'node')} {'is' if up == 1 else 'are'} up"
     return f"{text} ({'; '.join(notes)})" if notes else text
 
@@ -133,7 +134,7 @@ def _replicas(found: Situation) -> str:
         return f"{share(loss.touched, loss.partitions)} of {keys} are missing a replica"
     bootstrapping = [node for node in found.nodes if node.incomplete > 0]
     if bootstrapping:
-        return f"{_names(bootstrapping)} {_is(bootstrapping)} bootstrapping"
+        return f"{_are(bootstrapping, found)} bootstrapping"
     differing = sum(pair.differences for pair in found.sync.pairs if pair.problem)
     if differing:
         return f"replicas of {counted(differing, 'key')} differ and are being repaired"
@@ -164,15 +165,15 @@ def _moving(found: Situation) -> str:
             return _last_step(found, leaving)
         what = f"{size(left_bytes)} {'are' if left_bytes != 1 else 'is'} left to move"
         if leaving:
-            what += f" from {listed(leaving)}"
+            what += f" from {found.machines.listed(leaving)}"
         elif receivers:
-            what += f" to {listed(receivers)}"
+            what += f" to {found.machines.listed(receivers)}"
         return what if left_s is None else f"{what}, in about {span(max(1, left_s))}"
     hints = sum(kept.hints for kept in found.hints.kept)
     if hints:
-        targets = sorted({kept.target for kept in found.hints.kept})
+        targets = sorted({found.machines.outage_of(kept.target) for kept in found.hints.kept})
         wait = "is waiting" if hints == 1 else "are waiting"
-        return f"{counted(hints, 'write')} {wait} for {listed(targets)}"
+        return f"{counted(hints, 'write')} {wait} for {found.machines.listed(targets)}"
     changing = [each for each in found.regions if each.state in ("filling", "leaving")]
     return ", ".join(f"region {each.name} is {each.state}" for each in changing) or NOTHING_MOVES
 
@@ -183,10 +184,11 @@ def _last_step(found: Situation, leaving: Sequence[str]) -> str:
     The change can only complete while all nodes are up.
     """
     if found.down:
-        who = f"{listed(leaving)} can leave" if leaving else "the membership change can finish"
-        return f"{who} once {_names(found.down)} {_is(found.down)} up"
+        names = found.machines.listed(leaving)
+        who = f"{names} can leave" if leaving else "the membership change can finish"
+        return f"{who} once {_are(found.down, found)} up"
     if leaving:
-        return f"{listed(leaving)} {'is' if len(leaving) == 1 else 'are'} leaving"
+        return f"{found.machines.subject(leaving, 'is', 'are')} leaving"
     return "the membership is changing"
 
 
@@ -217,9 +219,9 @@ def bytes_per_second(each: TransferFigures) -> float:
     return each.bytes * 1000 / each.age_ms if each.age_ms else 0.0
 
 
-def _names(nodes: Sequence[NodeStatus]) -> str:
-    return listed([node.name for node in nodes])
+def _names(nodes: Sequence[NodeStatus], found: Situation) -> str:
+    return found.machines.listed([node.name for node in nodes])
 
 
-def _is(nodes: Sequence[NodeStatus]) -> str:
-    return "is" if len(nodes) == 1 else "are"
+def _are(nodes: Sequence[NodeStatus], found: Situation) -> str:
+    return found.machines.subject([node.name for node in nodes], "is", "are")

@@ -26,7 +26,14 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.config import SecurityConfig, has_host_name
-from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, WrongState
+from dynamo_py.errors import (
+    InvalidRequest,
+    NodeUnavailable,
+    ProtocolError,
+    WrongState,
+    stated_cause,
+    with_cause,
+)
 from dynamo_py.net.tcp.sockets import numeric_address
 from dynamo_py.net.tls.connection import (
     PEER_QUEUE_S,
@@ -415,7 +422,7 @@ class _SecureTransport:
             # Only a missing TLS allows a fallback. A certificate that is not trusted never does.
             if mode == "required" or not isinstance(error, NoTls):
                 log.warning("no secure connection", address=address, reason=error.message)
-                raise NodeUnavailable(error.message) from error
+                raise with_cause(NodeUnavailable(error.message), *stated_cause(error)) from error
         # The mode is "optional" and the other side has no TLS, so fall back to plain text.
         return await self._plain.connect(address)
 

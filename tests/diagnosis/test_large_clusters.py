@@ -28,7 +28,7 @@ def situation(vitals, nodes=None, partitions=4096):
 
 
 def shown(found):
-    findings = condensed_findings(diagnose(found), found.status_of)
+    findings = condensed_findings(diagnose(found), found.machines)
     return [f"{f.severity.name.lower()} {f.code}: {f.culprit}" for f in findings]
 
 

@@ -96,6 +96,7 @@ SYMPTOMS = {
 
 DIAGNOSED = "diagnosis/test_incidents.py::test_a_fault_gives_one_finding_that_ends_with_it"
 ALERTS = {
+    "DynamoMachineDown": "diagnosis/test_machines.py::test_a_dead_machine_is_one_finding",
     "DynamoNodeDown": STARTS,
     "DynamoMajorityDown": PAGES,
     "DynamoNodeNotSeen": "simulation/test_lost_connections.py::test_nodes_and_clients_work_",

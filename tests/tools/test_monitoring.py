@@ -59,7 +59,7 @@ def test_each_alert_leads_to_a_heading_of_the_manual():
 
 def test_a_majority_is_counted_within_each_region():
     (rule,) = (each for each in RULES if each["alert"] == "DynamoMajorityDown")
-    assert set(re.findall(r"by \((.*?)\)", rule["expr"])) == {"job, region"}
+    assert set(re.findall(r"by \((.*?)\)", rule["expr"])) == {"job, region", "job, region, machine"}
 
 
 def test_a_single_drop_of_the_free_space_leaves_the_trend_before_the_alert_fires():

@@ -5,6 +5,15 @@
 #       static_configs: [{targets: ["a:7702", "b:7702", "c:7702"]}]
 #   rule_files: [alerts.yaml]
 #
+# If a machine runs several nodes, scrape all of them, and give them the label "machine". A dead machine
+# is then one alert, and has one vote in a majority. This rule takes the label from the host name:
+#
+#       relabel_configs: [{source_labels: [__address__], regex: "(.+):[0-9]+", target_label: machine}]
+#
+# To get one notification for a machine's disk, clock or link, use this in Alertmanager's route:
+#
+#   group_by: [alertname, region, machine]
+#
 # With several regions, give each target the label "region", because quorums count within a region:
 #
 #       static_configs:
@@ -19,8 +28,21 @@
 groups:
   - name: dynamo-py
     rules:
+      - alert: DynamoMachineDown
+        expr: >-
+          max by (job, region, machine) (up{job="dynamo-py", machine!=""}) == 0
+          and count by (job, region, machine) (up{job="dynamo-py"}) > 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "No node of machine {{ $labels.machine }} is responding. Run dyn-cli doctor"
+          runbook_url: docs/operate/doctor.md#machines-with-several-nodes
+
       - alert: DynamoNodeDown
-        expr: up{job="dynamo-py"} == 0
+        expr: >-
+          up{job="dynamo-py"} == 0 unless on (job, region, machine) (
+          max by (job, region, machine) (up{job="dynamo-py", machine!=""}) == 0
+          and count by (job, region, machine) (up{job="dynamo-py"}) > 1)
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -28,11 +50,16 @@ groups:
           runbook_url: docs/operate/troubleshooting.md#a-node-does-not-start
 
       - alert: DynamoMajorityDown
-        expr: sum by (job, region) (up{job="dynamo-py"}) <= count by (job, region) (up{job="dynamo-py"}) / 2
+        # The nodes of a machine share one vote. With fewer than three machines, each node has one.
+        # The limit is a half, with a margin for rounding errors.
+        expr: >-
+          (avg by (job, region) (avg by (job, region, machine) (up{job="dynamo-py"}))
+          and count by (job, region) (count by (job, region, machine) (up{job="dynamo-py"})) >= 3
+          or avg by (job, region) (up{job="dynamo-py"})) < 0.500001
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "At least half of the nodes{{ with $labels.region }} in {{ . }}{{ end }} are down, so many keys have no quorum"
+          summary: "At least half of the machines or nodes{{ with $labels.region }} in {{ . }}{{ end }} are down, so many keys have no quorum"
           runbook_url: docs/operate/running-a-cluster.md#lost-nodes
 
       - alert: DynamoNodeNotSeen

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
+from dynamo_py.diagnosis.shared_faults import NodeRule, Subject, by_machine
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, counted, disks_of, share, size, span
+from dynamo_py.diagnosis.words import command, counted, disks_of, listed, share, size, span
 from dynamo_py.storage.disk_health import HUNG_S
+from dynamo_py.wire.client.cluster import NodeStatus
 from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals
 
 SLOW_COMMIT_MS = 100
@@ -22,9 +25,19 @@ FULL_IN_S_MIN = 6 * 3600
 URGENT_FULL_IN_S = 3600
 
 
+_Symptoms = Iterator[tuple[Code, Severity, str, str]]
+"""The code, severity, evidence and remedy of each finding about a disk."""
+
+
 def findings(found: Situation) -> Iterator[Finding]:
-    """Yield the findings about each node's disk."""
-    for node in found.nodes:
+    """Yield the findings about each machine's disk."""
+    return by_machine(found, *map(_rule, (_damage, _speed, _space)))
+
+
+def _rule(symptoms: Callable[[NodeVitals, Subject, Situation], _Symptoms]) -> NodeRule:
+    """Return a rule that blames a node's disk for its ``symptoms``."""
+
+    def rule(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Finding]:
         # The status has a few facts about a node that has sent no vitals.
         from_status = NodeVitals(
             node.name,
@@ -33,37 +46,34 @@ def findings(found: Situation) -> Iterator[Finding]:
             damage=["the store is damaged"] if node.is_damaged else [],
         )
         vitals = found.vitals_of.get(node.name, from_status)
-        for code, severity, evidence, remedy in (
-            *_damage(vitals),
-            *_speed(vitals),
-            *_space(vitals, found),
-        ):
-            yield Finding(code, severity, disks_of([node.name]), evidence, remedy, (node.name,))
+        for code, severity, evidence, remedy in symptoms(vitals, subject, found):
+            yield Finding(code, severity, disks_of([subject.name]), evidence, remedy, (node.name,))
+
+    return rule
 
 
-_Symptoms = Iterator[tuple[Code, Severity, str, str]]
-"""The code, severity, evidence and remedy of each finding about a disk."""
-
-
-def _damage(vitals: NodeVitals) -> _Symptoms:
+def _damage(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms:
     """Yield the worst of these symptoms: damage, a failed disk, or damage that was repaired."""
-    name, scrub = vitals.node, command("scrub", vitals.node)
+    name, scrub = subject.name, command("scrub", vitals.node)
+    if subject.nodes[1:]:
+        scrub = f"{command('scrub', 'NODE')} for {listed(subject.nodes)}"
     if vitals.damage:
         advice = f": {vitals.damage_advice}" if vitals.damage_advice else ""
         remedy = f"run {scrub}, because data on {name} is damaged{advice}"
         yield Code.DAMAGE, Severity.CRITICAL, "; ".join(vitals.damage), remedy
     elif vitals.disk.failure:
-        remedy = f"check the disk of {name} with `dmesg`, and then restart {name}"
+        service = found.machines.services([vitals.node])
+        remedy = f"check the disk of {name} with `dmesg`, and then restart {service}"
         yield Code.DISK_FAILED, Severity.CRITICAL, vitals.disk.failure, remedy
     elif vitals.damage_found:
-        evidence = f"{name} has repaired {counted(vitals.damage_found, 'damaged part')}"
+        evidence = f"{vitals.node} has repaired {counted(vitals.damage_found, 'damaged part')}"
         remedy = f"check the disk of {name} with `dmesg`, and run {scrub}"
         yield Code.DAMAGE_REPAIRED, Severity.NOTE, f"{evidence} since it started", remedy
 
 
-def _speed(vitals: NodeVitals) -> _Symptoms:
+def _speed(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms:
     """Yield a symptom if the disk hangs, or if its commits are slow."""
-    name, disk = vitals.node, vitals.disk
+    name, disk = subject.name, vitals.disk
     # `commit_ms` is the usual duration of a commit, and `wait_ms` is the current write's wait.
     stalled_ms = disk.wait_ms if disk.wait_ms >= STALLED_MS else 0
     commit_ms = max(disk.commit_ms, stalled_ms)
@@ -84,9 +94,9 @@ def _speed(vitals: NodeVitals) -> _Symptoms:
         )
 
 
-def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
+def _space(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms:
     """Yield a symptom if the disk is full, nearly full, or half full and filling quickly."""
-    name, disk = vitals.node, vitals.disk
+    name, disk = subject.name, vitals.disk
     total_bytes = disk.used_bytes + disk.free_bytes
     left_s = disk.full_in_s
     facts = [f"{name} rejects all writes except deletes"] if disk.is_full else []
@@ -95,9 +105,11 @@ def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
         facts.append(f"the disk is {used} full, with {size(disk.free_bytes)} left")
     if left_s is not None and not disk.is_full:
         facts.append(f"it will be full in {span(left_s)}")
-    if name in found.activity_of and (buckets := found.activity_of[name].buckets):
-        # A node reports its buckets with the largest first.
-        facts.append(f"the largest bucket is {buckets[0].bucket}, with {size(buckets[0].bytes)}")
+    sizes: Counter[str] = Counter()
+    for activity in filter(None, map(found.activity_of.get, subject.nodes)):
+        sizes.update({each.bucket: each.bytes for each in activity.buckets})
+    for bucket, size_bytes in sizes.most_common(1):
+        facts.append(f"the largest bucket is {bucket}, with {size(size_bytes)}")
     is_soon_full = left_s is not None and left_s < FULL_IN_S_MIN
     used_share_max = 0.5 if is_soon_full else USED_SHARE_MAX
     remedy = f"free up disk space on {name}"
@@ -107,4 +119,5 @@ def _space(vitals: NodeVitals, found: Situation) -> _Symptoms:
         yield Code.DISK_FULL, Severity.CRITICAL, "; ".join(facts), remedy
     elif disk.used_bytes > total_bytes * used_share_max:
         severity = critical_if(left_s is not None and left_s < URGENT_FULL_IN_S)
-        yield Code.DISK_FILLING, severity, "; ".join(facts), f"{remedy}, or add nodes; {how}"
+        more = "machines" if found.machines.shared else "nodes"
+        yield Code.DISK_FILLING, severity, "; ".join(facts), f"{remedy}, or add {more}; {how}"

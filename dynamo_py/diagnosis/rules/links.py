@@ -2,13 +2,13 @@
 
 Each node reports its own links. If several bad links have a node in common, that node's network is
 the culprit. The bad links between two regions, or between the two sides of a network partition,
-count as a single link.
+count as a single link. So do the bad links between two machines (see `_Ends`).
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from dynamo_py.diagnosis.condensing import is_large
@@ -43,6 +43,48 @@ class _Fault(NamedTuple):
     evidence: str
 
 
+class _Ends:
+    """The ends of the bad links. Each is a node, or a machine for which one of its nodes stands.
+
+    A machine is one end if several of its nodes have bad links to other machines. A node without
+    any working link remains an end of its own if the rest of its machine has such links.
+    """
+
+    def __init__(self, faults: Collection[Pair], found: Situation) -> None:
+        machines = found.machines
+        remote = {n for a, b in faults if machines.of[a] is not machines.of[b] for n in (a, b)}
+        connected = {name for pair in _working_links(faults, found) for name in pair}
+        # A node of a large cluster may have tested no link within its machine, so one must be bad.
+        inner = {n for a, b in faults if machines.of[a] is machines.of[b] for n in (a, b)}
+        isolated = inner - connected
+        self._end_of: dict[str, str] = {}
+        self._labels: dict[str, str] = {}
+        for machine in machines.shared:
+            names = [node.name for node in machine.nodes if not found.is_down(node)]
+            if connected.intersection(names):
+                names = [name for name in names if name not in isolated]
+            if len(remote.intersection(names)) > 1:
+                self._end_of |= dict.fromkeys(names, names[0])
+                self._labels[names[0]] = machine.label
+
+    def of(self, names: Iterable[str]) -> Pair:
+        """Return the sorted ends that these nodes belong to."""
+        return tuple(sorted({self._end_of.get(name, name) for name in names}))
+
+    def listed(self, names: Iterable[str]) -> str:
+        """Format the ends that these nodes belong to, such as ``machine a and b-2``."""
+        return listed([self._labels.get(end, end) for end in self.of(names)])
+
+
+def _working_links(bad: Collection[Pair], found: Situation) -> Iterator[Pair]:
+    """Yield the reported links that are not ``bad``, and whose two nodes have sent their vitals."""
+    for name, vitals in found.vitals_of.items():
+        for link in vitals.links:
+            pair = tuple(sorted((name, link.peer)))
+            if link.peer in found.vitals_of and pair not in bad:
+                yield pair
+
+
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about the network."""
     faults = _faults(found)
@@ -56,19 +98,27 @@ def findings(found: Situation) -> Iterator[Finding]:
         for pair, fault in faults.items()
         if _is_local(pair, found) or explained.isdisjoint(pair)
     }
+    ends = _Ends(faults, found)
     if is_large(found.nodes):
-        yield from _network_partitions(faults, found)
+        yield from _network_partitions(faults, ends, found)
     stranded = _without_majority(faults, found)
+    # The bad links within a machine that is one end add nothing to the finding about that end.
+    bad_links: dict[Pair, list[Pair]] = {}
+    for pair in faults:
+        if len(link := ends.of(pair)) > 1:
+            bad_links.setdefault(link, []).append(pair)
     # Blame the culprit that explains the most faults, and repeat with the remaining faults.
     for _ in range(BLAMED_MAX):
-        if not faults:
+        if not bad_links:
             break
-        culprit, pairs = _likeliest_culprit(faults, found)
-        its_faults = {pair: faults.pop(pair) for pair in pairs}
+        culprit, links = _likeliest_culprit(bad_links, ends, found)
+        its_faults = {pair: faults[pair] for link in links for pair in bad_links.pop(link)}
         yield _finding(culprit, its_faults, stranded)
 
 
-def _network_partitions(faults: dict[Pair, _Fault], found: Situation) -> Iterator[Finding]:
+def _network_partitions(
+    faults: dict[Pair, _Fault], ends: _Ends, found: Situation
+) -> Iterator[Finding]:
     """Yield a finding for each region that has split, and remove its links from ``faults``.
 
     A large cluster tests only some links, so the sides are found by following the working links.
@@ -77,12 +127,14 @@ def _network_partitions(faults: dict[Pair, _Fault], found: Situation) -> Iterato
     for (region,) in sorted({_regions_of(pair, found) for pair in broken}):
         members = {node.name for node in found.nodes if node.region == region}
         # A side is a group of nodes that can reach each other.
-        *smaller, largest = _sides(members, broken, found)
+        *smaller, largest = _sides(members, broken, ends, found)
         # A single node that is cut off is left to `_likeliest_culprit`, which blames its network.
         apart = {name for side in smaller if len(side) > 1 for name in side}
         if cut := {pair: faults.pop(pair) for pair in sorted(broken) if apart.intersection(pair)}:
-            culprit = f"network from {listed(sorted(apart))} to the other nodes"
-            has_majority = 2 * len(largest) > len(members)
+            culprit = f"network from {ends.listed(apart)} to the other nodes"
+            if len(ends.of(apart)) == 1:
+                culprit = f"network of {ends.listed(apart)}"
+            has_majority = any(found.is_majority(side, region) for side in (*smaller, largest))
             yield _finding(culprit, cut, stranded=set() if has_majority else members)
 
 
@@ -94,35 +146,37 @@ def _broken_local_links(faults: Mapping[Pair, _Fault], found: Situation) -> set[
     }
 
 
-def _sides(members: set[str], broken: set[Pair], found: Situation) -> list[set[str]]:
-    """Return the groups of ``members`` that working links connect, with the largest last."""
+def _sides(members: set[str], broken: set[Pair], ends: _Ends, found: Situation) -> list[set[str]]:
+    """Return the groups of ``members`` that working links connect, with the most machines last."""
     # Each node starts alone, and each working link merges two sides. Their nodes share one set.
     side_of = {name: {name} for name in members}
-    for name in members & found.vitals_of.keys():
-        for peer in members.intersection(link.peer for link in found.vitals_of[name].links):
-            is_working = peer in found.vitals_of and tuple(sorted((name, peer))) not in broken
-            if is_working and side_of[name] is not side_of[peer]:
-                small, large = sorted((side_of[name], side_of[peer]), key=len)
-                large |= small
-                side_of |= dict.fromkeys(small, large)
+    within_ends = [(name, *ends.of([name])) for name in members]
+    for name, peer in (*within_ends, *_working_links(broken, found)):
+        if name in members and peer in members and side_of[name] is not side_of[peer]:
+            small, large = sorted((side_of[name], side_of[peer]), key=len)
+            large |= small
+            side_of |= dict.fromkeys(small, large)
     # Remove the duplicates by identity, because sets cannot be hashed.
     sides = {id(side): side for side in side_of.values()}
-    return sorted(sides.values(), key=lambda side: (len(side), min(side)))
+    return sorted(sides.values(), key=lambda side: (found.count_units(side), len(side), min(side)))
 
 
 def _without_majority(faults: Mapping[Pair, _Fault], found: Situation) -> set[str]:
     """Return the running nodes of the regions in which no node reaches a majority."""
-    broken_links = Counter(name for pair in _broken_local_links(faults, found) for name in pair)
+    cut_from: defaultdict[str, set[str]] = defaultdict(set)
+    for name, peer in _broken_local_links(faults, found):
+        cut_from[name].add(peer)
+        cut_from[peer].add(name)
     stranded: set[str] = set()
-    for region, members in Counter(node.region for node in found.nodes).items():
-        running = [n.name for n in found.nodes if n.region == region and not found.is_down(n)]
+    for region in {node.region for node in found.nodes}:
+        running = {n.name for n in found.nodes if n.region == region and not found.is_down(n)}
         # If a running node has no broken link, only nodes that are down can cost it the majority,
         # and another rule reports those.
-        are_all_affected = all(broken_links[name] for name in running)
-        # The most nodes that any node reaches, including itself.
-        most_reached = max((len(running) - broken_links[name] for name in running), default=0)
-        if are_all_affected and 2 * most_reached <= members:
-            stranded.update(running)
+        if all(
+            cut_from[name] and not found.is_majority(running - cut_from[name], region)
+            for name in running
+        ):
+            stranded |= running
     return stranded
 
 
@@ -138,6 +192,7 @@ def _faults(found: Situation) -> dict[Pair, _Fault]:
     """Return the worst fault of each link whose two nodes are running."""
     reports = found.vitals_of
     running = found.status_of.keys() - {node.name for node in found.down}
+    running -= found.rejected.keys()  # Their certificates are at fault, and not the network.
     running -= {name for name, each in reports.items() if each.uptime_ms < CONNECTING_MS}
     seen: defaultdict[Pair, list[_Fault]] = defaultdict(list)
     for name in sorted(running & reports.keys()):
@@ -173,10 +228,12 @@ def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]
                 yield peer, _Fault(Code.SLOW_LINK, evidence)
 
 
-def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple[str, list[Pair]]:
+def _likeliest_culprit(
+    faults: Collection[Pair], ends: _Ends, found: Situation
+) -> tuple[str, list[Pair]]:
     """Return the culprit that explains the most faults, and the links of these faults.
 
-    The *suspect* is the node with the most bad links, and its *peers* are at their other ends. The
+    The *suspect* is the end with the most bad links, and its *peers* are at their other ends. The
     suspect's network is blamed, unless one of the explanations below fits better.
     """
     bad_links = Counter(name for pair in faults for name in pair)
@@ -191,7 +248,7 @@ def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple
 
     # No node has a second bad link.
     if suspect_count == 1:
-        return f"link between {listed(own[0])}", own
+        return f"link between {ends.listed(own[0])}", own
 
     # Several nodes have bad links to all of the suspect's peers, so the network has two sides.
     peers = {name for pair in own for name in pair} - {suspect}
@@ -199,15 +256,15 @@ def _likeliest_culprit(faults: Mapping[Pair, _Fault], found: Situation) -> tuple
     links_to_peers = Counter(name for pair in links_of_peers for name in pair if name not in peers)
     side = {name for name, count in links_to_peers.items() if count == suspect_count}
     if len(side) > 1:
-        culprit = f"network from {listed(sorted(side))} to {listed(sorted(peers))}"
+        culprit = f"network from {ends.listed(side)} to {ends.listed(peers)}"
         return culprit, [pair for pair in faults if side.intersection(pair)]
 
     # Each peer has as many bad links as the suspect, so no single node stands out.
     if all(bad_links[peer] == suspect_count for peer in peers):
         names = sorted({name for pair in links_of_peers for name in pair})
-        return f"network between {listed(names)}", links_of_peers
+        return f"network between {ends.listed(names)}", links_of_peers
 
-    return f"network of {suspect}", own
+    return f"network of {ends.listed([suspect])}", own
 
 
 def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) -> Finding:
@@ -233,10 +290,8 @@ def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) ->
 
 def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator[Finding]:
     """Yield the regions that lag behind the others' writes, with any bad link as evidence."""
-    down = {node.name for node in found.down}
-    for region in found.regions:
-        if region.nodes and 2 * len(down.intersection(region.nodes)) >= len(region.nodes):
-            return  # The region has lost its majority, which explains the lag in both directions.
+    if any(found.is_half_down(region.name) for region in found.regions):
+        return  # A region has lost its majority, which explains the lag in both directions.
     for region in found.regions:
         causes = [
             fault.evidence

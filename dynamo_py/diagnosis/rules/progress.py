@@ -6,10 +6,12 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
-from dynamo_py.diagnosis.rules.members import removal_advice
+from dynamo_py.diagnosis.machines import Machine
+from dynamo_py.diagnosis.rules.outages import removal_advice
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import counted, listed, nodes_named, span
+from dynamo_py.diagnosis.words import counted, listed, span
 from dynamo_py.ring import tokens_min
+from dynamo_py.wire.client.cluster import NodeStatus, Reason
 from dynamo_py.wire.client.vitals import NodeVitals
 from dynamo_py.wire.reasons import sentences
 from dynamo_py.wire.reasons.kinds import Kind
@@ -48,12 +50,17 @@ def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
     # `everywhere` may have records of any partition, so every purge needs them.
     everywhere = {each.node for each in found.waits if each.kind == Kind.ALL_PURGING_BLOCKED}
     if blocking := [name for name in nodes if name in everywhere]:
-        work.append(f"all purging ({listed(blocking)} may have records of any partition)")
+        holders = found.machines.listed(blocking)
+        work.append(f"all purging ({holders} may have records of any partition)")
     elif any(each.kind == Kind.TOMBSTONES_BLOCKED for each in found.waits):
         work.append("the purging of deleted keys")
+    unsettled = (each for each in found.warnings if each.kind == Kind.REMOVAL_UNSETTLED)
+    awaited = (node for each in unsettled for node in _awaited(each, found))
+    if any(node.name in nodes and _has_own_remedy(node, found) for node in awaited):
+        work.append("the confirmation of a removal")
     # A node may store a new partition only after other members have admitted it.
     if entering := [each.node for each in found.warnings if each.kind == Kind.NOT_ADMITTED]:
-        work.append(f"the admission of {listed(entering)} to new partitions")
+        work.append(f"the admission of {found.machines.listed(entering)} to new partitions")
     if hints := sum(kept.hints for kept in found.hints.kept if kept.target in nodes):
         work.append(f"the delivery of {counted(hints, 'hinted write')}")
     return work
@@ -61,7 +68,16 @@ def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
 
 def _staged_changes(found: Situation) -> Iterator[Finding]:
     if staged := [each for each in found.waits if each.kind == Kind.STAGED]:
-        evidence = listed([f"{each.node} is staged to {each.detail}" for each in staged])
+        by_change: dict[tuple[Machine | str, str], list[str]] = {}
+        for each in staged:
+            machine = found.machines.of.get(each.node, each.node)
+            by_change.setdefault((machine, each.detail), []).append(each.node)
+        evidence = listed(
+            [
+                f"{found.machines.subject(names, 'is', 'are')} staged to {change}"
+                for (_, change), names in by_change.items()
+            ]
+        )
         remedy = "commit or discard the planned membership change: `dyn-cli cluster plan`"
         yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", evidence, remedy)
 
@@ -69,11 +85,11 @@ def _staged_changes(found: Situation) -> Iterator[Finding]:
 def _change(found: Situation) -> _Change | None:
     """Return the membership change that is in progress, if any."""
     if leaving := [node.name for node in found.nodes if node.membership == "leaving"]:
-        return _Change(f"the leave of {listed(leaving)}", leaving)
+        return _Change(f"the leave of {found.machines.listed(leaving)}", leaving)
     joining = _short_of_tokens(found)
     # `transfers.left` lists the nodes that still have tokens to hand over.
     if joining and (found.transfers.left or found.down):
-        return _Change(f"the join of {listed(joining)}", joining)
+        return _Change(f"the join of {found.machines.listed(joining)}", joining)
     return _Change("the rebalancing", []) if found.transfers.left else None
 
 
@@ -82,11 +98,13 @@ def _short_of_tokens(found: Situation) -> list[str]:
     members = [node for node in found.local if node.membership == "member" and node.weight]
     total_weight = sum(node.weight for node in members)
     partitions = found.status.partitions
-    return [
-        node.name
+    short = [
+        node
         for node in members
         if node.tokens < tokens_min(partitions, node.weight, total_weight, len(members))
     ]
+    # If nodes share machines, their replicas are balanced, and their numbers of tokens can differ.
+    return [node.name for node in short if not (found.machines.shared and node.tokens)]
 
 
 def _stuck_change(found: Situation) -> Iterator[Finding]:
@@ -108,10 +126,22 @@ def _stuck_change(found: Situation) -> Iterator[Finding]:
         yield Finding(
             Code.STUCK_CHANGE,
             Severity.WARNING,
-            nodes_named(names or [worst.node]),
+            found.machines.named(names or [worst.node]),
             f"{change} has made no progress on {worst.node} for {stalled}{reasons}",
             f"run `dyn-cli cluster transfers` and `dyn-cli cluster status` to unblock {change}",
         )
+
+
+def _awaited(warning: Reason, found: Situation) -> list[NodeStatus]:
+    """Return the members that are down, and that an unsettled removal may be waiting for."""
+    # The warning may name only some awaited members (`has_more`), and then any member that is down
+    # may be one. An awaited member that runs is behind a broken link, which has its own finding.
+    return [n for n in found.down if warning.awaited.has_more or n.name in warning.awaited.names]
+
+
+def _has_own_remedy(node: NodeStatus, found: Situation) -> bool:
+    """Return whether starting just this node is no remedy, so that only its outage is reported."""
+    return found.machines.of[node.name].is_shared or node.name in found.rejected
 
 
 def _unsettled_removals(found: Situation) -> Iterator[Finding]:
@@ -119,16 +149,13 @@ def _unsettled_removals(found: Situation) -> Iterator[Finding]:
     for warning in found.warnings:
         if warning.kind != Kind.REMOVAL_UNSETTLED:
             continue
-        removed, awaited = sentences.named(warning.removed), warning.awaited
-        # The warning may name only some awaited members (`has_more`), and then any member that is
-        # down may be one. An awaited member that runs is behind a broken link, which has its own
-        # finding.
-        if down := [n for n in found.down if awaited.has_more or n.name in awaited.names]:
+        removed = sentences.named(warning.removed)
+        if down := [n for n in _awaited(warning, found) if not _has_own_remedy(n, found)]:
             names = [node.name for node in down]
             yield Finding(
                 Code.UNSETTLED_REMOVAL,
                 Severity.WARNING,
-                nodes_named(names),
+                found.machines.named(names),
                 f"purging waits in the partitions of {removed} until every member has confirmed"
                 f" the removal, and {listed(names)} {'are' if names[1:] else 'is'} down",
                 f"start {', '.join(names)}{removal_advice(down, found)}",
@@ -151,7 +178,7 @@ def _purge_backlog(found: Situation) -> Iterator[Finding]:
         yield Finding(
             Code.PURGE_BACKLOG,
             warning_if(_change(found) is None and not is_filling),
-            nodes_named([each.node for each in behind]),
+            found.machines.named([each.node for each in behind]),
             f"{worst.node} holds {counted(worst.purge_pending, 'deleted or expired key')}, and the"
             f" oldest should have been purged {span(worst.purge_overdue_s)} ago",
             "run `dyn-cli cluster status` to see what purging waits for, or add nodes if it names"
@@ -166,7 +193,7 @@ def _differing_replicas(found: Situation) -> Iterator[Finding]:
         yield Finding(
             Code.REPLICAS_DIFFER,
             Severity.WARNING,
-            nodes_named(sorted((worst.node, worst.peer))),
+            found.machines.named(sorted((worst.node, worst.peer))),
             f"their replicas of partition {worst.partition} last matched"
             f" {span(worst.age_ms / 1000)} ago: {worst.problem}",
             "run `dyn-cli repair`, because some replicas keep differing",

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import listed, nodes_named
 from dynamo_py.wire.client.vitals import Concern, ExpiringCertificate
 from dynamo_py.wire.reasons import released
 
@@ -25,20 +24,20 @@ def findings(found: Situation) -> Iterator[Finding]:
         if (concern := released.exposure_of(vitals))
     }
     if exposed:
-        yield exposure(list(exposed), next(iter(exposed.values())))
+        yield exposure(found.machines.named(list(exposed)), next(iter(exposed.values())))
     problems: defaultdict[str, list[str]] = defaultdict(list)
     for name, vitals in found.vitals_of.items():
         for problem in vitals.security:
             problems[problem].append(name)
     for problem, names in problems.items():
-        remedy = f"correct the files in security.directory on {listed(names)}"
-        yield Finding(Code.INSECURE, Severity.WARNING, nodes_named(names), problem, remedy)
+        remedy = f"correct the files in security.directory on {found.machines.listed(names)}"
+        yield Finding(Code.INSECURE, Severity.WARNING, found.machines.named(names), problem, remedy)
 
 
-def exposure(names: list[str], concern: Concern) -> Finding:
+def exposure(culprit: str, concern: Concern) -> Finding:
     """Return the finding for nodes that anyone can use, given the warning of one of them."""
     remedy = f"restrict access to this cluster, because {concern.problem}: {concern.advice}"
-    return Finding(Code.INSECURE, Severity.WARNING, nodes_named(names), concern.problem, remedy)
+    return Finding(Code.INSECURE, Severity.WARNING, culprit, concern.problem, remedy)
 
 
 def _certificates(found: Situation) -> Iterator[Finding]:
@@ -51,7 +50,7 @@ def _certificates(found: Situation) -> Iterator[Finding]:
             alike[each.subject, is_of_node][name] = each
     for (subject, is_of_node), by_node in alike.items():
         first = min(by_node.values(), key=lambda each: each.left_s)
-        culprit = nodes_named(list(by_node)) if is_of_node else f"user {subject}"
+        culprit = found.machines.named(list(by_node)) if is_of_node else f"user {subject}"
         concern = released.expiry_of(first)
         yield Finding(
             Code.CERTIFICATE_EXPIRING,

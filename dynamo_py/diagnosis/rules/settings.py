@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import cache
 
 from dynamo_py.config import SETTINGS, variable_of
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, listed, nodes_named
+from dynamo_py.diagnosis.words import command, listed
 from dynamo_py.wire.reasons.sentences import warning_line
 
 _GUARANTEES = (
@@ -36,9 +36,9 @@ def findings(found: Situation) -> Iterator[Finding]:
         for name, value in vitals.settings.items():
             if name in SETTINGS:  # The node may run a later release.
                 values[found.status_of[node].region, name][node] = typed(value)
-    for (_, name), by_node in values.items():
+    for (region, name), by_node in values.items():
         if len(set(by_node.values())) > 1:
-            yield _difference(name, by_node)
+            yield _difference(name, by_node, region, found)
     yield from _other_warnings(found)
 
 
@@ -47,9 +47,16 @@ def _as_typed(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
 
 
-def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
-    """Blame the nodes that differ from the most common value, or in a tie from the default."""
-    counts = Counter(by_node.values())
+def _difference(name: str, by_node: Mapping[str, str], region: str, found: Situation) -> Finding:
+    """Blame the nodes that differ from most machines, or in a tie from the default."""
+    machines = found.machines
+    users: defaultdict[str, list[str]] = defaultdict(list)
+    for node, value in by_node.items():
+        users[value].append(node)
+    counts = {
+        value: (found.is_majority(nodes, region), found.count_units(nodes))
+        for value, nodes in users.items()
+    }
     # "required" is the strictest value of security.mode, which a tie must not advise to weaken.
     preferred = (_as_typed(SETTINGS[name].default), "required")
     usual = max(counts, key=lambda value: (counts[value], value in preferred))
@@ -59,11 +66,14 @@ def _difference(name: str, by_node: Mapping[str, str]) -> Finding:
         change = command("config", "set", "NODE" if odd[1:] else odd[0], f"{name}={usual}")
         remedy = f"run {change}, or change the other nodes too"
     else:
-        remedy = f"restart {listed(odd)} with `{variable_of(name)}={usual}`, or change the others"
-    values = listed([f"{by_node[node]} on {node}" for node in odd])
+        services = machines.services(odd)
+        remedy = f"restart {services} with `{variable_of(name)}={usual}`, or change the others"
+    whole = {each for nodes in users.values() for each in machines.split(nodes).machines}
+    places = {machines.of[n].label if machines.of[n] in whole else n: by_node[n] for n in odd}
+    values = listed([f"{value} on {place}" for place, value in places.items()])
     evidence = f"{name} is {values}, but {usual} elsewhere"
     severity = warning_if(name in _GUARANTEES)
-    return Finding(Code.SETTINGS_DIFFER, severity, nodes_named(odd), evidence, remedy)
+    return Finding(Code.SETTINGS_DIFFER, severity, machines.named(odd), evidence, remedy)
 
 
 def _other_warnings(found: Situation) -> Iterator[Finding]:
@@ -77,6 +87,6 @@ def _other_warnings(found: Situation) -> Iterator[Finding]:
         for text in vitals.notes:
             nodes[text].append(name)
     for text, names in nodes.items():
-        culprit = nodes_named(names) if names else "cluster"
+        culprit = found.machines.named(names) if names else "cluster"
         remedy = f"review the settings with {command('config', 'get', *names[:1])}"
         yield Finding(Code.CONFIGURATION, Severity.NOTE, culprit, text, remedy)

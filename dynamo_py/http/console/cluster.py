@@ -60,11 +60,11 @@ class ClusterPage(ConsolePage):
             summary = starting(name, self.node.why_not_serving(), self.node.exposure)
             return {"name": name, **_summary(summary)}
         situation = await self._situation(request)
-        status = situation.status
+        status, machines = situation.status, situation.machines
         left_bytes, left_s = left_to_move(situation)
         summary = summarize(situation)
         if is_large(situation.nodes):
-            findings = condensed_findings(summary.findings, situation.status_of)
+            findings = condensed_findings(summary.findings, machines)
             summary = replace(summary, findings=findings)
         return {
             "name": self.node.config.name,
@@ -76,6 +76,7 @@ class ClusterPage(ConsolePage):
             "copies": situation.copies,
             "ring": f"{self.node.view.client_digest:x}",
             "nodes": [_node(node) for node in status.nodes],
+            "machines": [each.as_json() for each in machines.all] if machines.shared else [],
             "jobs": _jobs(status),
             "regions": [each._asdict() for each in situation.regions],
             "staged": staged_changes(self.node.view.members),

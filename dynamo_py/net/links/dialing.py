@@ -36,9 +36,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable, stated_cause
 from dynamo_py.net.tcp.sockets import HandshakeRefused, numeric_address
 from dynamo_py.wire.handshake import HANDSHAKE_S
 
@@ -75,6 +75,14 @@ T = TypeVar("T")
 P = TypeVar("P", bound=str)
 
 
+class DialFailure(NamedTuple):
+    """The message of a failed attempt's error, and its `stated_cause`."""
+
+    message: str
+    cause: str
+    subject: str
+
+
 class Dialer:
     """The connection state of one address: whether it has a link, and when to dial it next."""
 
@@ -85,6 +93,8 @@ class Dialer:
         """The reason why there is no link, or None while a link is open."""
         self.refusal: DynamoError | None = None
         """The error with which the node rejected the last handshake, or None if it did not."""
+        self.failure: DialFailure | None = None
+        """Why the last attempt has failed, or None if it has not."""
         self.is_new = True
         """Whether the first attempt has not ended yet."""
         self.is_busy = False
@@ -121,7 +131,7 @@ class Dialer:
 
     def made(self, endpoint: str) -> None:
         """Record that a link to ``endpoint`` has been established."""
-        self.reason = self.refusal = None
+        self.reason = self.refusal = self.failure = None
         self.is_new = self.is_dialing = self.is_busy = False
         self._last_endpoint, self._backoff_s = numeric_address(endpoint), BACKOFF_FIRST_S
 
@@ -139,6 +149,7 @@ class Dialer:
             # This backoff counts from the start of the attempt, so a timeout adds no pause.
             self._pause(self._started_s, min(self._backoff_s * 2, BACKOFF_MAX_S))
         self.reason = error.message
+        self.failure = DialFailure(error.message, *stated_cause(error))
         # `NodeUnavailable` means that the node is unreachable or busy. Other errors are rejections.
         self.refusal = None if isinstance(error, NodeUnavailable) else error
 

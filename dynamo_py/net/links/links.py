@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.destination import Destination
+from dynamo_py.net.links.dialing import DialFailure
 from dynamo_py.net.links.handshake import Handshake, shake_hands
 from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.on_demand import Queued
@@ -124,6 +125,11 @@ class Links(OutgoingLinks[Link]):
         """Return whether the last attempt to reach ``address`` has failed, however long ago."""
         found = self._destinations.get(address)
         return found is not None and found.unbroken_since > found.changes
+
+    def last_failure(self, address: str) -> DialFailure | None:
+        """Return why the last attempt to reach ``address`` has failed, or None if it has not."""
+        found = self._destinations.get(address)
+        return None if found is None else found.failure
 
     def link_to(self, address: str) -> Link | None:
         """Return the open link to ``address``, or None. Each connection has its own object."""

@@ -21,10 +21,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, ProtocolError
+from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, ProtocolError, with_cause
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.net.tls import exit as process_exit
 from dynamo_py.net.tls.security_files import CERTIFICATE, read_objects
+from dynamo_py.wire.reasons.kinds import Cause
 
 HANDSHAKE = 0x16
 """The first byte of every TLS connection. Neither a frame nor an HTTP request starts with it."""
@@ -242,7 +243,9 @@ class TlsSession:
     def _failure(self, error: ssl.SSLError) -> DynamoError:
         """Translate an error of the `ssl` module into an error that says how to fix the problem."""
         if isinstance(error, ssl.SSLCertVerificationError):
-            return ProtocolError(self._why_not_trusted(error))
+            host = self._host if error.verify_code in _HOST_MISMATCHES else None
+            failure = ProtocolError(self._why_not_trusted(error))
+            return with_cause(failure, Cause.UNTRUSTED_CERTIFICATE, host or "")
         reason = error.reason or ""
         # A node sends this alert if it is too busy for another handshake (see `REFUSAL`).
         if "ALERT_INTERNAL_ERROR" in reason:
@@ -276,8 +279,7 @@ class TlsSession:
             case 26:
                 kind = "a client's" if self._host is None else "a node's"
                 return f"{whose} is of the wrong kind: its extended key usage does not say {kind}"
-            # The host name or the IP address does not match.
-            case 62 | 64:
+            case code if code in _HOST_MISMATCHES:
                 return (
                     f"{whose} does not name {self._host}: connect by a name that it has, or renew"
                     f" it with that one (dyn-cli security renew DIR --host {self._host})"
@@ -285,6 +287,8 @@ class TlsSession:
         return f"{whose} is not valid: {error.verify_message}"
 
 
+_HOST_MISMATCHES = (62, 64)
+"""OpenSSL's codes for a certificate that lacks the host name or the IP address."""
 _REFUSALS = {
     "ALERT_UNKNOWN_CA": "it does not know the authority that has signed it",
     "ALERT_CERTIFICATE_EXPIRED": "it has expired, or is not valid yet; renew it",

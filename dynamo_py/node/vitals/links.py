@@ -19,8 +19,9 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import PathStats
-from dynamo_py.wire.client.vitals import LinkVitals
+from dynamo_py.wire.client.vitals import LinkVitals, RejectedPeer
 from dynamo_py.wire.peer.membership import AskProgress
+from dynamo_py.wire.reasons.kinds import Cause
 
 PING_S = 2.0
 """Maximum duration of a probe. A member that sends nothing in this time is unreachable."""
@@ -174,6 +175,18 @@ class LinkMeter:
             for node, seen in self._view().nodes.items()
             if node in self._silent and self._heard(seen) in (None, self._silent[node])
         )
+
+    def rejected(self) -> list[RejectedPeer]:
+        """Return the members whose certificate has failed the latest handshake."""
+        view = self._view()
+        silent = self._silent.keys() | (view.nodes.keys() - view.up)
+        rejected = []
+        for seen in view.nodes.values():
+            failure = self._links.last_failure(seen.peer_address)
+            # A member that answers may have got a new certificate since that attempt.
+            if failure and failure.cause == Cause.UNTRUSTED_CERTIFICATE and seen.node in silent:
+                rejected.append(RejectedPeer(seen.name, failure.message, failure.subject))
+        return sorted(rejected)
 
     def report(self) -> list[LinkVitals]:
         """Return the links that have lost the most packets, and the slowest ones in this region."""

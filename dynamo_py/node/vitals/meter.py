@@ -22,6 +22,7 @@ from dynamo_py.wire.client.vitals import (
     GetVitals,
     NodeVitals,
     RecordBackup,
+    RejectedPeer,
     Vitals,
 )
 from dynamo_py.wire.messages import Done
@@ -48,6 +49,7 @@ class VitalsMeter:
         *,
         config: Callable[[], NodeConfig],
         why_not_serving: Callable[[], str],
+        why_rejected: Callable[[], str],
         notes: Callable[[], list[str]],
     ) -> None:
         self._store = local.copies.store
@@ -58,6 +60,7 @@ class VitalsMeter:
         self._background = background
         self._config = config
         self._why_not_serving = why_not_serving
+        self._why_rejected = why_rejected
         self._notes = notes
         self._disk = DiskMeter(self._store, local.storage.own_directory)
         self._links = LinkMeter(local.connections.links, member.view)
@@ -160,6 +163,7 @@ class VitalsMeter:
             lag_ms=round(self._lag_s * 1000),
             disk=self._disk.report(),
             unreachable=self._links.unreachable(),
+            rejected=[*self._links.rejected(), *self._own_rejection()],
             links=self._links.report(),
             damage=damage.descriptions(),
             damage_advice=damage.advice(),
@@ -176,6 +180,17 @@ class VitalsMeter:
             open_files=open_files,
             open_files_max=open_files_max,
         )
+
+    def _own_rejection(self) -> list[RejectedPeer]:
+        """Report this node if it is cut off, and its certificate lacks its address.
+
+        If the address is new, the other members cannot report that: they still probe the old one.
+        """
+        view = self._membership.view
+        if view.others_up or len(view.nodes) == 1 or not (reason := self._why_rejected()):
+            return []
+        host = view.address_of(view.me).rpartition(":")[0].strip("[]")
+        return [RejectedPeer(view.name_of(view.me), reason, host)]
 
     def _with_security(self, found: NodeVitals) -> NodeVitals:
         """Add the expiring certificates and the warnings about security to ``found``."""

@@ -43,6 +43,17 @@ class LinkVitals(NamedTuple):
     """The number of these packets that were lost."""
 
 
+class RejectedPeer(NamedTuple):
+    """A member that answers at its address, but whose certificate is rejected."""
+
+    peer: str
+    """The name of the member."""
+    problem: str
+    """The description of the problem, with advice."""
+    missing_host: str
+    """The member's advertised host if the certificate lacks it. Otherwise empty."""
+
+
 class Concern(NamedTuple):
     """The two parts of a warning about security."""
 
@@ -125,6 +136,9 @@ class NodeVitals(NamedTuple):
     exposure_concern: Concern | None = None
     """The text of ``exposure``, split into the problem and the advice. It is None if ``exposure``
     is empty, or if the node is below level 5."""
+    rejected: list[RejectedPeer] = []
+    """The members whose certificate the node has rejected in its latest attempt to connect. The
+    node lists itself if it reaches no member, and its certificate lacks its address."""
 
 
 @message(217, since=4)

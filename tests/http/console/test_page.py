@@ -6,14 +6,17 @@ from collections.abc import Iterator
 from itertools import count
 
 import pytest
+from msgspec.structs import asdict
 
 pytest.importorskip("playwright")  # Not installed when testing the oldest dependency versions.
 from playwright.sync_api import Page, expect
 
 from browser import needs_chromium, open_page
 from dynamo_py import InvalidRequest
+from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.sync import open_node
 from dynamo_py.wire.locks import LOCKS, Claim, encode_claim
+from tests.diagnosis.test_machines import DOWN, UNEQUAL, members
 from tests.http.console.conftest import ODD, Console
 
 PHONE = {"width": 360, "height": 740}
@@ -83,6 +86,27 @@ def test_stored_names_are_shown_as_text_and_their_links_work(page):
         expect(page.locator("main h1")).to_have_text(shown(name))
         page.go_back()
     assert page.title() != "broken"
+
+
+def test_the_nodes_of_a_machine_share_a_row(page):
+    nodes = members(UNEQUAL, {"a": DOWN, "b2": DOWN})
+    page.goto("about:blank")
+    with page.expect_response("**/console/data/cluster*") as reply:
+        open_view(page, "#/")
+    document = reply.value.json() | {
+        "nodes": list(map(asdict, nodes)),
+        "machines": [each.as_json() for each in Machines(nodes).all],
+    }
+    page.route("**/console/data/cluster*", lambda route: route.fulfill(json=document))
+    try:
+        open_view(page, "#/")
+        states = page.get_by_role("table", name="Machines").locator("td:nth-child(2)")
+        expect(states).to_have_text(["■ down", "■ down: b2", "● up"])
+        page.get_by_text("4 nodes of b").click()
+        links = page.get_by_role("table", name="Members").get_by_role("link")
+        expect(links).to_have_text(["b1", "b2", "b3", "b4"])
+    finally:
+        page.unroute_all(behavior="wait")
 
 
 def test_a_conflict_is_merged_by_keyboard(page, console):

@@ -15,6 +15,7 @@ from dyn_cli.framework.output import Answer, TextTable, known, size
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
+    from dynamo_py.diagnosis.machines import Machine, Machines
     from dynamo_py.wire.client.cluster import NodeStatus, Status
 
 _LAZY_COMMANDS = LazyCommands(
@@ -47,8 +48,8 @@ def cluster_commands() -> None:
 async def status(store: Store, timeout_s: float, lists_all: bool) -> Answer:
     """Show all nodes, and anything the cluster is waiting for.
 
-    With more than 16 nodes, it summarizes the healthy nodes and merges similar lines. --json always
-    has everything.
+    If nodes share a machine, a second table has each machine's totals. With more than 16 nodes, the
+    command summarizes the healthy nodes and merges similar lines. --json always has everything.
 
     \b
     Columns:
@@ -66,6 +67,9 @@ async def status(store: Store, timeout_s: float, lists_all: bool) -> Answer:
 
 def _document(found: Status) -> dict[str, object]:
     """Return the status as a JSON document. The stats of unreachable nodes are null."""
+    from dynamo_py.diagnosis.machines import Machines
+
+    machines = Machines(found.nodes)
     return {
         "cluster": found.cluster,
         "table_version": found.table_version,
@@ -76,6 +80,7 @@ def _document(found: Status) -> dict[str, object]:
         "warnings": found.warnings,
         "partitions": found.partitions,
         "lost_majorities": [each._asdict() for each in found.lost_majorities],
+        **({"machines": [each.as_json() for each in machines.all]} if machines.shared else {}),
     }
 
 
@@ -92,44 +97,83 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
     Unless ``lists_all`` is set, a large cluster gets a short form, which lists only the nodes that
     need attention and merges similar lines.
     """
-    from dynamo_py.diagnosis.condensing import condensed_lines, is_large, summed_token_waits
+    from dynamo_py.diagnosis.condensing import condensed_lines, is_large
+    from dynamo_py.diagnosis.machines import Machines
     from dynamo_py.diagnosis.words import counted, listed, without_majority
-    from dynamo_py.wire.reasons.released import waits_of
 
+    machines = Machines(found.nodes)
     is_short = is_large(found.nodes) and not lists_all
     agreement = "converged" if found.converged else "not converged"
     partitions = counted(found.partitions, "partition")
     yield f"cluster {found.cluster}, {partitions}, table version {found.table_version}, {agreement}"
     # "main" is the default region, the only one of a cluster that does not use regions.
     has_regions = any(node.region != "main" for node in found.nodes)
-    nodes = list(filter(_needs_attention, found.nodes)) if is_short else found.nodes
-    if nodes:
-        has_machines = any(node.machine for node in found.nodes)
-        yield _node_table(nodes, has_machines=has_machines, has_regions=has_regions)
-    if len(nodes) < len(found.nodes):
+    yield from _tables(machines, is_short=is_short, has_regions=has_regions)
+    if is_short and not all(map(_needs_attention, found.nodes)):
         yield _healthy_line(found.nodes)
     # During an upgrade, name the nodes that still run the oldest release, `found.release`.
     if len({node.release for node in found.nodes if node.release}) > 1:
-        names = [node.name for node in found.nodes if node.release == found.release]
+        names = machines.labels([n.name for n in found.nodes if n.release == found.release])
         older = listed(names) if is_short else ", ".join(names)
         yield f"of release {found.release}: {older}; upgrade them as well"
-    # Without --all, the tokens that one obstacle keeps from moving share a line.
-    waits = found.waiting_for if lists_all else summed_token_waits(waits_of(found))
-    lines = [
-        *job_lines(found, is_summed=is_short),
-        *(f"waiting: {reason}" for reason in waits),
-        *(f"warning: {warning}" for warning in found.warnings),
-    ]
-    if is_short:
-        yield from condensed_lines(lines, {node.name for node in found.nodes})
+    is_merged = is_short or (bool(machines.shared) and not lists_all)
+    lines = [*job_lines(found, is_summed=is_merged), *_reason_lines(found, machines, lists_all)]
+    if is_merged:
+        yield from condensed_lines(lines, machines.of)
     else:
         yield from lines
     # Each entry counts a region's partitions that lack a majority of usable replicas.
     for lost in found.lost_majorities:
         where = f"in region {lost.region}, " if has_regions else ""
-        problem = without_majority(lost.partitions, found.partitions, lost.out_of_sync)
-        advice = f": start or remove {listed(lost.down)}" if lost.down else ""
+        out_of_sync = machines.labels(lost.out_of_sync)
+        problem = without_majority(lost.partitions, found.partitions, out_of_sync)
+        advice = f": start or remove {machines.listed(lost.down)}" if lost.down else ""
         yield f"warning: {where}{problem}{advice}"
+
+
+def _reason_lines(found: Status, machines: Machines, lists_all: bool) -> Iterator[str]:
+    """Yield the pending work and the warnings. Without --all, a common cause gets one line."""
+    from dynamo_py.diagnosis.condensing import reasons_by_machine, summed_token_waits
+    from dynamo_py.wire.reasons.released import waits_of, warnings_of
+    from dynamo_py.wire.reasons.sentences import warning_line
+
+    waits, warnings = found.waiting_for, found.warnings
+    if not lists_all:
+        waits = summed_token_waits(reasons_by_machine(waits_of(found), machines))
+        warnings = list(map(warning_line, reasons_by_machine(warnings_of(found), machines)))
+    yield from (f"waiting: {reason}" for reason in waits)
+    yield from (f"warning: {warning}" for warning in warnings)
+
+
+def _tables(machines: Machines, *, is_short: bool, has_regions: bool) -> Iterator[str | TextTable]:
+    """Yield the table of the nodes, ordered by machine, and the table of the machines."""
+    from dynamo_py.diagnosis.condensing import is_large
+
+    shown = machines.all
+    nodes = [node for machine in shown for node in machine.nodes]
+    has_machines = any(node.machine for node in nodes)
+    if is_short:
+        # The row of a machine that is down or drained stands for its nodes.
+        whole = {each for each in machines.shared if each.state in ("down", "drained")}
+        nodes = [n for n in nodes if _needs_attention(n) and machines.of[n.name] not in whole]
+        if is_large(shown):
+            shown = [each for each in shown if any(map(_needs_attention, each.nodes))]
+    if nodes:
+        yield _node_table(nodes, has_machines=has_machines, has_regions=has_regions)
+    if machines.shared and shown:
+        if nodes:
+            yield ""
+        yield _machine_table(shown, has_regions=has_regions)
+
+
+def _machine_table(machines: list[Machine], *, has_regions: bool) -> TextTable:
+    columns = ["machine", *(["region"] if has_regions else []), "state", "up", *STAT_COLUMNS]
+    rows = []
+    for machine in machines:
+        cells = machine.as_json()
+        cells |= {"machine": machine.name, "up": f"{cells['up']}/{len(machine.nodes)}"}
+        rows.append(["?" if cells[name] is None else cells[name] for name in columns])
+    return TextTable(columns, rows)
 
 
 def _node_table(nodes: list[NodeStatus], *, has_machines: bool, has_regions: bool) -> TextTable:

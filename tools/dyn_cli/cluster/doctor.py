@@ -16,6 +16,7 @@ from dyn_cli.framework.terminal import progress_line
 from dynamo_py.diagnosis import words
 from dynamo_py.diagnosis.condensing import condensed_findings, is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.machines import Machines
 
 REPORT_S = 15.0
 """Default timeout of a request. It is long, because the nodes may be overloaded."""
@@ -37,10 +38,11 @@ def doctor(settings: Settings, ignore: tuple[str, ...], lists_all: bool) -> Answ
     values or secrets. --timeout applies to each request.
     """
     with progress_line("examining the nodes"):
-        state, findings, inputs, names = _examine(settings)
+        state, findings, inputs, machines = _examine(settings)
     findings = [each for each in findings if each.code not in ignore and each.culprit not in ignore]
     is_healthy = all(each.severity is Severity.NOTE for each in findings)
-    shown = condensed_findings(findings, names) if is_large(names) and not lists_all else findings
+    is_short = is_large(machines.of) and not lists_all
+    shown = condensed_findings(findings, machines) if is_short else findings
     return Answer(
         {"summary": state, "findings": [each.as_json() for each in findings], "inputs": inputs},
         _lines(f"no problems: {state}" if is_healthy else state, shown),
@@ -48,8 +50,8 @@ def doctor(settings: Settings, ignore: tuple[str, ...], lists_all: bool) -> Answ
     )
 
 
-def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object], set[str]]:
-    """Return a sentence about the cluster, the findings, their inputs, and the nodes' names.
+def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object], Machines]:
+    """Return a sentence about the cluster, the findings, their inputs, and the machines.
 
     The inputs are the nodes' reports, for ``--json``. With ``--data``, a store that is too damaged
     to open gives a finding instead of an error.
@@ -71,16 +73,16 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object],
         culprit = f"store in {settings.data}"
         remedy = f"restore a backup, or run {words.command('salvage', str(settings.data), 'NEW')}"
         finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, error.message, remedy)
-        return "the store cannot be opened", [finding], {}, set()
+        return "the store cannot be opened", [finding], {}, Machines([])
     # Keys may be secrets, so the inputs have only their salted hashes.
     summary, inputs = summarize(found), inputs_of(found, salt=os.urandom(16))
     if settings.data is None:
-        return summary.text, summary.findings, inputs, set(found.status_of)
+        return summary.text, summary.findings, inputs, found.machines
     # An embedded store always has one node, and the commands in its remedies need --data.
     findings = [each for each in summary.findings if each.code is not Code.TOO_FEW_NODES]
     # `words.command` puts backticks around a command. Drop the closing one, so more can follow.
     prefix = words.command("--data", str(settings.data)).removesuffix("`")
-    return summary.text, [_with_prefix(each, prefix) for each in findings], inputs, set()
+    return summary.text, [_with_prefix(each, prefix) for each in findings], inputs, Machines([])
 
 
 def _with_prefix(finding: Finding, prefix: str) -> Finding:

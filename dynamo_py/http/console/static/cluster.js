@@ -48,15 +48,17 @@ export function cluster(main, [chosen], { signal, latest }) {
   function draw(found) {
     const nodes = [...found.nodes].sort((a, b) => (stateOf(a)[1] === "good") - (stateOf(b)[1] === "good"));
     const node = found.nodes.find((each) => each.name === (pointed ?? selected));
-    const members = nodeTables(nodes, (all) => all.filter(needsAttention), (others) => count(others, "healthy node"),
-      (some) => membersTable(some, found, selected, point));
+    const tableOf = (some) => membersTable(some, found, selected, point);
+    const members = found.machines?.length
+      ? byMachine(found, tableOf)
+      : nodeTables(nodes, (all) => all.filter(needsAttention), (others) => count(others, "healthy node"), tableOf);
     // If the member list can be longer than a screen, show the work in progress above it.
     const tables = [h("div", null, regionsTable(found.regions), members), h("div", null, work(found))];
     show(main, h("div", { class: "cluster" },
       h("h1", { class: "unseen" }, "Cluster"),
       overview(found),
       h("aside", null, ring && ringOf(ring, found, node), node ? details(node) : legend(found)),
-      h("div", { class: "tables" }, nodes.length > LISTED_MAX ? tables.reverse() : tables)));
+      h("div", { class: "tables" }, (found.machines?.length || nodes.length) > LISTED_MAX ? tables.reverse() : tables)));
   }
 
   latest.onUpdate = update;
@@ -148,6 +150,38 @@ const regionsTable = (regions) => regions?.length > 0 &&
       span(region.lag_seconds),
     ] })));
 
+// Renders a row for each machine, and below these rows, each machine's nodes in a folded table.
+function byMachine(found, tableOf) {
+  const machines = found.machines.map((machine) =>
+    ({ ...machine, nodes: found.nodes.filter((node) => machine.nodes.includes(node.name)) }));
+  return nodeTables(machines, (all) => all.filter((machine) => machine.nodes.some(needsAttention)),
+    (others) => count(others, "healthy machine"),
+    (some) => h("div", { class: "machines" }, machinesTable(some, found), some.map((machine) =>
+      h("details", null, h("summary", null, `${count(machine.nodes.length, "node")} of `, name(machine.name)), tableOf(machine.nodes)))));
+}
+
+// Shows the state that all of a machine's nodes share, or otherwise the nodes that are not just up.
+function machineState(nodes) {
+  const groups = new Map();
+  for (const node of nodes) groups.set(stateOf(node)[0], [...(groups.get(stateOf(node)[0]) ?? []), node]);
+  if (groups.size === 1) return stateMark(nodes[0]);
+  groups.delete("up");
+  return [...groups.values()].map((some) =>
+    h("div", null, stateMark(some[0]), ": ", some.length > 1 ? count(some.length, "node") : name(some[0].name)));
+}
+
+const machinesTable = (machines, found) =>
+  table("Machines", [["Machine"], ...(found.regions?.length ? [["Region"]] : []), ["State"], ["Nodes up", "n"], ["Ring share", "n minor"], ["Stored", "n"], ["Hints held", "n minor"]],
+    machines.map((machine) => ({ cells: [
+      name(machine.name),
+      ...(found.regions?.length ? [name(machine.region)] : []),
+      machineState(machine.nodes),
+      `${machine.up} of ${machine.nodes.length}`,
+      `${((100 * machine.tokens) / found.partitions).toFixed(1)} %`,
+      machine.bytes === null ? "?" : size(machine.bytes),
+      machine.hints === null ? "?" : number(machine.hints),
+    ] })));
+
 const membersTable = (nodes, found, selected, point) =>
   table("Members", [["Node"], ...(found.regions?.length ? [["Region"]] : []), ["State"], ["Duration", "n minor"], ["Ring share", "n minor"], ["Stored", "n"], ["Hints held", "n minor"]],
     nodes.map((node) => ({
@@ -170,6 +204,10 @@ const membersTable = (nodes, found, selected, point) =>
 // Returns the tables of work in progress and of problems. Usually there are none.
 function work(found) {
   const isDown = new Set(found.nodes.filter((node) => node.state === "down").map((node) => node.name));
+  // One dead machine fills these tables with a row for each pair of nodes, so they start folded.
+  const pairTable = (caption, ...rest) => found.machines?.length
+    ? h("details", null, h("summary", null, caption), table("By pair of nodes", ...rest))
+    : table(caption, ...rest);
   return [
     found.findings.length > 0 &&
       h("section", null, h("h2", null, "Findings"), h("ul", null, found.findings.map((each) =>
@@ -192,13 +230,13 @@ function work(found) {
           move.left_s === null ? "?" : span(move.left_s),
         ] }))),
     found.hints.length > 0 &&
-      table("Writes awaiting handoff", [["Target"], ["Held by"], ["Writes", "n"], ["Size", "n minor"], ["Oldest", "n"], ["Time left", "n minor"]],
+      pairTable("Writes awaiting handoff", [["Target"], ["Held by"], ["Writes", "n"], ["Size", "n minor"], ["Oldest", "n"], ["Time left", "n minor"]],
         found.hints.map((kept) => ({ cells: [
           name(kept.target), name(kept.holder), number(kept.hints), size(kept.bytes), span(kept.age_ms / 1000),
           kept.eta_s >= 0 ? span(kept.eta_s) : isDown.has(kept.target) ? "until it is up" : "?",
         ] }))),
     found.sync.problems.length > 0 &&
-      table("Replicas that may differ", [["Nodes"], ["Reason"], ["Partitions", "n"], ["Last matched", "n"]],
+      pairTable("Replicas that may differ", [["Nodes"], ["Reason"], ["Partitions", "n"], ["Last matched", "n"]],
         found.sync.problems.map((pair) => ({ cells: [
           [name(pair.node), " and ", name(pair.peer)], name(pair.problem), number(pair.partitions),
           pair.equal_s === null ? "not yet" : `${span(pair.equal_s)} ago`,

@@ -19,6 +19,7 @@ from dynamo_py.wire.client.cluster import (
     NodeStatus,
     Status,
 )
+from dynamo_py.wire.reasons import sentences
 
 
 def node(name: str, *, state: str = "up", keys: int = 4) -> NodeStatus:
@@ -55,6 +56,28 @@ def test_status_shows_machines_where_nodes_share_one(admin, capsys):
         assert run(["cluster", "status"]) == 0
         heads.append(capsys.readouterr().out.splitlines()[1].split())
     assert heads[1] == [*heads[0][:3], "machine", *heads[0][3:]]
+
+
+def test_status_gives_a_dead_machine_one_row_and_one_line(admin, capsys):
+    dead = [node(f"a{k}", state="down", keys=-1) for k in range(8)]
+    live = [node(f"{machine}{k}") for machine in "bc" for k in range(8)]
+    nodes = [msgspec.structs.replace(each, machine=each.name[0]) for each in dead + live]
+    waits = [sentences.other("is down", each.name) for each in dead]
+    waits += [sentences.tokens_blocked(1, "x", [each.name])._replace(node="b1") for each in dead]
+    admin.answers["status"] = [msgspec.structs.replace(status(*nodes), wait_reasons=waits)] * 2
+    assert run(["cluster", "status"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert [line.split()[:4] for line in lines[2:4]] == [
+        ["a", "down", "0/8", "256"],
+        ["b", "up", "8/8", "256"],
+    ]
+    assert lines[6:] == [
+        "waiting: machine a is down",
+        "waiting: b1 cannot give 8 tokens away: machine a is down",
+    ]
+    assert run(["cluster", "status", "--json"]) == 0
+    machines = json.loads(capsys.readouterr().out)["machines"]
+    assert {each["name"]: each["keys"] for each in machines} == {"a": None, "b": 32, "c": 32}
 
 
 def test_status_json_has_every_figure_and_null_for_unknown_ones(admin, capsys):

@@ -12,8 +12,10 @@ from damaged_stores import lose_rows
 from dyn_cli.main import run
 from dynamo_py.diagnosis import examination
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.runtime import process_limits
 from dynamo_py.sync import open_node
+from tests.diagnosis.test_rules import member
 
 OF_THIS_MACHINE = [f"--ignore={code}" for code in ("disk_filling", "slow_disk", "node_busy")]
 
@@ -74,7 +76,8 @@ def test_the_manual_explains_every_code():
 def test_similar_findings_are_merged_after_ignored_ones_are_left_out(monkeypatch, capsys):
     names = [f"n{k}" for k in range(20)]
     findings = [Finding(Code.NODE_BUSY, Severity.NOTE, f"node {n}", "lags", "wait") for n in names]
-    monkeypatch.setattr("dyn_cli.cluster.doctor._examine", lambda _: ("", findings, {}, set(names)))
+    machines = Machines(map(member, names))
+    monkeypatch.setattr("dyn_cli.cluster.doctor._examine", lambda _: ("", findings, {}, machines))
     assert run(["doctor", "--ignore", "node n0"]) == 0
     assert "note: nodes n1, n2, n3 and 16 more (node_busy)" in capsys.readouterr().out
     for option in ("--all", "--json"):
