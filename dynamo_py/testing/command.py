@@ -78,7 +78,8 @@ ONE_RUN = (
         type=click.Choice(TOPOLOGIES),
         default=MIXED,
         help="Shape of the cluster: fixed (one region with a constant N), replicas (N changes),"
-        " regions (several regions, whose N and home change; ignores --nodes), or mixed (each seed"
+        " regions (several regions, whose N and home change; ignores --nodes), machines (3 to 5"
+        " machines of 4 to 8 nodes, which fail as a whole; ignores --nodes), or mixed (each seed"
         " chooses).",
     ),
 )
@@ -255,7 +256,8 @@ def totals_of(results: Sequence[RunResult], *, wall_s: float) -> dict[str, float
     """Return the combined stats of ``results``, which together took ``wall_s`` of real time."""
     reports = [result.report for result in results if result.report is not None]
     outcomes = ("acknowledged", "unknown", "not_applied", "degraded")
-    names = ("operations", *outcomes, "strong_calls", "strong_unknown", "virtual_s")
+    strong = ("strong_calls", "strong_unknown")
+    names = ("operations", *outcomes, *strong, "machine_faults", "virtual_s")
     sums = {name: sum(getattr(report, name) for report in reports) for name in names}
     cpu_s = sum(result.cpu_s for result in results)
     return {

@@ -44,6 +44,8 @@ NODES_MIN = 4
 so that there is a fallback."""
 REGION_NODES_MIN, REGION_NODES_MAX = 3, 5
 """The same bounds for each region, if there are several."""
+MACHINE_NODES_MIN = 3
+"""Minimum number of nodes that stay on a machine, if the run has the topology "machines"."""
 CUT = "cut"
 """The name of the fault that isolates a region."""
 SKEW = "skew"
@@ -91,8 +93,8 @@ class FaultInjector:
     clients: tuple[str, ...]
     """The names of the clients' hosts. Network splits affect them too."""
     victims: tuple[Host, ...]
-    """The hosts whose disks may be destroyed. If there are fewer than DW of them, no acknowledged
-    write may be lost."""
+    """The hosts whose disks may be destroyed. If they are on fewer than DW machines, no
+    acknowledged write may be lost."""
     outdated_s_min: float = 0.0
     """Minimum time for which a snapshot must have been outdated before a disk is rolled back
     to it."""
@@ -109,6 +111,9 @@ class FaultInjector:
     """The regions that are cut off or destroyed for the rest of the run."""
     aim: Callable[[], list[Host]] | None = None
     """Narrows the `targets` in a large cluster."""
+    has_machines: bool = False
+    """Whether the run has the topology "machines". Faults of single nodes then neither add a
+    machine nor take one away."""
 
     def admin_in(self, region: str) -> Admin:
         """Return the region's admin client, or the first region's if it has none."""
@@ -121,6 +126,8 @@ class FaultInjector:
 
     def can_spare(self, host: Host) -> bool:
         """Return whether enough nodes would stay in the host's region without it."""
+        if self.has_machines:
+            return sum(host.shares_machine(each) for each in self.staying) > MACHINE_NODES_MIN
         least = REGION_NODES_MIN if len(self.regions) > 1 else NODES_MIN
         return sum(each.region == host.region for each in self.staying) > least
 
@@ -129,13 +136,14 @@ class FaultInjector:
 
         A write is old after `outdated_s_min` seconds. Nodes detect its loss from the host's reports
         of its store's progress. So the host must have been able to send reports for that long, and
-        another node of its region must be running to remember them. If `outdated_s_min` is 0,
+        another machine of its region must be running to remember them. If `outdated_s_min` is 0,
         undetectable losses are allowed too.
         """
         if not self.outdated_s_min:
             return True
         unheard_s = self.unheard_until_s.get(host.machine, -math.inf)
-        has_peer = any(each is not host and each.region == host.region for each in self.members)
+        others = (each for each in self.members if not each.shares_machine(host))
+        has_peer = any(each.region == host.region for each in others)
         return has_peer and unheard_s <= self.sim.now - self.outdated_s_min
 
     @property
@@ -710,8 +718,8 @@ def clock_jump(injector: FaultInjector) -> Course:
         # clock wrong again, without the check of the majority below.
         return
     local = [each for each in injector.hosts if each.region == host.region]
-    wrong = [each for each in local if each is host or each.clock.is_far_off]
-    are_most_correct = 2 * len(wrong) < len(local)
+    wrong = {each.server for each in local if each is host or each.clock.is_far_off}
+    are_most_correct = 2 * len(wrong) < len({each.server for each in local})
     if len(local) > 1 and not are_most_correct:
         return
     host.clock.jump(seconds)
@@ -752,7 +760,11 @@ def clock_drift(injector: FaultInjector) -> Course:
 @fault("join", ended="")
 def join(injector: FaultInjector) -> Course:
     """Add a node, which takes over its share of the tokens."""
-    if len(injector.regions) > 1:
+    if injector.has_machines:
+        # `victims` must keep listing all nodes of their machine, so that machine does not grow.
+        host = injector.running(each for each in injector.staying if each not in injector.victims)
+        yield f"join: n{injector.sim.add_machine(host.server, 1)[0]} on {host.server}"
+    elif len(injector.regions) > 1:
         region = injector.random.choice(injector.regions)
         if sum(host.region == region for host in injector.hosts) < REGION_NODES_MAX:
             # `add` starts the node, and returns its number.

@@ -23,7 +23,8 @@ class StandardRun:
       "sessions" (`expire` against deletes), "conflicts" (concurrent and expiring values),
       "holds" (strong values that expire), or "transactions".
     - ``topology`` is "fixed" (one region with a constant N), "replicas" (N changes), "regions"
-      (several regions, whose N and home change), or "mixed" (the seed chooses).
+      (several regions, whose N and home change), "machines" (three to five machines with several
+      nodes each), or "mixed" (the seed chooses).
     """
 
     seed: int
@@ -35,7 +36,7 @@ class StandardRun:
     workloads: Literal[
         "standard", "strong", "listed", "bulk", "sessions", "conflicts", "holds", "transactions"
     ] = "standard"
-    topology: Literal["mixed", "fixed", "replicas", "regions"] = "mixed"
+    topology: Literal["mixed", "fixed", "replicas", "regions", "machines"] = "mixed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +50,7 @@ class Report:
     - ``degraded`` counts the acknowledged operations that had weaker guarantees.
     - ``strong_calls`` counts the operations on strong buckets and locks, and ``strong_unknown``
       counts those whose outcome was unknown.
+    - ``machine_faults`` counts the faults of whole machines that have taken effect.
     """
 
     run: StandardRun
@@ -64,6 +66,7 @@ class Report:
     events: int
     strong_calls: int = 0
     strong_unknown: int = 0
+    machine_faults: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """The standard run: built-in clients use a cluster under random faults, and the store's guarantees
 are checked.
 
-1. The seed selects the conditions: latencies, zones, and perhaps regions or a scenario.
+1. The seed selects the conditions: latencies, zones, and perhaps regions, machines with several
+   nodes, or a scenario.
 2. Clients run a mix of workloads and read the change feed, while faults start and end. In some
    runs, an operator changes the topology meanwhile, or a region is lost. A large cluster then
    loses a zone, and restarts all its nodes.
@@ -43,7 +44,7 @@ from dynamo_py.testing.checkers.cluster import (
 from dynamo_py.testing.checkers.purging import check_purging
 from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
-from dynamo_py.testing.faults import CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
+from dynamo_py.testing.faults import COPY, CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
 from dynamo_py.testing.final_state import (
     FinalState,
@@ -62,6 +63,7 @@ from dynamo_py.testing.large_clusters import (
     partitions_for,
     purging_mix,
 )
+from dynamo_py.testing.machine_faults import MACHINE_KINDS, MachineFaults
 from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.monitors.ownership import OwnershipMonitor
@@ -75,6 +77,7 @@ from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.small_bounds import SAVED_TREES, SMALL_CACHE, small_bounds
 from dynamo_py.testing.topology import (
     FIXED,
+    MACHINES,
     MIXED,
     MIXED_S_MIN,
     REGIONS,
@@ -146,10 +149,14 @@ TLS = "tls"
 SMALL = "small"
 """A condition rather than a fault: runs that name it use `dynamo_py.testing.small_bounds`."""
 
-FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS, *DRILLS)
+FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS, *DRILLS, *MACHINE_KINDS)
 """All names that `StandardRun.faults` may list."""
 NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, READS, *PAGE_FAULTS)
 """The kinds that the presets `BOUNDED` and `UNBOUNDED` do not include."""
+NOT_WITH_MACHINES = (COPY, "replace", "rescue", FOUNDING)
+"""The kinds that a run with the topology "machines" leaves out. A copy must not overlap with faults
+of machines, a single successor would be a machine with one node, a rescue would take most of a
+short run, and the cluster starts formed."""
 
 
 def run_standard(run: StandardRun) -> Report:
@@ -173,12 +180,17 @@ def run_standard(run: StandardRun) -> Report:
             # The schedule chooses uniformly from the list, so repeating a kind gives it weight.
             cuts = round(CUTS_SHARE * len(KINDS.keys() - {READS, *PAGE_FAULTS}))
             kinds = [*kinds, *[CUT] * cuts]
+    if topology.machines:
+        has_data_types = True  # Earlier releases count processes instead of machines.
+        nodes = sum(topology.machines.values())
+        conditions = Conditions(nodes, run.duration_s, None, None, topology.zones)
+        kinds = [kind for kind in kinds if kind not in NOT_WITH_MACHINES]
     # The fault `OLDER` runs a node as an earlier release, which lacks the features that these runs
     # use.
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
     sim = _simulation(run.seed, kinds, conditions, topology)
-    mix = _workloads(run, has_data_types=has_data_types, is_mix=is_mix)
+    mix = _workloads(run, topology, has_data_types=has_data_types, is_mix=is_mix)
     with (
         # Override some size limits, so that a run with few keys still reaches the code for large
         # data.
@@ -216,7 +228,9 @@ def _allows_scenario(run: StandardRun, *, has_data_types: bool) -> bool:
     )
 
 
-def _workloads(run: StandardRun, *, has_data_types: bool, is_mix: bool) -> list[Weighted]:
+def _workloads(
+    run: StandardRun, topology: Topology, *, has_data_types: bool, is_mix: bool
+) -> list[Weighted]:
     """Return the run's weighted workloads: a named mix, or the standard mix with its additions."""
     if run.workloads in MIXES:
         return MIXES[run.workloads]()
@@ -224,7 +238,7 @@ def _workloads(run: StandardRun, *, has_data_types: bool, is_mix: bool) -> list[
     # no transactions, because they would take steps away from the other workloads.
     is_broad = is_mix and run.duration_s >= MIXED_S_MIN and run.topology != FIXED
     added = transactions_mix() if has_data_types and is_broad else []
-    if run.nodes > SMALL_NODES_MAX:
+    if run.nodes > SMALL_NODES_MAX or topology.machines:
         added += purging_mix()
     return [*standard_mix(data_types=has_data_types), *added]
 
@@ -232,19 +246,27 @@ def _workloads(run: StandardRun, *, has_data_types: bool, is_mix: bool) -> list[
 def _topology(
     run: StandardRun, kinds: Sequence[str], conditions: Conditions, *, is_mix: bool
 ) -> Topology:
-    """Choose the run's regions, and the changes that an operator makes to them.
+    """Choose the run's regions or machines, and the changes that an operator makes to them.
 
-    A "mixed" run gets regions if it names the fault `CUT`. It stays fixed if it has a scenario, is
-    large, or is not eligible for changes. Otherwise its seed decides.
+    A "mixed" run gets regions if it names the fault `CUT`, and machines if it names one of
+    `MACHINE_KINDS`. It stays fixed if it has a scenario, is large, or is not eligible for changes.
+    Otherwise its seed decides.
     """
     name: str = run.topology
     is_eligible = is_mix and run.duration_s >= MIXED_S_MIN and run.nodes >= REPLICAS
+    needs_machines = not is_mix and any(kind in MACHINE_KINDS for kind in kinds)
     if name == MIXED and CUT in kinds:
         name = REGIONS
+    elif name == MIXED and needs_machines:
+        name = MACHINES
     elif name == MIXED and (conditions.scenario or conditions.is_large or not is_eligible):
         name = FIXED
     if name == REGIONS and conditions.scenario:
         raise InvalidRequest("a scenario needs a cluster without regions: choose another topology")
+    if needs_machines and name != MACHINES:
+        raise InvalidRequest("faults of whole machines need the topology `machines`")
+    if name == MACHINES and not is_mix and (conditions.scenario or conditions.drills):
+        raise InvalidRequest("the topology `machines` has neither scenarios nor drills")
     topology = draw_topology(run.seed, name)
     # Only the presets lose a region. The removal needs a client in the surviving region.
     return topology if run.clients and is_mix else replace(topology, loss=None)
@@ -260,7 +282,10 @@ def _simulation(
     # `FOUNDING` is the only fault, and otherwise only sometimes.
     is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < share)
     partitions = REGION_PARTITIONS if topology.regions else PARTITIONS
-    if conditions.is_large:
+    if topology.machines:
+        # Partitions cost CPU time, so one token for each node must do.
+        partitions = partitions_for(conditions.nodes) // 2
+    elif conditions.is_large:
         partitions = partitions_for(conditions.nodes)
         # Growing a large cluster is slow, so it normally starts with its final ring
         # (``is_formed``).
@@ -270,11 +295,12 @@ def _simulation(
         nodes=conditions.nodes,
         replicas=REPLICAS,
         partitions=partitions,
-        is_formed=conditions.is_large and not is_elected,
+        is_formed=bool(conditions.is_large or topology.machines) and not is_elected,
         regions=topology.regions or None,
         far_s=topology.far_s,
         expect=majority(conditions.nodes) if is_elected else 0,
-        processes=2 if MACHINE in kinds else 1,
+        processes=2 if MACHINE in kinds and not topology.machines else 1,
+        machines=topology.machines or None,
         is_encrypted=TLS in kinds,
         zones=conditions.zones,
         forget_after_s=FORGET_AFTER_S,
@@ -326,6 +352,7 @@ class _Execution:
     violations: list[str] = field(default_factory=list)
     monitors: list[Monitor] = field(default_factory=list)
     loss: RegionLoss | None = None
+    machine_faults: int = 0
 
     def __post_init__(self) -> None:
         self._purges = PurgeCounter(self.sim)
@@ -374,7 +401,7 @@ class _Execution:
         return self._report()
 
     def _record_conditions(self) -> None:
-        """Add the run's founding, latencies, zones and regions to the timeline."""
+        """Add the run's founding, latencies, zones, regions and machines to the timeline."""
         # ``expect`` is set if the nodes have elected their founder. Each boot but the first
         # followed a crash.
         if self.sim.hosts[0].config.expect:
@@ -384,7 +411,7 @@ class _Execution:
             self._record_event(str(self.conditions.distance))
         if self.conditions.zones:
             self._record_event(f"zones: {' '.join(self.conditions.zones)}")
-        if self.topology.regions:
+        if self.topology.regions or self.topology.machines:
             self._record_event(str(self.topology))
 
     async def _run_under_faults(self, clients: Sequence[Client], follower: CheckedReader) -> None:
@@ -398,6 +425,8 @@ class _Execution:
 
         injector = self._injector(clients)
         tasks += [partial(each.run, duration_s) for each in self._disturbances(injector)]
+        if self.topology.machines:
+            tasks.append(partial(self._fail_machines, injector))
         if plan := self.topology.loss:
             self.loss = RegionLoss(plan, injector, self._record_event, is_bounded=self.is_bounded)
             tasks.append(partial(self._lose_region, self.loss))
@@ -444,7 +473,10 @@ class _Execution:
                 if isinstance(each, HistoryWorkload) and not each.is_strong
             ]
             partitions = self.sim.hosts[0].config.partitions
-            disks = DurabilityMonitor(self.sim, workloads, partitions=partitions)
+            has_machines = bool(self.topology.machines)
+            disks = DurabilityMonitor(
+                self.sim, workloads, partitions=partitions, shares_disks=has_machines
+            )
             self.monitors += [disks, ReadMonitor(self.sim, workloads, disks)]
 
     # --- clients --------------------------------------------------------------------------------
@@ -560,6 +592,14 @@ class _Execution:
                 f"{HEALED_S:g} s after the end of all faults: the region was not {loss.pending}"
             )
 
+    async def _fail_machines(self, injector: FaultInjector) -> None:
+        kinds = [kind for kind in self.kinds if kind in MACHINE_KINDS]
+        faults = MachineFaults(injector, kinds, self._record_event)
+        await faults.run(self.conditions.duration_s)
+        self.machine_faults = faults.count
+        if self.is_bounded:  # Otherwise, the cluster may be right to refuse a removal.
+            self.violations += faults.violations()
+
     def _disturbances(self, injector: FaultInjector) -> list[FaultSchedule | TopologyOperator]:
         """Return the run's fault schedule and its topology operator, each only if it is needed."""
         found: list[FaultSchedule | TopologyOperator] = []
@@ -589,12 +629,15 @@ class _Execution:
             # An acknowledged write is on two disks, so one disk may be destroyed, unless the
             # cluster has only one node.
             victims = [generator.choice(hosts)] if len(hosts) > 1 else []
+        if self.topology.machines:
+            victims = [host for host in self.sim.hosts if any(map(host.shares_machine, victims))]
         return FaultInjector(
             self.sim,
             generator,
             tuple(f"c{k}" for k in range(1, self.run.clients + 1)),
             tuple(victims),
             aim=aim,
+            has_machines=bool(self.topology.machines),
             outdated_s_min=outdated_s_min if self.is_bounded else 0.0,
             admins={c.region: c.store.admin for c in clients if c.region != hosts[0].region},
         )
@@ -721,4 +764,5 @@ class _Execution:
             events=self.sim.trace.events,
             strong_calls=sum(each.operations for each in strong),
             strong_unknown=sum(each.unknown for each in strong),
+            machine_faults=self.machine_faults,
         )

@@ -1,10 +1,11 @@
-"""The regions of a standard run, and the operator who changes N, the home and the regions.
+"""The regions or machines of a standard run, and the operator who changes N, home and regions.
 
 All choices use their own random streams, so they do not affect runs with a fixed topology.
 """
 
 from __future__ import annotations
 
+import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,12 +18,13 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.faults import COMMAND_RETRY_S, FaultInjector
 from dynamo_py.testing.machines.randomness import Streams
 
-MIXED, FIXED, REPLICAS, REGIONS = TOPOLOGIES = ("mixed", "fixed", "replicas", "regions")
+TOPOLOGIES = ("mixed", "fixed", "replicas", "regions", "machines")
 """The values of `StandardRun.topology`."""
-SHARES = {FIXED: 0.6, REPLICAS: 0.1, REGIONS: 0.3}
+MIXED, FIXED, REPLICAS, REGIONS, MACHINES = TOPOLOGIES
+SHARES = {FIXED: 0.5, MACHINES: 0.1, REPLICAS: 0.1, REGIONS: 0.3}
 """The probability of each topology in a `MIXED` run that is eligible for all of them."""
 MIXED_S_MIN = 20.0
-"""Minimum duration of a `MIXED` run that is eligible for regions and changes of N."""
+"""Minimum duration of a `MIXED` run that is eligible for other topologies than `FIXED`."""
 
 SIZES = ((3, 3), (3, 3), (4, 3), (3, 4), (5, 2), (2, 4))
 """The possible numbers of nodes in the first two regions."""
@@ -34,6 +36,13 @@ PAUSE_S_MAX = 10.0
 """Maximum pause between two changes of N. The home moves half as often."""
 LOSS_SHARE = 0.25
 """The probability that a run with regions loses one of its first two regions."""
+
+MACHINES_MIN, MACHINES_MAX = 3, 5
+MACHINE_COUNTS = (3, 3, 3, 3, 3, 4, 4, 4, 5)
+PROCESS_COUNTS = (4, 4, 4, 4, 4, 4, 4, 4, 4, 5, 5, 6, 7, 8)
+"""The possible numbers of nodes on a machine. Small clusters are more likely, because the cost of a
+run grows with the square of its nodes."""
+MACHINE_ZONES = ((), (), (), (), ("east", "west"), ("east", "north", "west"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +58,7 @@ class LossPlan:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """The initial regions of a run, and the kinds of changes that its operator makes."""
+    """The initial regions or machines of a run, and the changes that its operator makes."""
 
     is_changing: bool = False
     regions: Mapping[str, int] = field(default_factory=dict)
@@ -58,8 +67,15 @@ class Topology:
     adds_third: bool = False
     removes_third: bool = False
     loss: LossPlan | None = None
+    machines: Mapping[str, int] = field(default_factory=dict)
+    """The number of nodes on each machine. It is empty unless the topology is `MACHINES`."""
+    zones: tuple[str, ...] = ()
+    """The zones to which ``machines`` are assigned in turn."""
 
     def __str__(self) -> str:
+        if self.machines:
+            sizes = ", ".join(f"{count} nodes on {name}" for name, count in self.machines.items())
+            return f"machines: {sizes}"
         sizes = ", ".join(f"{count} nodes in {name}" for name, count in self.regions.items())
         return f"regions: {sizes}, {self.far_s * 1000:.0f} ms apart each way"
 
@@ -69,6 +85,8 @@ def draw_topology(seed: int, name: str) -> Topology:
     generator = Streams(seed).named("topology")
     if name == MIXED:
         (name,) = generator.choices(list(SHARES), list(SHARES.values()))
+    if name == MACHINES:
+        return _draw_machines(generator)
     if name != REGIONS:
         # A single region, in which either N changes or nothing does.
         return Topology(is_changing=name == REPLICAS)
@@ -90,6 +108,20 @@ def draw_topology(seed: int, name: str) -> Topology:
         removes_third=third == "removed",
         loss=loss,
     )
+
+
+def _draw_machines(generator: random.Random) -> Topology:
+    """Choose machines with several nodes each. In a quarter of the runs, all get the same size."""
+    sizes = generator.choices(PROCESS_COUNTS, k=generator.choice(MACHINE_COUNTS))
+    if generator.random() < 0.25:
+        sizes = sizes[:1] * len(sizes)
+    machines = {machine_name(index): size for index, size in enumerate(sizes)}
+    return Topology(machines=machines, zones=generator.choice(MACHINE_ZONES))
+
+
+def machine_name(index: int) -> str:
+    """Return the name of the machine that has ``index`` machines before it."""
+    return f"m{index + 1}"
 
 
 class TopologyOperator:

@@ -10,12 +10,14 @@ from dynamo_py.net.links.link import LinkCore
 from dynamo_py.testing.faults import SKEW
 from dynamo_py.testing.large_clusters import DRILLS
 from dynamo_py.testing.logs import LOGGERS, silence_logs
+from dynamo_py.testing.machine_faults import MACHINE_KINDS
 from dynamo_py.testing.report import StandardRun, replay_command
 from dynamo_py.testing.scenarios import SCENARIOS
 from dynamo_py.testing.standard import FAULT_KINDS, SMALL, TLS, run_standard
 from dynamo_py.wire.frames import Frame
 
-ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, *SCENARIOS, *DRILLS)]
+WITH_OWN_TESTS = {*SCENARIOS, *DRILLS, *MACHINE_KINDS}
+ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, *WITH_OWN_TESTS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 TRANSIENT = {
     *("split", "one-way", "isolation", "majorities", "cut", "replies", "loss", "delay", "firewall"),
@@ -147,7 +149,7 @@ def test_a_run_with_all_kinds_of_faults_breaks_no_promise(seed, faults):
 
 def test_every_kind_of_fault_is_tried():
     tried = {kind for _, faults in FEW_KINDS for kind in faults.split(",")}
-    assert tried == set(FAULT_KINDS) - {*SCENARIOS, *DRILLS}
+    assert tried == set(FAULT_KINDS) - WITH_OWN_TESTS
 
 
 @pytest.mark.long
@@ -159,6 +161,14 @@ def test_a_large_cluster_survives_a_lost_zone_and_a_rolling_restart():
     assert report.violations == ()
     phases = {text.partition(":")[0] for _, text in report.timeline}
     assert phases >= {f"after {name}" for name in DRILLS}
+
+
+@pytest.mark.long
+def test_machines_with_many_nodes_break_no_promise():
+    report = run_standard(StandardRun(5, duration_s=12.0, topology="machines"))
+    assert report.violations == ()
+    assert report.acknowledged > OPERATIONS_MIN
+    assert report.machine_faults >= 3
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ Each bug (mutant) is a TOML file in `tests/simulation/mutants`, with these field
     why          a description of the bug and why it matters
     faults       the simulated faults that expose the bug; "bounded" by default
     workloads    the clients' workloads; a mix of all workloads by default
-    topology     "regions" or "replicas" if the bug needs them; "fixed" by default
+    topology     "regions", "replicas" or "machines" if the bug needs them; "fixed" by default
     test         a deterministic test that exposes the bug, if random seeds rarely do
     assertion    a part of the message of the assertion that the bug must trip in that test;
                  the test suite checks this (`tests/helpers/planted_bugs.py`)

@@ -15,6 +15,9 @@ for every acknowledged value that no client has started to replace
 The rules apply within the put's region, and within every active region after ``w="everywhere"``. If
 N changes, the promised number is the smallest majority since the put started.
 
+If the nodes of a machine share its disk, their copies count once, and so do their losses. The
+monitor takes the machines from the hosts, so it does not depend on how the nodes count them.
+
 A *voter* is an in-sync primary, whose reply counts towards read quorums. The monitor refers to a
 key by its *number*, which is its index in the list of all watched keys.
 """
@@ -109,8 +112,13 @@ class DurabilityMonitor:
         workloads: Iterable[HistoryWorkload],
         *,
         partitions: int,
+        shares_disks: bool = False,
     ) -> None:
-        """Every request is assumed to use the default R and DW, which is a majority."""
+        """Every request is assumed to use the default R and DW, which is a majority.
+
+        With ``shares_disks``, each machine has one disk. There must then be at least N machines.
+        """
+        self._shares_disks = shares_disks
         self._sim = sim
         self.quorums = QuorumHistory()
         self._cluster_id = next(iter(sim.nodes.values())).view.cluster_id
@@ -193,14 +201,17 @@ class DurabilityMonitor:
         reads in this region must see, which ``promised_to_reads`` collects.
         """
         hosts = [host for host in self._sim.hosts if host.region == region]
-        lost_disks = sum(host.has_lost for host in hosts)
-        names = [host.name for host in hosts if not host.is_retired]
+        lost_disks = len({self._disk_of(host) for host in hosts if host.has_lost})
+        disk_by_host = {host.name: self._disk_of(host) for host in hosts if not host.is_retired}
         for number in numbers:
             key = self._keys[number]
             expected = key.workload.expected.of(key.key)
             if not expected:
                 continue
-            disks = {name: self._held.get((name, number)) or NOTHING for name in names}
+            disks: dict[str, Held] = {}
+            for name, disk in disk_by_host.items():
+                if held := self._held.get((name, number)):
+                    disks[disk] = disks.get(disk, NOTHING) | held
             promised_to_reads = []
             for write in expected:
                 put = key.workload.writes[write]
@@ -217,6 +228,9 @@ class DurabilityMonitor:
                 number, promised_to_reads, members
             ):
                 self._check_quorums(number, key, promised_to_reads, members)
+
+    def _disk_of(self, host: Host) -> str:
+        return host.server if self._shares_disks else host.name
 
     def _is_missing_on_a_primary(
         self, number: int, expected: Sequence[str], members: Iterable[Node]

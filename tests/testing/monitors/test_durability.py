@@ -6,6 +6,7 @@ import random
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
@@ -206,3 +207,26 @@ def test_a_value_may_be_gone_once_a_delete_has_begun():
         return scene.held.check()
 
     assert simulate(main) == []
+
+
+@pytest.mark.slow
+def test_copies_and_losses_on_one_machine_count_once():
+    async def main(sim):
+        scene = Scene(sim)
+        before, after = (
+            DurabilityMonitor(sim, [scene.puts], partitions=PARTITIONS, shares_disks=True)
+            for _ in range(2)
+        )
+        await scene.put()
+        # Without running nodes, the monitor checks only the number of copies.
+        for k in scene.primaries:
+            sim.crash(k)
+        for k in scene.primaries:
+            sim.host(k).config = replace(sim.host(k).config, machine="a")
+        assert before.check()[0].endswith("c-0 is only on a, and was promised to be on 2")
+        for k in scene.primaries:
+            sim.host(k).is_declared_dead = True
+            sim.host(k).retire()
+        assert after.check()[0].endswith("c-0 is on no disk, and was promised to be on 1")
+
+    Simulation(nodes=PRIMARIES, partitions=PARTITIONS).run(main)
