@@ -28,7 +28,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 import trio
 
-from dynamo_py.client.arguments import OPEN
+from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect_in
 from dynamo_py.cluster.maps.regions import DEFAULT_NAME
@@ -120,25 +120,14 @@ class Simulation:
         Raises `InvalidRequest` if a setting is invalid.
         """
         self.seed = seed
-        self.access = OPEN
+        self.access = _encrypt(settings) if is_encrypted else OPEN
         """The security settings that new clients connect with."""
-        if is_encrypted:
-            # Import this only if needed, because it is slow to load.
-            from dynamo_py.testing.machines import encryption
-
-            settings["security"] = SecurityConfig(directory=str(encryption.directory()))
-            self.access = encryption.admins_access()
         self._settings = {"replicas": replicas, "partitions": partitions, **settings}
         self._processes, self._zones, self._far_s = processes, tuple(zones), far_s
         if regions is not None:
             _check_regions(regions, expect, settings)
-        self._machine_by_node: dict[str, str] = {}
-        """The machine of each node that ``machines`` or `add_machine` has placed."""
-        if machines is not None:
-            _check_machines(machines, processes, regions)
-            names = [name for name, count in machines.items() for _ in range(count)]
-            self._machine_by_node = {f"n{k}": name for k, name in enumerate(names, 1)}
-            nodes = len(names)
+        self._machine_by_node = {} if machines is None else _placed(machines, processes, regions)
+        nodes = len(self._machine_by_node) or nodes
         self._regions = dict(regions or {settings.get("region", ""): nodes})
         if not 0 <= far_s < math.inf:
             raise InvalidRequest(f"far_s: a number of seconds, 0 or more, not {far_s!r}")
@@ -611,6 +600,15 @@ class Simulation:
         return (address,)
 
 
+def _encrypt(settings: dict[str, Any]) -> ClientSecurity:
+    """Add TLS to the nodes' ``settings``, and return the security settings for clients."""
+    # Import this only if needed, because it is slow to load.
+    from dynamo_py.testing.machines import encryption
+
+    settings["security"] = SecurityConfig(directory=str(encryption.directory()))
+    return encryption.admins_access()
+
+
 def _check_regions(regions: Mapping[str, int], expect: int, settings: Mapping[str, Any]) -> None:
     if not (regions and isinstance(regions, Mapping)) or "region" in settings:
         raise InvalidRequest('regions: give at least one, as in {"eu": 3}, and omit `region`')
@@ -622,9 +620,10 @@ def _check_regions(regions: Mapping[str, int], expect: int, settings: Mapping[st
         raise InvalidRequest(f"expect: at most the {count} nodes of the first region, {first}")
 
 
-def _check_machines(
+def _placed(
     machines: Mapping[str, int], processes: int, regions: Mapping[str, int] | None
-) -> None:
+) -> dict[str, str]:
+    """Check the argument ``machines``, and return the machine for each node's name."""
     if not (machines and isinstance(machines, Mapping)) or processes != 1:
         raise InvalidRequest('machines: give at least one, as in {"a": 4}, and omit `processes`')
     for name, count in machines.items():
@@ -634,6 +633,8 @@ def _check_machines(
     region_ends = set(accumulate((regions or machines).values()))
     if not region_ends <= machine_ends or max(region_ends) != max(machine_ends):
         raise InvalidRequest("machines: in their order, they must fill each region exactly")
+    names = [name for name, count in machines.items() for _ in range(count)]
+    return {f"n{k}": name for k, name in enumerate(names, 1)}
 
 
 def seed_of(config: NodeConfig) -> str:
