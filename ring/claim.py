@@ -29,24 +29,16 @@ of the tokens. Likewise, it makes no extra moves for a node with more than 1/N o
 because that node cannot avoid clashing with itself. With at most N nodes, every node is a primary
 of every partition, so clashes do not matter.
 
-If some machines run several nodes and there are at least N machines, each machine first claims
-tokens as if it were a single node. It then divides its tokens among its nodes in contiguous arcs of
-the ring:
-
-    machine a claims     a . . a . a . . a . . a .
-    its nodes own        1 . . 1 . 1 . . 2 . . 2 .
-
-With two nodes per machine, each arc is half of the ring. The first nodes of all machines then hold
-the same keys, and the second nodes hold the remaining keys. A node therefore replicates to only a
-few other nodes, and can batch many writes into each message. The drawback is that only a few nodes
-share the load of a node that fails.
+If some machines run several nodes, `ring.machine_claim` replaces these strategies. If it is turned
+off or not applicable, and there are at least N machines, each machine claims tokens as if it were a
+single node, and divides them among its nodes in contiguous arcs, regardless of the present owners.
 
 Guarantees:
 
 - The result depends only on the arguments and is the same on every machine, so each node can
   compute it independently.
 - Every claimant owns its share, rounded up or down, and nodes with weight 0 own nothing. If
-  machines run several nodes, this holds for each machine, and only approximately for each node.
+  machines run several nodes, each node instead holds approximately its share of the replicas.
   In a large ring with zones, a node may own up to 5 % more or fewer tokens (`ring.zone_quotas`).
 - Running `claim` on its own result with the same claimants changes nothing.
 
@@ -75,9 +67,10 @@ from typing import Final
 from .assignment import Assignment, Domains, tokens_in
 from .copy_budget import limit_copies
 from .hashing import check_partitions, position_of
+from .machine_claim import MachineClaim
 from .reordering import reorder
 from .replica_balance import balance_replicas
-from .ring import Node
+from .ring import Node, Ring
 from .round_robin import round_robin
 from .shortest_path import cheapest_owners
 from .zone_quotas import SLACK_PERCENT, kept_within_zones
@@ -125,6 +118,7 @@ def claim(
     replicas: int,
     *,
     prefers_own_zone: bool = True,
+    balances_machines: bool = True,
 ) -> tuple[Node, ...]:
     """Return the node that should own each token, given the ``present`` owners.
 
@@ -136,6 +130,10 @@ def claim(
     With ``prefers_own_zone``, a node that joins a large ring takes its tokens from its own zone, as
     far as `ring.zone_quotas` allows, and avoids tokens whose move would copy many replicas.
     Release 0.4 and earlier do not have these rules.
+
+    With ``balances_machines``, nodes that share a machine keep their data as far as possible, and
+    get their share of the replicas. Release 0.5 and earlier do not have this rule. It works best if
+    the owners that leave stay in ``claimants`` with weight 0, so that their machines are known.
 
     Takes O(moves * nodes) operations on sets of Q tokens, which is about 3 ms for Q = 1024. It can
     take seconds if it is hard to keep each node's or zone's tokens apart, so cache the result for
@@ -150,6 +148,10 @@ def claim(
         raise ValueError(f"the number of replicas must be at least 1, not {replicas}")
     machines = _nodes_by_machine(claimants)
     are_machines_shared = any(len(nodes) > 1 for nodes in machines.values())
+    if are_machines_shared and balances_machines:
+        by_replicas = machine_claim(present, claimants, replicas)
+        if by_replicas.is_applicable:
+            return by_replicas.target()
     if are_machines_shared and len(machines) >= replicas:
         return _claim_by_machine(present, claimants, replicas, machines, prefers_own_zone)
     owners = tuple(present)
@@ -164,6 +166,8 @@ def claim(
 
 def tokens_min(partitions: int, weight: int, total_weight: int, nodes: int) -> int:
     """Return a lower bound of the tokens that `claim` gives one of ``nodes`` nodes.
+
+    The bound holds only if each node has a machine to itself.
 
     >>> tokens_min(256, 1, 4, nodes=4), tokens_min(16384, 1, 256, nodes=256)
     (64, 60)
@@ -183,6 +187,16 @@ def _nodes_by_machine(claimants: Mapping[Node, Claimant]) -> dict[str | Node, li
         if claimant.weight:
             machines.setdefault(claimant.machine or node, []).append(node)
     return machines
+
+
+def machine_claim(
+    present: Sequence[Node], claimants: Mapping[Node, Claimant], replicas: int
+) -> MachineClaim:
+    """Return the `MachineClaim` for the arguments of `claim`."""
+    zones = {node: each.zone for node, each in claimants.items()}
+    machines = {node: each.machine for node, each in claimants.items() if each.machine}
+    weights = {node: each.weight for node, each in claimants.items() if each.weight}
+    return MachineClaim(Ring(tuple(present), replicas, zones, machines), weights)
 
 
 def _claim_by_machine(

@@ -450,6 +450,16 @@ class ClusterView:
             return []
         return sorted(seen.name for seen in self.nodes.values() if self._may_lack(seen, level))
 
+    def members_last_seen_below(self, level: int) -> list[str]:
+        """Return the sorted names of the members whose last reported level is below ``level``.
+
+        Ask this if the answer must not change when a member joins, fails or is cut off.
+        """
+        if self._lowest_level >= level:
+            return []
+        older = (node for node in self.nodes if self.last_levels.get(node, level) < level)
+        return sorted(map(self.name_of, older))
+
     def _may_lack(self, seen: NodeView, level: int) -> bool:
         return seen.level < level and self._last_level(seen) < level
 

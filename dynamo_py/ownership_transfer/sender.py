@@ -207,7 +207,7 @@ class TransferSender:
         tokens = [] if target is None else self._tokens_to_transfer(target)
         self.tokens_left = len(tokens)
         self._blocked = {token: self._blocked[token] for token in tokens if token in self._blocked}
-        if not tokens or target is None:
+        if not tokens or target is None or self._target_ring.is_provisional:
             return
         try:
             self.check_may_move()

@@ -19,25 +19,28 @@ the current owner of each token.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from itertools import compress
 from operator import ne
 from typing import NamedTuple
 
-from dynamo_py import ring
-from dynamo_py.cluster.changes.staging import claimants, owners_for_claim
+from dynamo_py.cluster.changes.planning import ClaimRules
+from dynamo_py.cluster.changes.staging import claimants
 from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.runtime.environment import Offload
-from dynamo_py.wire.levels import LEVEL_WITH_LARGE_CLUSTERS
 
 STALLED_S = 60.0
 """If no token moves for this long and the target has not been reached, the target is recomputed."""
 ORPHANED_S = 5.0
 """Replaces `STALLED_S` while a token belongs to a removed member. It is shorter because each node
 may be expecting a different node to take that token over."""
+GATHER_S = 2.0
+"""If members name their machines, transfers start this long after the latest join or leave. The
+nodes of a machine start together but join one by one, and each join changes the target."""
 
 
 class _Target(NamedTuple):
@@ -58,7 +61,7 @@ class TargetRing:
     ) -> None:
         self._state = membership.state
         self._membership = membership
-        self._prefers_own_zone = True
+        self._rules: ClaimRules | None = None
         self._me = membership.view.me
         self._offload = offload
         self._monotonic = monotonic
@@ -66,6 +69,12 @@ class TargetRing:
         self._current_owners: tuple[bytes, ...] = ()
         """The actual token owners at the last call of `owners`."""
         self._unchanged_since_s = 0.0
+        self._gathers_until_s = -math.inf
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether transfers should wait, because more nodes may be about to join or leave."""
+        return self._monotonic() < self._gathers_until_s
 
     @property
     def is_spare(self) -> bool:
@@ -95,9 +104,9 @@ class TargetRing:
         members = state.members.in_region(state.region)
         view = self._membership.view
         # The claim's rule depends on the members' releases. A new rule needs a new target.
-        prefers_own_zone = not view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
-        if prefers_own_zone != self._prefers_own_zone:
-            self._prefers_own_zone = prefers_own_zone
+        rules = ClaimRules.of(view)
+        if rules != self._rules:
+            self._rules = rules
             self._target = None
         if present != self._current_owners:
             self._current_owners = present
@@ -110,29 +119,27 @@ class TargetRing:
             wanting = frozenset(
                 node for node, claimant in claimants(members).items() if claimant.weight
             )
-            target = _Target(members.digest, present, await self._claim(present, members), wanting)
+            self._note_claimants(wanting, members)
+            # Claim for the target N, so that tokens move once and not after every step towards it.
+            replicas = members.regions[state.region].target.replicas
+            claim = partial(rules.target, present, members, replicas)
+            owners = await self._offload(claim) if wanting else present
+            target = _Target(members.digest, present, owners, wanting)
             self._unchanged_since_s = self._monotonic()
             # Tokens may already have moved towards this target, if other nodes computed it sooner.
             # The target is still valid then.
             digest = state.members.in_region(state.region).digest
-            is_same_rule = prefers_own_zone == self._prefers_own_zone
+            is_same_rule = rules == self._rules
             if not is_same_rule or not self._is_valid(target, state.table.owners, digest):
                 return None
             self._target = target
         return self._target.owners
 
-    async def _claim(self, present: tuple[bytes, ...], members: MemberMap) -> tuple[bytes, ...]:
-        """Compute the target owners. If no member may own tokens, return the ``present`` owners."""
-        among = claimants(members)
-        if not any(claimant.weight for claimant in among.values()):
-            return present
-        start = owners_for_claim(present, members)
-        # Claim for the target N, so that tokens move once and not after every step towards it.
-        replicas = members.regions[self._state.region].target.replicas
-        claim = partial(ring.claim, start, among, replicas, prefers_own_zone=self._prefers_own_zone)
-        # Use a thread, because the claim can take tenths of a second if few arrangements are
-        # possible.
-        return tuple(await self._offload(claim))
+    def _note_claimants(self, wanting: frozenset[bytes], members: MemberMap) -> None:
+        """Start the wait of `GATHER_S` if the claimants are new, and span several machines."""
+        is_new = self._target is None or wanting != self._target.claimants
+        if is_new and len(set(map(members.machines.get, wanting))) > 1:
+            self._gathers_until_s = self._monotonic() + GATHER_S
 
     def _is_valid(self, target: _Target, present: tuple[bytes, ...], members: int) -> bool:
         """Return whether the cluster is still moving from ``target.start`` to ``target.owners``.

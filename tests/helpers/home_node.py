@@ -254,6 +254,8 @@ class ScriptedReceivers:
 class FixedTarget:
     """A target ring that the test sets."""
 
+    is_provisional = False
+
     def __init__(self, owners) -> None:
         self.target = owners
 

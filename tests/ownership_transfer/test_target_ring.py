@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster.maps.members import LEAVING, REMOVED
-from dynamo_py.ownership_transfer.target_ring import STALLED_S, TargetRing
+from dynamo_py.ownership_transfer.target_ring import GATHER_S, STALLED_S, TargetRing
 from dynamo_py.wire.peer.membership import TableEntry
 
 Q = 16
@@ -159,3 +159,14 @@ async def test_a_successor_should_own_exactly_the_tokens_of_the_removed_member(
     found.state.merge([], [gone, member(2)])
     target = await found.target_ring.owners()
     assert target == tuple(node_id(2 if k else 0) for k in owners)
+
+
+@pytest.mark.parametrize("machine", ["", "large"])
+async def test_each_join_on_a_named_machine_makes_the_transfers_wait(start, member, machine):
+    found = start()
+    for number in (1, 2):
+        found.state.merge([], [member(number)._replace(machine=machine)])
+        await found.target_ring.owners()
+        assert found.target_ring.is_provisional == bool(machine)
+        found.now_s += GATHER_S
+        assert not found.target_ring.is_provisional

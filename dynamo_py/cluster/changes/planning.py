@@ -12,11 +12,54 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from dynamo_py import ring
+from dynamo_py.cluster.changes.staging import claimants, owners_for_claim
 from dynamo_py.cluster.maps.members import REMOVED, MemberMap, zone_of
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.wire.client.members import Plan, PlanMove, PlanNode
+from dynamo_py.wire.levels import LEVEL_WITH_LARGE_CLUSTERS, LEVEL_WITH_MACHINE_CLAIM
 from dynamo_py.wire.peer.membership import MemberEntry
 
 UNKNOWN = -1
+
+
+class ClaimRules(msgspec.Struct, frozen=True):
+    """The variant of `ring.claim` that the releases of all members can compute."""
+
+    prefers_own_zone: bool
+    balances_machines: bool
+
+    @classmethod
+    def of(cls, view: ClusterView) -> ClaimRules:
+        """Return the rules for the members in ``view``."""
+        # The earlier claim for machines would rearrange a ring that the later one has made. A join
+        # or a restart leaves some levels unknown for a while, and must not bring it back.
+        return cls(
+            prefers_own_zone=not view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS),
+            balances_machines=not view.members_last_seen_below(LEVEL_WITH_MACHINE_CLAIM),
+        )
+
+    def target(
+        self, owners: tuple[bytes, ...], members: MemberMap, replicas: int
+    ) -> tuple[bytes, ...]:
+        """Return the target owners, or the present ``owners`` if no member may own tokens.
+
+        Call this in a thread, because it can take tenths of a second.
+        """
+        among = claimants(members)
+        if not any(claimant.weight for claimant in among.values()):
+            return owners
+        present = owners_for_claim(owners, members)
+        if self.balances_machines and members.machines:
+            # The labels of the departing owners tell the claim where the replicas are now.
+            for entry in filter(None, map(members.get, sorted(set(present) - among.keys()))):
+                among[entry.node] = ring.Claimant(0, zone_of(entry), members.machines[entry.node])
+        return ring.claim(
+            present,
+            among,
+            replicas,
+            prefers_own_zone=self.prefers_own_zone,
+            balances_machines=self.balances_machines,
+        )
 
 
 class ClusterLayout(msgspec.Struct, frozen=True):

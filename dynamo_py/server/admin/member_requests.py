@@ -22,11 +22,10 @@ from itertools import chain
 import trio
 from msgspec.structs import replace
 
-from dynamo_py import ring
 from dynamo_py.cluster.changes import machines
 from dynamo_py.cluster.changes import staging as changes
 from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING, loss_without, may_tear_transactions
-from dynamo_py.cluster.changes.planning import ClusterLayout, combined, plan_of
+from dynamo_py.cluster.changes.planning import ClaimRules, ClusterLayout, combined, plan_of
 from dynamo_py.cluster.changes.replica_count import check_target, is_changing, obstacles
 from dynamo_py.cluster.changes.staging import MemberStatus, StateRequest
 from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, REMOVED, MemberMap
@@ -60,7 +59,7 @@ from dynamo_py.wire.client.members import (
     SetReplicas,
 )
 from dynamo_py.wire.client.settings import GetConfig
-from dynamo_py.wire.levels import LEVEL_WITH_LARGE_CLUSTERS, LEVEL_WITH_ZONE_SPREAD
+from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import GetNodeFacts, GetTable, MemberEntry, NodeFacts, Table
 from dynamo_py.wire.peer.transfers import GetSizes
 from dynamo_py.wire.reasons import sentences
@@ -468,17 +467,8 @@ class MemberRequests:
         self, owners: tuple[bytes, ...], members: MemberMap, replicas: int
     ) -> tuple[bytes, ...]:
         """Return the token owners that the claim algorithm would choose for these ``members``."""
-        claimants = changes.claimants(members)
-        # No member could take a token, so the tokens stay where they are.
-        if not any(claimant.weight for claimant in claimants.values()):
-            return owners
-        present = changes.owners_for_claim(owners, members)
-        # Predict with the variant of the algorithm that the members' releases will use.
-        is_upgraded = not self._membership.view.members_known_to_lack(LEVEL_WITH_LARGE_CLUSTERS)
-        # Use a thread, because the claim can take several tenths of a second if few layouts are
-        # valid.
-        claim = partial(ring.claim, present, claimants, replicas, prefers_own_zone=is_upgraded)
-        return tuple(await self._offload(claim))
+        rules = ClaimRules.of(self._membership.view)
+        return await self._offload(partial(rules.target, owners, members, replicas))
 
     async def _problem(self, members: MemberMap, after: MemberMap) -> str:
         """Return the reason why a commit would be rejected now, or "" if it would succeed."""

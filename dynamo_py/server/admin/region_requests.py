@@ -13,9 +13,8 @@ from functools import partial
 
 import trio
 
-from dynamo_py import ring
 from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING
-from dynamo_py.cluster.changes.staging import claimants
+from dynamo_py.cluster.changes.planning import ClaimRules
 from dynamo_py.cluster.joining.joining import member_entry
 from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.maps.regions import ACTIVE, FILLING, LEAVING, REMOVED
@@ -138,8 +137,8 @@ class RegionRequests:
         members = [member_entry(view.members, join, entry.id) for join in joins]
         # Give all tokens to one node, and let the claim algorithm spread them over all of them.
         start = (joins[0].node,) * state.partitions
-        among = claimants(MemberMap(members))
-        owners = await self._offload(partial(ring.claim, start, among, replicas))
+        rules = ClaimRules.of(view)
+        owners = await self._offload(partial(rules.target, start, MemberMap(members), replicas))
         # The members must not have changed during the waits above. Nor may any partition still need
         # to move in order to spread its replicas over zones.
         if state.members is not view.members or state.placement.unspread_partitions:

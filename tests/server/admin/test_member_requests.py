@@ -108,6 +108,7 @@ class Cluster:
             ],
             address_of=lambda node: f"{self._name(node)}:7701",
             members_known_to_lack=lambda level: [],
+            members_last_seen_below=lambda level: [],
             members_that_may_lack=lambda level: [],
         )
 

@@ -33,6 +33,7 @@ TINY_RUNS = {
 """The options of a run on one node, and texts that the run must print."""
 TESTED_ELSEWHERE = {
     "bench.call_path": "test_call_path.py",
+    "bench.claims": "test_claims.py",
     "bench.fleet": "test_fleet.py",
     "bench.large_node": "test_large_node.py",
 }
