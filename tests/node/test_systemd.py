@@ -53,7 +53,12 @@ def test_a_watchdog_that_is_meant_for_another_process_is_ignored():
 
 @pytest.mark.parametrize(
     ("is_member", "reason", "delay_s"),
-    [(True, "", 0), (True, "no majority", PEER_WAIT_S), (False, "no seed", SEED_WAIT_S)],
+    [
+        (True, "", 0),
+        (True, "staged", 0),
+        (True, "no majority", PEER_WAIT_S),
+        (False, "no seed", SEED_WAIT_S),
+    ],
 )
 async def test_readiness_waits_for_the_own_start_but_not_long_for_other_machines(
     reports, nursery, autojump_clock, is_member, reason, delay_s
@@ -66,6 +71,7 @@ async def test_readiness_waits_for_the_own_start_but_not_long_for_other_machines
         return trio.current_time() - began_s if reports.is_ready else None
 
     node = SimpleNamespace(why_not_serving=lambda: reason, is_waiting_for_seed=False)
+    node.is_staged = reason == "staged"
     started = trio.Event()
     nursery.start_soon(NodeService(reports.notifier).report, node, started)
     assert await seconds_until_ready(PEER_WAIT_S + 1) is None

@@ -4,7 +4,8 @@ A node is ready once it serves requests, so that a rolling restart can continue 
 restart`` returns. But serving depends on other machines, which an operator may start only after
 this start has returned: when a cluster is founded, or after a power failure. A node that has done
 its own part therefore waits only briefly, and then reports readiness with the reason as its status.
-Its own part, such as reading the commit log, has no time limit.
+Its own part, such as reading the commit log, has no time limit. A staged node waits for an
+operator, so it is ready as soon as it has started.
 
 The reports come from the event loop, so the watchdog notices a loop that hangs.
 """
@@ -48,7 +49,7 @@ class NodeService:
             is_ready = False
             if started.is_set():
                 peers_due_s = min(peers_due_s, now_s + PEER_WAIT_S)
-                is_ready = not reason or now_s >= peers_due_s
+                is_ready = not reason or node.is_staged or now_s >= peers_due_s
             elif node.is_waiting_for_seed:
                 seed_due_s = min(seed_due_s, now_s + SEED_WAIT_S)
                 is_ready = now_s >= seed_due_s
