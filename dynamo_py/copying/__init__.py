@@ -3,6 +3,8 @@
     copier              copies the three parts of a partition in a safe order
     proposal_handover   copies the Paxos state of strong buckets
     remote_puller       copies records from another region
+    history             the recent placements of a replica, which show whom to copy after a failure
+    sealing             copies chosen records to a majority, so that older proposals can be dropped
 
 The copier fetches the records with an exchange of `dynamo_py.repair.anti_entropy`. Three modules
 copy change logs, and the first two use the third:

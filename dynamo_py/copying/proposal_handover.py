@@ -139,6 +139,7 @@ class ProposalHandover:
             while start is not None:
                 request = AskPromise(*placed, _ONLY_REPORT, view.me, start)
                 page = await ask(self._peers, view, source, request)
+                self._proposals.adopt_seal(placed.partition, page.seal, commits.add())
                 on_commit = commits.add()
                 self._proposals.inherit(placed.partition, page.ballot, page.proposals, on_commit)
                 start = page.next_start

@@ -7,7 +7,9 @@ A key can have a *proposal*, which is accepted but possibly not chosen, and a *r
 which readers see. The invariants are:
 
 - The promised ballot never decreases.
-- A key's newest record number, from its proposal or its regular record, never decreases.
+- A key's newest record number, from its proposal or its regular record, never decreases, unless a
+  seal makes the proposal void.
+- No proposal has a ballot below the seal, and neither has the promise.
 - A key has at most one proposal, and only while its regular record is older than the proposal.
 """
 
@@ -17,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from dynamo_py.causality.codec import number_of
-from dynamo_py.strong.ballots import Promise, Proposal
+from dynamo_py.strong.ballots import Promise, Proposal, ballot_of
 
 CopyNumber = Callable[[bytes], int]
 """A function that returns the number of a key's regular record on this replica, or 0 if none."""
@@ -30,6 +32,8 @@ class AcceptorUpdate(NamedTuple):
     """The new promise, or None if the promise does not change."""
     proposals: Mapping[bytes, Proposal]
     """New proposals, by key."""
+    seal: int = 0
+    """The new seal, or 0 if the seal does not change."""
 
 
 class Acceptor:
@@ -40,6 +44,8 @@ class Acceptor:
         self.promise = Promise()
         self.proposals: dict[bytes, Proposal] = {}
         """Accepted records that may or may not have been chosen, by key."""
+        self.seal = 0
+        """The ballot below which all proposals are void (`dynamo_py.copying.sealing`)."""
 
     def grant(self, promise: Promise, *, is_established: bool) -> AcceptorUpdate | None:
         """Promise a ballot (Paxos phase 1b). Return None to reject the request.
@@ -78,8 +84,20 @@ class Acceptor:
 
     def adopt(self, ballot: int, proposals: Iterable[tuple[bytes, Proposal]]) -> AcceptorUpdate:
         """Take over another replica's ballot and proposals, if newer than the local state."""
-        newer = {key: each for key, each in proposals if each.number > self.newest_number(key)}
+        newer = {key: each for key, each in proposals if self.is_news(key, each.number)}
         return AcceptorUpdate(Promise(ballot) if ballot > self.promise.ballot else None, newer)
+
+    def is_news(self, key: bytes, number: int) -> bool:
+        """Return whether a proposal is newer than the key's local state, and is not void."""
+        return number > self.newest_number(key) and ballot_of(number) >= self.seal
+
+    def adopt_seal(self, seal: int) -> AcceptorUpdate:
+        """Raise the seal. The promise rises with it, so that no new proposal can be void."""
+        return self.adopt(seal, ())._replace(seal=max(seal, self.seal))
+
+    def void_keys(self, seal: int) -> list[bytes]:
+        """Return the keys whose proposals ``seal`` makes void."""
+        return [key for key, each in self.proposals.items() if ballot_of(each.number) < seal]
 
     def inherit(self, ballot: int, proposals: Iterable[tuple[bytes, Proposal]]) -> AcceptorUpdate:
         """Like `adopt`, but for a bootstrapping replica, which may have to revoke its own promise.
@@ -102,6 +120,10 @@ class Acceptor:
         if update.promise is not None:
             self.promise = update.promise
         self.proposals.update(update.proposals)
+        if update.seal:
+            self.seal = update.seal
+            for key in self.void_keys(update.seal):
+                del self.proposals[key]
 
     def chosen(self, key: bytes, number: int) -> Proposal | None:
         """Return the key's proposal if it has the chosen ``number``, and otherwise None."""
@@ -127,6 +149,7 @@ class Acceptor:
     def _check(self, copy_number: CopyNumber) -> None:
         """``copy_number`` must have no side effects, such as reporting a damaged record."""
         assert self.promise.ballot or not self.promise.node, "ballot 0 is never promised"
+        assert not self.void_keys(self.seal), "void proposals are dropped"
         for key, proposal in self.proposals.items():
             assert proposal.number == number_of(proposal.record), "the numbers agree"
             assert proposal.number > copy_number(key), "a proposal is newer than the regular record"

@@ -64,6 +64,10 @@ class Proposer:
         """Whether the other members of the region have been found without unknown proposals."""
         self.is_cleared = False
         """Whether the survey has also shown that no other region holds a proposal."""
+        self.is_sealed = False
+        """Whether a majority has stored that all proposals of lower ballots are void."""
+        self.refusals = 0
+        """Number of times that a primary has had to give its promise again."""
         self.is_over = False
         """Whether the ballot has been given up. This cannot be undone."""
         self._first = self._last = (promise.ballot << COUNT_BITS) + first_count
@@ -81,11 +85,16 @@ class Proposer:
 
     def on_refusal(self, node: bytes) -> None:
         """Record that ``node`` rejected a read or a proposal, and has to promise again."""
+        self.refusals += node in self.promised_by
         self.promised_by -= {node}
 
     def on_survey(self, *, covers_all_regions: bool) -> None:
         """Record that no member of the region holds a proposal that the coordinator lacks."""
         self.is_surveyed, self.is_cleared = True, covers_all_regions
+
+    def on_sealed(self) -> None:
+        """Record that a majority has stored the seal of this ballot."""
+        self.is_sealed = True
 
     def give_up(self) -> None:
         """Give up the ballot, so that no more requests start under it."""
@@ -124,9 +133,9 @@ class Proposer:
             return PlannedStep.OUTBID
         is_own = self.has_issued(newest)
         # A get may simply read if no unknown proposal can win over the record later: either this
-        # ballot wrote the record, or all proposals are known. Otherwise, the get proposes the
-        # current record again, which makes any such proposal obsolete.
-        if is_get and not is_undecided and (is_own or self.knows_all):
+        # ballot wrote the record, or all proposals are known or void. Otherwise, the get proposes
+        # the current record again, which makes any such proposal obsolete.
+        if is_get and not is_undecided and (is_own or self.is_sealed or self.knows_all):
             return PlannedStep.READ
         return PlannedStep.PROPOSE if is_own or is_compared else PlannedStep.COMPARE
 

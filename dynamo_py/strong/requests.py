@@ -13,11 +13,14 @@ from typing import Any
 from dynamo_py.errors import NodeUnavailable, StorageError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.store import OnCommit
-from dynamo_py.strong.ballots import Promise, tag_in, tag_of
+from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.strong.ballots import Promise, ballot_of, tag_in, tag_of
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.bitmaps import bitmap_of, encode_bitmap, members_of
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.ballots import (
+    SEAL_BEGIN,
+    SEAL_STORE,
     ArcPromises,
     AskPromise,
     Ballots,
@@ -25,6 +28,7 @@ from dynamo_py.wire.peer.ballots import (
     GetBallots,
     OtherBallot,
     Promised,
+    SealBallot,
 )
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaPut
 
@@ -50,9 +54,12 @@ class AcceptorRequests:
         self._monotonic = monotonic
         self._heard_s: dict[int, float] = {}
         """The time of each coordinator's last request, by the coordinator's tag (`tag_of`)."""
+        self._sealing: dict[int, int] = {}
+        """For each partition, the last ballot whose sealing has begun since this node's start."""
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
             AskPromise: self._promise,
             Chosen: self._choose,
+            SealBallot: self._seal,
         }
 
     def silent_for_s(self, node: bytes) -> float:
@@ -76,8 +83,9 @@ class AcceptorRequests:
             ballot = proposals.promised(partition).ballot
             # The reply counts only if the replica was in sync both before and after the commit.
             is_voting = was_voting and self._is_voting(partition)
-            floor, home = proposals.floor.value, proposals.home
-            reply(error or Promised(ballot, is_voting, *page, floor, home, digest, is_cleared))
+            floor, home, seal = proposals.floor.value, proposals.home, proposals.seal_of(partition)
+            promised = Promised(ballot, is_voting, *page, floor, home, digest, is_cleared, seal)
+            reply(error or promised)
 
         # A request for a further page, or a survey (ballot 0), asks for no promise.
         if asked.start or not asked.ballot:
@@ -96,6 +104,29 @@ class AcceptorRequests:
             reply(Promised(proposals.promised(partition).ballot, False, [], None))
         elif not proposals.promise(partition, promise, answer, is_established=asked.is_established):
             reply(OtherBallot(proposals.promised(partition).ballot))
+
+    def _seal(self, asked: SealBallot, reply: OnReply) -> None:
+        """Take one step of `dynamo_py.copying.sealing`."""
+        partition, proposals = asked.partition, self.proposals
+
+        def refusal() -> NodeUnavailable | None:
+            has_vote = self._is_voting(partition) and proposals.accepts(partition, asked.ballot)
+            if has_vote and self._sealing.get(partition) == asked.ballot:
+                return None
+            return NodeUnavailable("this replica has restarted, or does not vote under that ballot")
+
+        def answer(error: StorageError | None) -> None:
+            reply(error or refusal() or Done())
+
+        if asked.step == SEAL_BEGIN:
+            self._sealing[partition] = asked.ballot
+        if asked.step == SEAL_BEGIN or refusal():
+            answer(None)
+            return
+        if asked.step == SEAL_STORE:
+            # If this commit fails, so does the next one.
+            proposals.adopt_seal(partition, ballot_of(asked.ballot), ignore)
+        proposals.sync(answer)
 
     def promise_all(
         self, partitions: int, ballot: int, voting: Callable[[], int], reply: OnReply

@@ -234,5 +234,5 @@ def has_a_base(witnesses):
 def test_a_broken_rule_loses_a_write(broken, monkeypatch):
     monkeypatch.setattr(*broken)
     with pytest.raises(AssertionError, match="a write is missing"):  # noqa: PT012
-        for seed in range(1000):
+        for seed in range(730, 2000):  # Seed 739 is one of the few that need a later placement.
             walk(seed)

@@ -48,20 +48,21 @@ async def inherit(node, partition, record):
     await commits.wait()
 
 
-def test_a_dead_outsider_makes_gets_write_only_while_a_removal_is_unsettled():
+def test_a_dead_outsider_needs_a_seal_only_while_a_removal_is_unsettled():
     async def main(sim):
         partition, near, outsiders = roles(sim)
         orders, coordinator = sim.store.bucket(ORDERS), sim.nodes[near[0]]
         sim.crash(outsiders[0])
         await orders.get("k")
         assert not coordinator.proposals.newest(partition, KEY)
+        assert not coordinator.proposals.seal_of(partition)
         state, removed = coordinator.membership.state, sim.nodes[near[-1]].view.me
         sim.host(near[-1]).retire()
         await state.decide(members=[state.removal_of(removed)])
         await trio.sleep(2)
         end_terms(sim)
         await orders.get("k")
-        assert coordinator.proposals.newest(partition, KEY)
+        await eventually(lambda: coordinator.proposals.seal_of(partition), poll_s=0.1)
 
     Simulation(nodes=16, partitions=16, is_formed=True).run(main)
 

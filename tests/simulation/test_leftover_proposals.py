@@ -16,11 +16,18 @@ from dynamo_py.strong.survey import ANSWER_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.ballots import AskPromise
 from simulated_regions import eventually
 
 ORDERS = "strong/orders"
 PARTITIONS = 8
+
+
+@pytest.fixture
+def _without_seals(monkeypatch):
+    """Make gets rely on surveys alone, as they do during an upgrade."""
+    monkeypatch.setattr("dynamo_py.strong.terms.LEVEL_WITH_SEALS", LEVEL + 1)
 
 
 def partition_of(sim, key):
@@ -92,6 +99,7 @@ def test_a_get_during_a_step_down_overrules_the_former_primary(replicas, value):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_without_seals")
 def test_a_get_overrules_a_proposal_that_was_inherited_from_a_removed_member():
     async def main(sim):
         orders = sim.store.bucket(ORDERS)
@@ -266,7 +274,31 @@ def test_a_get_overrules_a_former_primary_whose_successor_has_lost_its_disk(valu
 
 
 @pytest.mark.slow
-def test_gets_write_only_while_a_member_cannot_be_surveyed():
+@pytest.mark.parametrize("is_coordinator_lost", [False, True])
+def test_a_proposal_stays_void_after_its_node_has_missed_the_seal(is_coordinator_lost):
+    async def main(sim):
+        orders, key = sim.store.bucket(ORDERS), "1"
+        partition, (first, second, _) = partition_of(sim, key), primaries_of(sim, key)
+        last = await hide_proposal(sim, key)
+        await commit(sim.nodes[last].committer, (), durable=True)
+        sim.crash(last)
+        await sim.wait_converged()
+        assert not (await orders.get(key)).values
+        assert not sim.nodes[first].proposals.newest(partition, routing_key(ORDERS, key))
+        sim.crash(second)
+        sim.restart(second)
+        if is_coordinator_lost:
+            sim.crash(first)
+        sim.restart(last)
+        await assert_stays(sim, key, None)
+        assert not sim.nodes[last].proposals.undecided()
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_without_seals")
+def test_without_seals_gets_write_only_while_a_member_cannot_be_surveyed():
     async def main(sim):
         orders = sim.store.bucket(ORDERS)
         keys = [key for key in map(str, range(100)) if 4 not in primaries_of(sim, key)]

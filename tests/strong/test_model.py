@@ -13,6 +13,7 @@ from __future__ import annotations
 import pickle
 import random
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -77,6 +78,7 @@ class Term:
     proposer: Proposer
     is_stored: bool = False
     asking: set[bytes] = field(default_factory=set)
+    sealing: Iterator[bool] | None = None
 
 
 class Node:
@@ -94,13 +96,14 @@ class Node:
         self.after_commit: list[Message] = []
         self.term: Term | None = None
         self.terms_started = 0
+        self.sealing = 0
         self.rounds: dict[tuple, Round] = {}
 
     def copy_number(self, key: bytes) -> int:
         return number_of(self.copy)
 
     def stored(self) -> tuple:
-        return self.acceptor.promise, self.page(), self.copy, self.sources
+        return self.acceptor.seal, self.acceptor.promise, self.page(), self.copy, self.sources
 
     def page(self) -> tuple[tuple[bytes, Proposal], ...]:
         return tuple(self.acceptor.proposals.items())
@@ -112,6 +115,9 @@ class Node:
         if number_of(record) > number_of(self.copy):
             self.copy = record
             self.acceptor.on_copy(KEY, number_of(record))
+
+    def adopt_seal(self, seal: int) -> None:
+        self.acceptor.apply(self.acceptor.adopt_seal(seal))
 
     def end_term(self) -> None:
         if self.term is not None:
@@ -206,7 +212,8 @@ class World:
     def crash(self, node: Node) -> None:
         """Restart from the disk. Messages that the node has sent still arrive."""
         node.acceptor = Acceptor(node.copy_number)
-        node.acceptor.promise, proposals, node.copy, node.sources = node.disk
+        node.sealing = 0
+        node.acceptor.seal, node.acceptor.promise, proposals, node.copy, node.sources = node.disk
         node.acceptor.proposals.update(proposals)
         node.term, node.rounds, node.after_commit, node.inherited = None, {}, [], frozenset()
         self.network = [each for each in self.network if each.receiver != node.name]
@@ -215,7 +222,7 @@ class World:
             self.replacement = None
 
     def lose_disk(self, node: Node) -> None:
-        node.disk = Promise(), (), None, frozenset(self.others(node))
+        node.disk = 0, Promise(), (), None, frozenset(self.others(node))
         self.crash(node)
 
     def damage_copy(self, node: Node) -> None:
@@ -279,8 +286,9 @@ class World:
         term = self.term_of(node, message)
         if term is None or message.sender not in term.asking:
             return
-        answer, ballot, page = message.body
+        answer, ballot, page, *seal = message.body
         if answer == "promised" and not term.proposer.is_over:
+            node.adopt_seal(*seal)
             node.acceptor.apply(node.acceptor.adopt(ballot, page))
             adopted = Message("on_adopted", node.name, node.name, term.name, (message.sender,))
             node.after_commit.append(adopted)
@@ -315,7 +323,8 @@ class World:
     def on_granted(self, node: Node, message: Message) -> None:
         reply, page, sources = message.body
         answer = "failed" if sources or node.sources else "promised"
-        self.network.append(reply._replace(body=(answer, node.acceptor.promise.ballot, page)))
+        body = answer, node.acceptor.promise.ballot, page, node.acceptor.seal
+        self.network.append(reply._replace(body=body))
 
     def on_round(self, node: Node, message: Message) -> None:
         placement, name, proposal = message.body
@@ -417,10 +426,52 @@ class World:
         elif round_.step is PlannedStep.COMPARE and node.held() is round_.proposer:
             self.advance(node, round_.request, round_.proposer, is_compared=True)
 
+    # --- sealing.py -----------------------------------------------------------------------------
+
+    def seal(self, node: Node) -> None:
+        """Take the next step of an attempt to seal. Start again if the step's condition fails."""
+        if (proposer := node.held()) and not proposer.is_sealed:
+            term = node.term
+            term.sealing = term.sealing or self.seal_steps(node, proposer)
+            if not next(term.sealing, False):
+                term.sealing = None
+
+    def seal_steps(self, node: Node, proposer: Proposer) -> Iterator[bool]:
+        others = [self.nodes[name] for name in sorted(proposer.promised_by - {node.name})]
+        voters, refusals = [node, *others], proposer.refusals
+
+        def agrees(voter: Node) -> bool:
+            is_placed = voter.placement == proposer.placement_digest and not voter.sources
+            is_promised = voter.accepts(proposer.name) and proposer.refusals == refusals
+            return is_placed and is_promised and voter.sealing == proposer.name
+
+        yield node.name in proposer.promised_by and self.is_decided(node)
+        for voter in voters:
+            voter.sealing = proposer.name
+        yield all(map(agrees, voters))
+        for other in (*others, *others[:-1]):
+            self.exchange(node, other)
+            yield True
+        for seal in (0, proposer.ballot):
+            for voter in voters:
+                if has_agreed := agrees(voter):
+                    voter.adopt_seal(seal)
+                    self.commit(voter)
+                yield has_agreed
+        proposer.on_sealed()
+
+    def is_decided(self, node: Node) -> bool:
+        return not node.acceptor.proposals
+
+    def exchange(self, node: Node, other: Node) -> None:
+        node.merge(other.copy)
+        other.merge(node.copy)
+
     # --- bootstrap and membership ---------------------------------------------------------------
 
     def inherit(self, node: Node, source: Node) -> None:
         """`ProposalHandover.take_over`. The source commits before it answers."""
+        node.adopt_seal(source.acceptor.seal)
         node.acceptor.apply(node.acceptor.inherit(source.acceptor.promise.ballot, source.page()))
         self.commit(source)
         self.commit(node)
@@ -562,6 +613,7 @@ FAULTS = {
     "crashes": ("crash",),
     "lost data": ("crash", "lose_disk", "damage_copy"),
     "membership": ("change", "change", "change", "crash", "lose_disk"),
+    "seals": ("change", "crash", "crash", "lose_disk", "damage_copy"),
 }
 
 
@@ -573,6 +625,9 @@ def walk(seed: int, faults: tuple[str, ...]) -> World:
     for _ in range(STEPS):
         draw, primaries = rng.random(), world.placements[-1]
         node = world.nodes[rng.choice(primaries)]
+        if faults is FAULTS["seals"]:
+            for _ in range(rng.choice((0, 1, 8))):
+                world.seal(node)
         if draw < 0.7:
             due = [m for m in world.network if (m.sender, m.receiver) not in slow]
             if due := due + [each for each in nodes if each.after_commit]:
@@ -746,3 +801,19 @@ def test_a_broken_variant_is_caught(broken: tuple, monkeypatch) -> None:
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(2000):
             walk(seed, FAULTS["membership"])
+
+
+BROKEN_SEALS = {
+    "records are not exchanged": (World, "exchange", lambda self, node, other: None),
+    "proposals are not decided": (World, "is_decided", lambda self, node: True),
+    "the seal is not stored": (Node, "adopt_seal", lambda self, seal: None),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("broken", BROKEN_SEALS.values(), ids=BROKEN_SEALS)
+def test_a_broken_seal_is_caught(broken: tuple, monkeypatch) -> None:
+    monkeypatch.setattr(*broken)
+    with pytest.raises(AssertionError):  # noqa: PT012
+        for seed in range(2000):
+            walk(seed, FAULTS["seals"])

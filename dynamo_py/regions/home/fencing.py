@@ -145,7 +145,8 @@ class ReplicaFencing:
                 next_start = key
                 break
         ballot, floor = proposals.promised(partition).ballot, proposals.floor.value
-        return FencedReplica(proposals.home, ballot, floor, records, proposed, next_start)
+        seal = proposals.seal_of(partition)
+        return FencedReplica(proposals.home, ballot, floor, records, proposed, next_start, seal)
 
     async def adopt(self, asked: AdoptReplica) -> Done:
         """Store a page from a fenced replica. Proposals stay proposals, for Paxos to settle."""
@@ -159,6 +160,7 @@ class ReplicaFencing:
         puts = [ReplicaPut(partition, key, 0, record) for key, record in page.records]
         self._replica.merge(puts, commits.add(), durable=True)
         self._proposals.floor.raise_to(page.retry_floor, commits.add())
+        self._proposals.adopt_seal(partition, page.seal, commits.add())
         self._proposals.inherit(partition, page.ballot, page.proposals, commits.add())
         # The replica may lose its vote during this wait, so it is checked again afterwards.
         await commits.wait()

@@ -37,7 +37,7 @@ class OtherBallot(Message, frozen=True):
     """The ballot that the node has promised instead."""
 
 
-@message(121, since=2, fields_before=(4, 4, 4, 6))
+@message(121, since=2, fields_before=(4, 4, 4, 6, 8))
 class Promised(Message, frozen=True):
     """The reply to `AskPromise`."""
 
@@ -63,6 +63,8 @@ class Promised(Message, frozen=True):
     is_cleared: bool = False
     """Whether the node belongs to a region other than the current home, and has no proposal in any
     partition."""
+    seal: Counter = 0
+    """The ballot below which all proposals of the partition are void (see `SealBallot`), or 0."""
 
 
 @node_request(120, changes_state=only_if("ballot"), since=2, fields_before=(5, 5, 5))
@@ -168,3 +170,25 @@ class Chosen(Request[Done], frozen=True):
 
     records: list[ChosenRecord]
     """The proposals that were chosen."""
+
+
+SEAL_BEGIN, SEAL_SYNC, SEAL_STORE = range(3)
+"""The values of `SealBallot.step`."""
+
+
+@node_request(214, changes_state=True, since=5)
+class SealBallot(Request[Done], frozen=True):
+    """Take a step towards a *seal*, which makes a partition's proposals of lower ballots void.
+
+    The request fails unless the node's replica is in sync, and has promised exactly this ballot.
+    """
+
+    partition: Counter
+    """The partition number."""
+    placement_digest: int
+    """The sender's placement digest for the partition."""
+    ballot: Counter
+    """The ballot that the receiver has promised to the sender, encoded as in `ReplicaPut`."""
+    step: Counter
+    """0 announces an exchange of records, 1 syncs these records to disk, and 2 stores the seal.
+    Steps 1 and 2 fail if the node has restarted since step 0, because it may have lost records."""

@@ -21,7 +21,7 @@ from dynamo_py.wire.messages import (
 from dynamo_py.wire.region_entries import HomeState
 
 
-@message(201, since=3)
+@message(201, since=3, fields_before=(6, 6, 6, 6, 6))
 class FencedReplica(Message, frozen=True):
     """The reply to `FenceReplica`, with one page of the state that the new home has to adopt."""
 
@@ -39,6 +39,8 @@ class FencedReplica(Message, frozen=True):
     """The routing keys and the records of the pending proposals."""
     next_start: bytes | None = None
     """The ``start`` to send for the next page, or None if this is the last page."""
+    seal: Counter = 0
+    """The ballot below which all proposals of the partition are void (see `SealBallot`), or 0."""
 
 
 @node_request(203, changes_state=True, since=3)

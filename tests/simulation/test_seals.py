@@ -1,0 +1,58 @@
+"""Gets store nothing while a node is down, and that node's proposals cannot contradict them."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
+from dynamo_py.strong.coordinator import SETTLE_S
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.keys import routing_key
+from simulated_regions import eventually
+
+pytestmark = pytest.mark.slow
+
+NAMES = "strong/names"
+KEY = routing_key(NAMES, "k")
+
+
+def test_gets_store_nothing_while_a_machine_is_down():
+    async def main(sim):
+        sim.power_off("b")
+        await eventually(lambda: all(len(node.view.up) == 4 for node in sim.nodes.values()))
+        for number in range(40):
+            assert not (await sim.store.bucket(NAMES).get(f"k{number}")).values
+        await trio.sleep(1)
+        assert all(node.copies.is_empty() for node in sim.nodes.values())
+
+    Simulation(machines=dict.fromkeys("abc", 2), partitions=16, is_formed=True).run(main)
+
+
+def test_a_seal_keeps_a_chosen_write_that_one_replica_has_only_as_a_proposal(monkeypatch):
+    async def main(sim):
+        names, view = sim.store.bucket(NAMES), sim.nodes[1].view
+        partition = view.partition_of(KEY)
+        first, second, third = (int(view.name_of(n)[1:]) for n in view.route(partition).primaries)
+        await names.get("k")
+        sim.split([first], [third])
+        await names.put("k", b"taken")
+        assert sim.nodes[second].proposals.is_undecided(partition, KEY)
+        sim.crash(second)
+        sim.crash(third)  # This discards the proposal that is in transit.
+        sim.heal()
+        sim.restart(third)
+        await trio.sleep(6)
+        assert sim.nodes[third].proposals.newest(partition, KEY) is None
+        terms = sim.nodes[first].coordinators.strong.terms
+        terms.end_all()
+        await terms.hold(partition, deadline=float("inf"), unable=())
+        await eventually(lambda: sim.nodes[third].proposals.seal_of(partition), poll_s=0.1)
+        await trio.sleep(SETTLE_S)
+        sim.crash(first)
+        sim.restart(second)
+        await trio.sleep(6)
+        assert (await names.get("k")).one() == b"taken"
+
+    monkeypatch.setattr(ExchangeScheduler, "run", lambda self: trio.sleep_forever())
+    Simulation(nodes=3, partitions=8, is_formed=True).run(main)
