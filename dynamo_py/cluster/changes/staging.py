@@ -327,8 +327,8 @@ def refuse_unsafe(
     units = FailureUnits(machines, replicas)
     # By default, a write is acknowledged by a majority of its replicas, or by fallbacks on as many
     # machines. If that many are removed, they may be the only ones that have it.
-    lost = Counter(p for e in removed if e.node in status for p in status[e.node].partitions)
-    if max([units.count(entry.node for entry in removed), *lost.values()]) > replicas // 2:
+    lost = [entry.node for entry in removed]
+    if max(units.count(lost), _most_replicas_on(lost, status)) > replicas // 2:
         raise WrongState(
             f"{_names(removed)} may have the only copies of some writes, since {replicas} replicas"
             " are kept: start them if that is possible, or remove fewer at a time; --force gives"
@@ -344,27 +344,38 @@ def refuse_unsafe(
             )
     # A bootstrap may end before a staged change is committed, so only a commit checks for one.
     if removed and is_commit:
-        # A node that stands for the same machine, but for other partitions, is no second failure.
-        unaffected = {
-            node: status[node]._replace(incomplete=0)
-            for node in _in_same_failure(before, units, removed)
-            if node in status and status[node].partitions.isdisjoint(lost)
-        }
-        _refuse_while_incomplete(before, after, {**status, **unaffected}, removed)
+        excused = _in_same_failure(before, units, removed, status, replicas) & status.keys()
+        in_sync = {node: status[node]._replace(incomplete=0) for node in excused}
+        _refuse_while_incomplete(before, after, {**status, **in_sync}, removed)
+
+
+def _most_replicas_on(nodes: Iterable[bytes], status: Mapping[bytes, MemberStatus]) -> int:
+    """Return the largest number of replicas that any one partition has on ``nodes``."""
+    counts = Counter(p for node in nodes if node in status for p in status[node].partitions)
+    return max(counts.values(), default=0)
 
 
 def _in_same_failure(
-    members: MemberMap, units: FailureUnits[bytes], removed: Sequence[MemberEntry]
+    members: MemberMap,
+    units: FailureUnits[bytes],
+    removed: Sequence[MemberEntry],
+    status: Mapping[bytes, MemberStatus],
+    replicas: int,
 ) -> set[bytes]:
-    """Return the nodes on the machines of ``removed``, and the successors of former nodes there.
+    """Return the nodes that are no second failure if they are down or bootstrapping.
 
-    If a dead machine is replaced node by node, the former are down, and the latter bootstrap.
+    If a dead machine is replaced node by node, its other nodes are down, and the first successors
+    bootstrap. Neither matters if the machine could also be removed as a whole.
     """
     machines = set(map(machine_of, removed))
-    sisters = [entry for entry in members.entries if machine_of(entry) in machines]
-    if units.count(entry.node for entry in sisters) > len(machines):
-        return set()  # The region has so few machines that each node is a unit of failure.
-    return {entry.successor if entry.state == REMOVED else entry.node for entry in sisters}
+    entries = [entry for entry in members.entries if machine_of(entry) in machines]
+    sisters = {entry.node for entry in entries if entry.state != REMOVED}
+    # With too few machines, each node is a unit of failure.
+    if units.count(sisters) > len(machines) or _most_replicas_on(sisters, status) > replicas // 2:
+        return set()
+    if any(status[node].is_up for node in sisters & status.keys()):
+        return sisters
+    return sisters | {entry.successor for entry in entries if entry.state == REMOVED}
 
 
 def _refuse_too_few(before: MemberMap, after: MemberMap, replicas: int) -> None:

@@ -95,13 +95,14 @@ def test_the_nodes_of_one_machine_are_one_failure():
     check_removal(cluster("abcd"), "a a-2")
     check_removal(cluster("abcd"), "a", down="a-2")
     check_removal(cluster("abcdefg"), "a a-2 b b-2", replicas=5)
+    check_removal(cluster("abc", 3), "a", down="a-2", sharing="a a-2", replicas=5)
 
 
 def test_the_successor_of_one_node_does_not_block_the_removal_of_the_next():
-    members = cluster("abcd").merged(machine("a", 1, state=REMOVED, successor=b"d"))
-    check_removal(members, "a-2", copying="d")
+    members = cluster("abcd", 3).merged(machine("a", 1, state=REMOVED, successor=b"d"))
+    check_removal(members, "a-2", down="a-3", copying="d")
     with pytest.raises(WrongState, match="d has 1 incomplete"):
-        check_removal(members, "a-2", copying="d", sharing="d a-2")
+        check_removal(members, "a-2", copying="d")  # The machine is not dead.
 
 
 @pytest.mark.parametrize(
