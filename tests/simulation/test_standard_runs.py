@@ -165,7 +165,7 @@ def test_a_large_cluster_survives_a_lost_zone_and_a_rolling_restart():
 
 @pytest.mark.long
 def test_machines_with_many_nodes_break_no_promise():
-    report = run_standard(StandardRun(5, duration_s=12.0, topology="machines"))
+    report = run_standard(StandardRun(13, duration_s=12.0, topology="machines"))
     assert report.violations == ()
     assert report.acknowledged > OPERATIONS_MIN
     assert report.machine_faults >= 3
