@@ -237,10 +237,11 @@ class _Processes:
 
 def _watch(process: _Process, now_s: float) -> None:
     """Read a node's reports, and abort the node if they have ceased. It then prints a traceback."""
-    if process.pid is None or process.reports is None or process.reports.is_hung:
+    if process.pid is None or process.reports is None:
         return
+    was_hung = process.reports.is_hung
     process.reports.receive(now_s)
-    if process.reports.is_hung:
+    if process.reports.is_hung and not was_hung:
         silent_s = process.reports.notifier.watchdog_s
         log.error("node hangs, and is aborted", node=process.config.name, silent_s=silent_s)
         os.kill(process.pid, signal.SIGABRT)
