@@ -184,19 +184,15 @@ class Removal:
 def standing_of(members: MemberMap, me: bytes) -> str:
     """Return the rank of node ``me``, as a string that is compared with other nodes' ranks.
 
-    After a network split, the nodes on the side with more machines rank higher, and then those on
-    the side with more members. If the sides are equal in both, the side that contains the lowest
-    node id ranks lower. The string ends with the node's region, if the cluster has region entries,
-    and its id.
+    After a network split, the nodes on the side with more members rank higher. If the sides are
+    equal in size, the side that contains the lowest node id ranks lower. The string ends with the
+    node's region, if the cluster has region entries, and its id.
     """
     present = [entry.node for entry in members.present]
     mine = members.get(me)
     region = _region_tag(mine.region) if mine and members.regions.entries else ""
-    machines = len({(entry.region, entry.machine or entry.name) for entry in members.present})
-    # The counts have a fixed width, so that comparing the strings compares the counts first. With
-    # one node on each machine, the string is the same as in releases that count only members.
-    size = f"{machines:08x}" if machines == len(present) else f"{machines:08x}.{len(present):08x}"
-    return f"{size}-{min(present, default=me).hex()}-{region}{me.hex()}"
+    # The count has a fixed width, so that comparing the strings compares the counts first.
+    return f"{len(present):08x}-{min(present, default=me).hex()}-{region}{me.hex()}"
 
 
 def _region_tag(region: str) -> str:

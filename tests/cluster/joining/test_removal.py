@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.cluster.joining.removal import ANNOUNCE_S, Removal, removal_in, standing_of
+from dynamo_py.cluster.joining.removal import ANNOUNCE_S, Removal, removal_in
 from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.state import founding_table
 from dynamo_py.errors import NodeRemoved, ProtocolError, WrongState
@@ -190,16 +190,3 @@ async def test_the_links_of_a_removed_node_are_closed_and_no_others(caplog):
     assert removal.is_removed(OTHER)
     assert not removal.is_removed(ME)
     assert "link of a removed node closed node=n2" in caplog.text
-
-
-def test_the_side_with_more_machines_outranks_the_side_with_more_nodes():
-    def standing(machines: str) -> str:
-        entries = [
-            MemberEntry(bytes([number]) * 16, 1, MEMBER, f"n{number}", 1, "", machine=machine)
-            for number, machine in enumerate(machines)
-        ]
-        return standing_of(MemberMap(entries), entries[0].node)
-
-    ascending = ["a", "aa", "aaaaaaaa", "bc", "bbcc", "bcd"]
-    ranks = list(map(standing, ascending))
-    assert ranks == sorted(set(ranks))
