@@ -38,7 +38,7 @@ import trio
 
 from dynamo_py import ring
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import ANSWER_S, ask, checked_reply, send
+from dynamo_py.background.peer_calls import ANSWER_S, ask, checked_reply, send, while_up
 from dynamo_py.cluster.changes.majorities import is_replacement
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
@@ -581,7 +581,9 @@ class TransferSender:
 
         async def confirm(asked: tuple[bytes, ConfirmCopy]) -> None:
             receiver, request = asked
-            await ask(self._peers, view, receiver, request, wait_s=CONFIRM_S)
+            # This node does not vote meanwhile, so it must not wait for a dead receiver.
+            async with while_up(lambda: self._membership.view, receiver):
+                await ask(self._peers, view, receiver, request, wait_s=CONFIRM_S)
             confirmed_s[receiver] = trio.current_time()
 
         factor = self._widening(request.partition for _, request in requests)

@@ -13,6 +13,7 @@ from dynamo_py.errors import NodeUnavailable, StorageError
 from dynamo_py.ownership_transfer import widths
 from dynamo_py.ownership_transfer.sender import (
     BATCH_WAIT_S,
+    CONFIRM_S,
     CONFIRMED_S,
     COPYING_TOKENS_MAX,
     KEEP_ALIVE_S,
@@ -192,6 +193,19 @@ async def test_a_receiver_that_is_down_is_not_asked(owner, node_id):
     await owner.run_round()
     assert owner.receivers.asked == []
     assert owner.sender.blocked() == {TOKEN: Obstacle("n3 is down", down=("n3",))}
+
+
+async def test_an_owner_stops_waiting_for_a_receiver_that_goes_down(owner, autojump_clock):
+    def fail_at_confirmation(node, message):
+        if isinstance(message, ConfirmCopy):
+            owner.membership.see(node)
+
+    owner.receivers.held.add(ConfirmCopy)
+    owner.receivers.on_asked = fail_at_confirmation
+    with trio.fail_after(CONFIRM_S / 2):
+        await owner.run_round()
+    assert owner.receivers.of(ConfirmCopy)
+    assert owner.owner_of(TOKEN) == 0
 
 
 async def test_an_owner_confirms_nothing_without_its_turn_while_a_member_is_down(

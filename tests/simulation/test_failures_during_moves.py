@@ -92,7 +92,7 @@ def without_majority(sim, partitions):
     ("change", "victim", "moment", "number", "wipes"),
     [
         ("join", "b", "bootstrap", 1, True),
-        ("join", "d", "bootstrap", 3, False),
+        ("join", "d", "mirror", 3, False),
         ("leave", "a", "bootstrap", 1, False),
         ("grow", "b", "mirror", 3, True),
     ],
