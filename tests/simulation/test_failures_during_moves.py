@@ -89,13 +89,14 @@ def without_majority(sim, partitions):
 
 
 @pytest.mark.parametrize(
-    ("change", "victim", "moment", "number", "wipes"),
+    ("change", "victim", "moment", "processes", "partitions"),
     [
-        ("join", "b", "bootstrap", 1, True),
-        ("join", "d", "mirror", 3, False),
-        ("leave", "a", "bootstrap", 1, False),
-        ("grow", "b", "mirror", 3, True),
+        ("join", "b", "bootstrap", 2, 32),
+        ("join", "c", "bootstrap", 1, 16),
+        ("leave", "a", "bootstrap", 3, 16),
+        ("grow", "a", "mirror", 2, 16),
     ],
 )
-def test_all_keys_are_served_after_one_machine_has_failed(change, victim, moment, number, wipes):
-    assert fail_during(change, victim, moment, number, wipes=wipes)
+def test_all_keys_survive_the_loss_of_a_machine(change, victim, moment, processes, partitions):
+    sizes = {"processes": processes, "partitions": partitions}
+    assert fail_during(change, victim, moment, 1, wipes=True, **sizes), "the moment never came"
