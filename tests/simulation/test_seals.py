@@ -54,5 +54,8 @@ def test_a_seal_keeps_a_chosen_write_that_one_replica_has_only_as_a_proposal(mon
         await trio.sleep(6)
         assert (await names.get("k")).one() == b"taken"
 
-    monkeypatch.setattr(ExchangeScheduler, "run", lambda self: trio.sleep_forever())
+    async def never_compare(scheduler):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(ExchangeScheduler, "run", never_compare)
     Simulation(nodes=3, partitions=8, is_formed=True).run(main)
