@@ -230,7 +230,6 @@ class Membership:
         self._is_fetching_remote = False
         self._set_sites()
         self.view = self._build()
-        self._machines: dict[bytes, str] = {}
         self._set_machines()
         state.on_change.subscribe(self._on_state)
         state.on_decided.subscribe(self._on_decided)
@@ -702,13 +701,15 @@ class Membership:
 
     def _on_state(self, before: Placement) -> None:
         self.is_placing = self.state.placement is not before
+        has_other_members = self.state.members is not self.view.members
         self._set_sites()
         self._publish_digest()
         self._rebuild()
         if self.is_placing:
             self.on_placement(before)
         self.is_placing = False
-        self._set_machines()
+        if has_other_members:
+            self._set_machines()
 
     def _set_machines(self) -> None:
         """Tell gossip which members of this region fail together."""
@@ -716,10 +717,7 @@ class Membership:
         if not view.ring.machines:
             return
         shared = (nodes for nodes in view.units.grouped(view.local_nodes) if len(nodes) > 1)
-        machines = {node: view.nodes[node].machine for nodes in shared for node in nodes}
-        if machines != self._machines:
-            self._machines = machines
-            self._agent.set_machines(machines)
+        self._agent.set_machines({n: view.nodes[n].machine for nodes in shared for n in nodes})
 
     def _set_sites(self) -> None:
         """Tell gossip each member's region as its site, if the cluster has several regions."""
