@@ -39,7 +39,8 @@ def collect_garbage_of_test(request: pytest.FixtureRequest) -> Iterator[None]:
     the unrelated test that happens to be running when Python finds the cycle.
     """
     yield
-    request.node.funcargs.clear()  # Otherwise, pytest keeps the fixtures' values until later.
+    if request.node.funcargs:  # This is None after Ctrl-C.
+        request.node.funcargs.clear()  # Otherwise, pytest keeps the fixtures' values until later.
     gc.collect()
 
 

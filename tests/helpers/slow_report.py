@@ -41,7 +41,7 @@ def pytest_runtest_protocol(item: pytest.Item):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo):
     report = yield
-    if call.when == "teardown" and not any(map(item.get_closest_marker, MARKERS)):
+    if call.when == "teardown" and not any(map(item.get_closest_marker, [*MARKERS, "system"])):
         cpu_s, wall_s = _cpu_s() - item.started[0], time.monotonic() - item.started[1]
         # The last test of a module also reaps the nodes that all tests of the module have used.
         cpu_s = min(cpu_s, wall_s)
