@@ -34,7 +34,6 @@ import trio
 from dynamo_py.errors import StorageError
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.engine import STEP_ROWS, Engine
-from dynamo_py.storage.engines.logged import LoggedEngine
 
 CHECKPOINT_LOG_BYTES = 32 * 1024 * 1024
 """Log size at which a checkpoint starts immediately. A restart reads up to twice this much,
@@ -73,7 +72,9 @@ RECLAIM_INTERVAL_S = 1.0
 """Time between two checks of whether the disk needs the space of replaced rows."""
 
 
-async def reclaim_space(engine: LoggedEngine, offload: Offload) -> None:
+async def reclaim_space(
+    is_needed: Callable[[], bool], reclaim: Callable[[], None], offload: Offload
+) -> None:
     """Release the space of replaced rows whenever the disk needs it, until cancelled.
 
     Checkpoints do that too, but none runs on a node that is idle or rejects writes.
@@ -81,8 +82,8 @@ async def reclaim_space(engine: LoggedEngine, offload: Offload) -> None:
     while True:
         await trio.sleep(RECLAIM_INTERVAL_S)
         with suppress(StorageError):  # If the error lasts, the next checkpoint reports it.
-            if engine.should_reclaim_space():
-                await offload(engine.reclaim_space)
+            if is_needed():
+                await offload(reclaim)
 
 
 class Checkpoints:
