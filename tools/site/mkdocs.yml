@@ -174,4 +174,5 @@ nav:
   - Contributing:
       - How to contribute: CONTRIBUTING.md
       - Running the simulator: docs/contributing/simulator.md
+      - System tests: docs/contributing/system-tests.md
       - Benchmarks and stress tests: docs/contributing/benchmarks.md
