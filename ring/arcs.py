@@ -19,17 +19,19 @@ from typing import Final, NamedTuple
 from .ring import Node
 from .shares import WHOLE, excess
 
-AIM_PERCENT: Final = 10
+AIM_PERCENT: Final = 13
 """Tolerance around a node's share that a division may use to save copies."""
 CUT_REACH: Final = 3
 """Maximum number of tokens between the end of an arc and the place that the shares give it."""
-SHIFT_PER_COPY: Final = 4
-"""Ending an arc this many replicas away from that place costs as much as one copy."""
+UNALIGNED_COPIES: Final = 10
+"""Cost, in copies, of an arc that ends elsewhere than the arcs of equal machines should end.
+Each such end adds replica sets."""
 
 
 class Token(NamedTuple):
     """One of the machine's tokens."""
 
+    number: int
     load: int
     """The number of partitions of which the token makes its owner a primary."""
     held: Mapping[Node, int]
@@ -42,7 +44,7 @@ def copies(tokens: Sequence[Token], owners: Sequence[Node]) -> int:
     return sum(token.load - token.held.get(node, 0) for token, node in pairs)
 
 
-def recut(tokens: Sequence[Token], shares: Mapping[Node, int]) -> list[Node]:
+def recut(tokens: Sequence[Token], shares: Mapping[Node, int], partitions: int) -> list[Node]:
     """Return owners with one arc per node. There must be at least as many tokens as nodes.
 
     The first arc starts at the first token, so that the arcs of all machines line up. Dynamic
@@ -52,7 +54,8 @@ def recut(tokens: Sequence[Token], shares: Mapping[Node, int]) -> list[Node]:
     order = _order(tokens, loads, sorted(shares))
     # For each end of the latest arc: the lowest cost, and the lengths of the arcs so far.
     best: dict[int, tuple[int, tuple[int, ...]]] = {0: (0, ())}
-    due = 0
+    numbers = [token.number for token in tokens]
+    due, total = 0, sum(shares.values())
     for number, node in enumerate(order, 1):
         share = shares[node]
         due += share
@@ -60,12 +63,13 @@ def recut(tokens: Sequence[Token], shares: Mapping[Node, int]) -> list[Node]:
         first, last = min(best) + 1, len(tokens) - (len(order) - number)
         ideal = max(first, min(last, bisect_left(loads, due // WHOLE)))
         near = range(max(first, ideal - CUT_REACH), min(last, ideal + CUT_REACH) + 1)
+        aligned = bisect_left(numbers, partitions * due // total)
         best = {
             end: min(
                 (
                     cost
                     + _arc_cost(loads[end] - loads[start], kept[end] - kept[start], share)
-                    + abs(loads[end] * WHOLE - due) // SHIFT_PER_COPY,
+                    + (end != aligned) * UNALIGNED_COPIES * WHOLE,
                     (*lengths, end - start),
                 )
                 for start, (cost, lengths) in best.items()

@@ -23,11 +23,11 @@ from .ring import Machine, Node, Ring, Zone
 from .shares import WHOLE, excess, fair_shares
 from .sweep import sweep
 
-TOLERANCE_PERCENT: Final = 15
+TOLERANCE_PERCENT: Final = 17
 """Tolerance around the nodes' shares within which a ring is left as it is."""
-TIDY_PERCENT: Final = 25
+TIDY_PERCENT: Final = 20
 """Additional copies that are acceptable for giving each node a single arc."""
-ARCS_PER_NODE_MAX: Final = 2
+ARCS_PER_NODE_MAX: Final = 3
 """If the ring has more arcs per node than this, all arcs are cut anew."""
 WALK_FACTOR_MAX: Final = 2
 """A token is free to move if its preference list walks more than this many tokens per replica."""
@@ -190,8 +190,8 @@ class MachineClaim:
                 if (node := node_on.get(holders[token])) is not None:
                     kept[token][node] = kept[token].get(node, 0) + 1
         found: list[list[arcs.Token]] = [[] for _ in self._holders]
-        for holder, load, counts in zip(holders, loads, kept, strict=True):
-            found[holder].append(arcs.Token(load, counts))
+        for token, holder in enumerate(holders):
+            found[holder].append(arcs.Token(token, loads[token], kept[token]))
         return found
 
     def _divide(self, layout: _Layout, by_machine: list[list[arcs.Token]]) -> list[list[Node]]:
@@ -215,7 +215,7 @@ class MachineClaim:
     ) -> tuple[list[Node], list[Node]]:
         """Return a machine's preferred division, and its cheap one, which may be the same."""
         shares = self._by_weight(sum(token.load for token in tokens) * WHOLE, nodes)
-        recut = arcs.recut(tokens, shares)
+        recut = arcs.recut(tokens, shares, self._ring.partitions)
         if layout.is_scattered:
             return recut, recut
         patch = arcs.patched(tokens, shares)

@@ -53,8 +53,8 @@ SHAPES = (
     Shape((4,) * 9, 512, zones=4),
     Shape((8,) * 6, 512, replicas=5),
     Shape((4,) * 7, 512, replicas=5, zones=3),
-    Shape((8,) * 4, 512, replicas=5),
-    Shape((4,) * 5, 256, replicas=5),
+    Shape((4,) * 4, 128, replicas=5),
+    Shape((3,) * 5, 128, replicas=5),
 )
 
 
