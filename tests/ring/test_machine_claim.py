@@ -48,7 +48,7 @@ def test_each_change_copies_little_and_leaves_the_nodes_balanced(shape):
         cost = cluster.change(steps)
         assert cost.fullest <= 1.2, name
         if len(shape.processes) > shape.replicas:
-            assert cost.copied <= (1.5 if len(steps) == 1 else 2), name
+            assert cost.copied <= 1.5, name
         assert cluster.target() == cluster.owners, name
 
 
@@ -78,6 +78,11 @@ def test_a_leave_is_cheap_even_if_the_labels_of_its_nodes_are_unknown(zones):
 @pytest.mark.parametrize("steps", [[{0: 4}, {1: 4}, {2: 4}], [{0: 4}, {1: 1, 2: 1}, {1: 4, 2: 4}]])
 def test_a_new_cluster_has_one_arc_per_node_in_whichever_order_it_starts(steps):
     assert Cluster(Shape((4, 4), 128)).change(steps).sets <= 3
+
+
+def test_a_fourth_machine_lines_its_arcs_up_with_the_others():
+    # Each arc has four sets, and two more at its end. Each set has three of the arc's four nodes.
+    assert grown(FOUR_BY_FOUR).change([{3: 4}]).sets <= (4 + 2) * 3 / 4
 
 
 def test_an_upgrade_moves_tokens_only_if_the_ring_is_unbalanced():
