@@ -104,7 +104,7 @@ def patched(tokens: Sequence[Token], shares: Mapping[Node, int]) -> list[Node]:
     """Return owners that keep their data as far as the shares allow, in any number of arcs."""
     patch = _Patch(tokens, shares)
     patch.fill_gaps()
-    while patch.level():
+    while patch.even_out():
         pass
     return [patch.owners[at] for at in range(len(tokens))]
 
@@ -134,7 +134,7 @@ class _Patch:
                 if at not in self.owners:
                     self._give(at, min(self._shares, key=self._surplus))
 
-    def level(self) -> bool:
+    def even_out(self) -> bool:
         """Move tokens from a full node to an empty one. Return False if that helps no more."""
         by_surplus = sorted(self._shares, key=self._surplus)
         taker = by_surplus[0]
