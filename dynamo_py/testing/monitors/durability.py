@@ -130,6 +130,8 @@ class DurabilityMonitor:
         self._held: dict[tuple[str, int], Held | None] = {}
         self._had: dict[tuple[str, int], Held] = {}
         """All writes that each disk has ever held for each key."""
+        self._corrupted: set[tuple[str, int]] = set()
+        """The hosts and keys whose rows were ever unreadable, so that `_had` may lack writes."""
         self._found: list[str] = []
         self._reported: set[tuple[str, str]] = set()
         for host in sim.hosts:
@@ -184,6 +186,8 @@ class DurabilityMonitor:
             held = _decoded(record, hint)
             self._rows[host_and_key] = record, hint
             self._held[host_and_key] = held
+            if held is None:
+                self._corrupted.add(host_and_key)
             self._had[host_and_key] = self._had.get(host_and_key, NOTHING) | (held or NOTHING)
 
     def _check_keys(self, numbers: Sequence[int], changed: str | None = None) -> None:
@@ -201,7 +205,7 @@ class DurabilityMonitor:
         reads in this region must see, which ``promised_to_reads`` collects.
         """
         hosts = [host for host in self._sim.hosts if host.region == region]
-        lost_disks = len({self._disk_of(host) for host in hosts if host.has_lost})
+        damaged = [host for host in hosts if host.has_lost]
         disk_by_host = {host.name: self._disk_of(host) for host in hosts if not host.is_retired}
         for number in numbers:
             key = self._keys[number]
@@ -221,6 +225,7 @@ class DurabilityMonitor:
                     continue  # Only the put's own region has promised to store it.
                 # The put was stored on a majority, and each damaged disk may have been one of
                 # these.
+                lost_disks = self._count_losses(damaged, number, write)
                 required = self.quorums.least(region, put.began_s) - lost_disks
                 self._report(key, check_on_enough_disks([write], disks, required=required))
             # Finding the voters is expensive, and usually every primary has every value.
@@ -228,6 +233,22 @@ class DurabilityMonitor:
                 number, promised_to_reads, members
             ):
                 self._check_quorums(number, key, promised_to_reads, members)
+
+    def _count_losses(self, damaged: Sequence[Host], number: int, write: str) -> int:
+        """Return the number of copies of a write that the ``damaged`` hosts may have lost.
+
+        Most runs with shared disks wipe one early. It counts only if it may have held the write,
+        because a single copy would otherwise pass for the rest of the run.
+        """
+        if not self._shares_disks:
+            return len(damaged)
+        machines = {
+            host.server
+            for host in damaged
+            if write in self._had.get((host.name, number), NOTHING)
+            or (host.name, number) in self._corrupted
+        }
+        return len(machines)
 
     def _disk_of(self, host: Host) -> str:
         return host.server if self._shares_disks else host.name

@@ -218,15 +218,17 @@ def test_copies_and_losses_on_one_machine_count_once():
             for _ in range(2)
         )
         await scene.put()
-        # Without running nodes, the monitor checks only the number of copies.
+        # Without running primaries, the monitor checks only the number of copies.
         for k in scene.primaries:
             sim.crash(k)
         for k in scene.primaries:
             sim.host(k).config = replace(sim.host(k).config, machine="a")
+        (outsider,) = sim.nodes
+        sim.host(outsider).disk.has_lost = True  # It never had the value, so it excuses nothing.
         assert before.check()[0].endswith("c-0 is only on a, and was promised to be on 2")
         for k in scene.primaries:
             sim.host(k).is_declared_dead = True
             sim.host(k).retire()
         assert after.check()[0].endswith("c-0 is on no disk, and was promised to be on 1")
 
-    Simulation(nodes=PRIMARIES, partitions=PARTITIONS).run(main)
+    Simulation(nodes=PRIMARIES + 1, partitions=PARTITIONS).run(main)
