@@ -110,6 +110,8 @@ def _run_with_restarts(
         with suppress(StoreSetAside), open_storage(config.checked(), environment) as storage:
             from dynamo_py.node.node import Node
 
+            if service is not None:
+                service.has_run_before = storage.cluster_id is not None
             node = Node(config, environment, storage)
             try:
                 run_alone(_run_until_signal, node, signals, service)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import socket
+import ssl
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -96,3 +98,28 @@ async def test_readiness_waits_for_the_own_start_but_not_long_for_other_machines
 def test_only_settings_and_removals_end_the_restarts(reports, error, cause, status):
     error.__cause__ = cause
     assert NodeService(reports.notifier).final_status(error) == status
+
+
+def certificate_error(code):
+    error = ssl.SSLCertVerificationError()
+    error.verify_code = code
+    return error
+
+
+@pytest.mark.parametrize(
+    ("cause", "status"),
+    [
+        (OSError(errno.EADDRNOTAVAIL, ""), None),
+        (socket.gaierror(socket.EAI_AGAIN, ""), None),
+        pytest.param(certificate_error(9), None, id="not yet valid"),
+        pytest.param(certificate_error(10), MISCONFIGURED, id="expired"),
+        (OSError(errno.EADDRINUSE, ""), MISCONFIGURED),
+    ],
+)
+def test_a_member_is_restarted_if_its_network_or_clock_is_late(reports, cause, status):
+    error, inner = WrongState("cannot start"), WrongState("cannot listen")
+    error.__cause__, inner.__cause__ = inner, cause
+    service = NodeService(reports.notifier)
+    assert service.final_status(error) == MISCONFIGURED
+    service.has_run_before = True
+    assert service.final_status(error) == status

@@ -219,6 +219,18 @@ def test_a_hung_node_is_restarted(operator, host, processes):
     assert "node started" not in warnings(host)
 
 
+def test_a_member_starts_once_its_address_has_arrived(operator, host):
+    operator.configure(http_listen="192.0.2.99:7702")
+    host.run("ip address add 192.0.2.99/24 dev eth0")
+    operator.install(host)
+    cluster = Cluster(operator, processes=2)
+    wait_until(lambda: cluster.is_serving(host), "the nodes serve")
+    host.run("ip address delete 192.0.2.99/24 dev eth0")
+    host.run("systemctl restart dynamo-py", fails=True)
+    host.run("ip address add 192.0.2.99/24 dev eth0")
+    wait_until(lambda: cluster.is_serving(host), "the nodes serve again")
+
+
 def test_a_machine_joins_only_once_its_certificate_names_it(operator, host):
     operator.install(host)
     new = operator.site.add("d.example")

@@ -124,6 +124,10 @@ def test_systemd_can_create_the_user_and_that_user_can_read_the_key():
     assert set(re.findall(r"^install .* -g (\S+) -t (\S+)", pages, re.M)) == {(group, directory)}
 
 
+def test_systemd_leaves_the_other_nodes_running_if_one_runs_out_of_memory():
+    assert "\nOOMPolicy=continue\n" in (DEPLOY / "dynamo-py.service").read_text()
+
+
 def test_the_certificate_of_cert_manager_fits_the_manifest_and_the_commands():
     block = re.search(r"```yaml\n(.*?)```", (DOCS / "operate/certificates.md").read_text(), re.S)[1]
     wanted, manifest = yaml.safe_load(block)["spec"], (DEPLOY / "kubernetes.yaml").read_text()

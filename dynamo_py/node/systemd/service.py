@@ -12,7 +12,10 @@ The reports come from the event loop, so the watchdog notices a loop that hangs.
 
 from __future__ import annotations
 
+import errno
 import math
+import socket
+import ssl
 from typing import TYPE_CHECKING
 
 import trio
@@ -31,6 +34,8 @@ MISCONFIGURED = 78
 """Exit status if the settings do not let the node start. 78 is EX_CONFIG of sysexits.h."""
 REMOVED = 79
 """Exit status if the node is no longer a member of its cluster."""
+_NOT_YET_VALID = 9
+"""OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID."""
 
 
 class NodeService:
@@ -39,6 +44,8 @@ class NodeService:
     def __init__(self, notifier: Notifier) -> None:
         self._notifier = notifier
         self._started = trio.Event()
+        self.has_run_before = False
+        """Whether the node's data directory already belongs to a cluster."""
 
     async def report(self, node: Node, started: trio.Event) -> None:
         """Report until cancelled. ``started`` is set when the node has started as a member."""
@@ -64,7 +71,19 @@ class NodeService:
         """Return the exit status for an error that a restart would repeat, and otherwise None."""
         if isinstance(error, NodeRemoved):
             return REMOVED
+        # At the first start, the same errors are more likely to come from a mistyped setting.
+        if self.has_run_before and _may_be_too_early(error):
+            return None
         is_refusal = isinstance(error, InvalidRequest | WrongState) and not self._started.is_set()
         # A damaged store and a shortage of memory or threads are also reported as `WrongState`.
         is_accident = isinstance(error.__cause__, StorageError | MemoryError | RuntimeError)
         return MISCONFIGURED if is_refusal and not is_accident else None
+
+
+def _may_be_too_early(error: BaseException) -> bool:
+    """Return whether a booting machine may just lack its IP address, DNS or the right time."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_code == _NOT_YET_VALID
+    if isinstance(error, OSError):
+        return isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
+    return error.__cause__ is not None and _may_be_too_early(error.__cause__)
