@@ -170,8 +170,8 @@ class Ports:
         host, _, port = bound.rpartition(":")
         if host not in WILDCARDS:
             return f"{self._certified(host)}:{port}"
-        if self._host.startswith(LOOPBACK) and self._own_name:
-            return f"{self._own_name}:{port}"  # Only nodes of this machine have connected so far.
+        if self._own_name and (not self._host or self._host.startswith(LOOPBACK)):
+            return f"{self._own_name}:{port}"  # No node of another machine has connected so far.
         return f"{self._certified(self._host)}:{port}" if self._host else ""
 
     def _certified(self, host: str) -> str:

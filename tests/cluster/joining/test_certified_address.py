@@ -55,7 +55,8 @@ async def last_node(hosts, *, seen_at="10.0.0.4", bound="0.0.0.0", mode="require
     address = CertifiedAddress(config, ports, seeds, security)
     await address.refresh()
     await seeds.refresh()
-    ports.reached_at(f"{seen_at}:50000")
+    if seen_at:
+        ports.reached_at(f"{seen_at}:50000")
     return ports, address
 
 
@@ -67,6 +68,7 @@ async def last_node(hosts, *, seen_at="10.0.0.4", bound="0.0.0.0", mode="require
         (ALL, {"name": "d.example.com", "seen_at": "192.168.0.4"}, "d.example.com"),
         (["*.example.com"], {"name": "d.example.com"}, "d.example.com"),
         (["*.example.com"], {"peer_advertise": "d.example.com:2"}, "d.example.com"),
+        (ALL, {"name": "d.example.com", "seen_at": None}, "d.example.com"),
         (["debian.example.com"], {}, "debian.example.com"),
         (["127.0.0.1", "debian.example.com"], {"seen_at": "127.0.0.1"}, "debian.example.com"),
         ([*ALL, "10.0.0.4"], {"name": "d.example.com"}, "10.0.0.4"),
