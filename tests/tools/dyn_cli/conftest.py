@@ -21,7 +21,7 @@ class FakeAdmin:
     """
 
     def __init__(self) -> None:
-        self.answers: dict[str, list[Any]] = {}
+        self.answers: dict[str, list[Any]] = {"ring": [SimpleNamespace(nodes=[])]}
         self.asked: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
 
     def __getattr__(self, name: str) -> Any:

@@ -231,7 +231,7 @@ def _conditions(ctx: click.Context, param: click.Parameter, value: str) -> tuple
     "--ignore",
     multiple=True,
     metavar="NODE",
-    help="Do not wait for this node, which is down, or for hints for it. Can be repeated.",
+    help="Do not wait for this dead node or machine, or for hints for it. Can be repeated.",
 )
 def wait(settings: Settings, conditions: tuple[str, ...], ignore: tuple[str, ...]) -> Answer:
     """Wait until the cluster meets one or more conditions.

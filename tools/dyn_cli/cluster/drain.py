@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.cluster.machine_option import chosen_name, machine_option
+from dyn_cli.cluster.machine_option import chosen_name, machine_option, note_other_nodes_in_ring
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.options import Settings
@@ -38,6 +38,7 @@ def drain(settings: Settings, node: str | None, machine: str | None, force: bool
 
 def _drain_node(settings: Settings, node: str, force: bool) -> Answer:
     async def drain_node(store: Store) -> Drained:
+        await note_other_nodes_in_ring(store, node)
         with progress_line(f"draining {node}") as show:
             return await store.admin.drain(
                 node,

@@ -2,26 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from dyn_cli.framework.command import usage_error
+from dyn_cli.framework.output import counted, note
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.cluster import NodeStatus, RingNode
+
+RING_S = 1.0
+"""Timeout for finding out whether a node's name is also a machine's."""
 
 
 def _only_value(ctx: click.Context, param: click.Parameter, values: tuple[Any, ...]) -> Any:
     """Return the option's value, or None if it is absent.
 
-    By default, click would silently use the last of several values. An empty name usually comes
-    from an unset shell variable.
+    By default, click would silently use the last of several values. An unset shell variable leaves
+    an empty name, or makes click take the next option as the name.
     """
     if not values:
         return None
     if len(values) > 1:
         raise click.BadParameter("give it only once")
-    if not all(name.strip() for name in (values if param.nargs == 1 else values[0])):
-        raise click.BadParameter("a machine's name cannot be empty")
+    for name in values if param.nargs == 1 else values[0]:
+        if not name.strip():
+            raise click.BadParameter("a machine's name cannot be empty")
+        if name.startswith("--"):
+            raise click.BadParameter(f"a machine's name is missing before {name}")
     return values[0]
 
 
@@ -38,3 +51,21 @@ def chosen_name(node: str | None, machine: str | None) -> str:
     if name is None:
         raise usage_error("give NODE or --machine NAME")
     return name
+
+
+def note_other_nodes(name: str, nodes: Iterable[NodeStatus | RingNode]) -> None:
+    """Warn if the user may have meant the machine, which is named after its first node."""
+    on_machine = {node.name for node in nodes if node.machine == name}
+    if on_machine > {name}:
+        note(
+            f"this applies only to the node {name}, but machine {name} has"
+            f" {counted(len(on_machine), 'node')}: use --machine {name} for all of them"
+        )
+
+
+async def note_other_nodes_in_ring(store: Store, name: str) -> None:
+    """Call `note_other_nodes` with the ring, which does not have to ask every member."""
+    from dynamo_py.errors import DynamoError
+
+    with suppress(DynamoError):  # The command's own request reports any problem.
+        note_other_nodes(name, (await store.admin.ring(timeout=RING_S)).nodes)

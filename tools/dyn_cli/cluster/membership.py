@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.cluster.machine_option import chosen_name, machine_option
+from dyn_cli.cluster.machine_option import chosen_name, machine_option, note_other_nodes_in_ring
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import ask
 from dyn_cli.framework.options import Settings
@@ -61,6 +61,7 @@ def leave(settings: Settings, node: str | None, machine: str | None, **options: 
 
     async def change(store: Store, timeout_s: float) -> Answer:
         if not machine:
+            await note_other_nodes_in_ring(store, name)
             return _answer(await store.admin.leave(name, timeout=timeout_s, **options))
         done = await store.admin.leave_machine(name, timeout=timeout_s, **options)
         return _answer(done, f"machine {name} is leaving or has left already")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from dyn_cli.cluster.in_sync import InSync, described
-from dyn_cli.cluster.machine_option import chosen_name, machine_option
+from dyn_cli.cluster.machine_option import chosen_name, machine_option, note_other_nodes
 from dyn_cli.cluster.waiting import POLL_S, wait_for
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
@@ -250,6 +250,7 @@ def _find(status: Status, name: str, *, is_machine: bool) -> Stopping:
     regions = {seen.name: seen.region for seen in status.nodes}
     if name not in regions:
         raise AnswerIsNo(f"the cluster has no node {name!r}: its nodes are {', '.join(regions)}")
+    note_other_nodes(name, status.nodes)
     return Stopping(name, is_machine, regions[name], [name])
 
 

@@ -41,11 +41,17 @@ async def _pending_agreement(store: Store, found: Status) -> list[str]:
 def _ignoring(
     check: Callable[[Store, Status, set[str]], Awaitable[list[str]]], names: Sequence[str]
 ) -> Pending:
-    """Make ``check`` ignore the named nodes, but only while they are down."""
+    """Make ``check`` ignore the named nodes and machines, but only while they are down."""
 
     async def pending(store: Store, found: Status) -> list[str]:
+        from dynamo_py.wire.machine_names import Machine
+
+        named = set(names)
+        for seen in found.nodes:
+            if seen.machine and any(map(Machine(seen.region, seen.machine).is_called, names)):
+                named.add(seen.name)
         running = (seen.name for seen in found.nodes if seen.state != "down")
-        return await check(store, found, set(names).difference(running))
+        return await check(store, found, named.difference(running))
 
     return pending
 

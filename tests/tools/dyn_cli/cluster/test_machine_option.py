@@ -15,6 +15,7 @@ from dynamo_py.wire.client.members import Changed, Drained, Loss
 def test_an_unclear_choice_is_a_usage_error(admin, command):
     for words in (["--machine="], ["--machine=a", "--machine=b"], ["a", "--machine=a"]):
         assert run([*command.split(), *words]) == 2
+    assert run([*command.split(), "--machine", "--json"]) == 2
     assert admin.asked == []
 
 
@@ -55,3 +56,13 @@ def test_the_document_of_a_drain_names_the_drained_and_the_dead_nodes(admin, cap
         "nodes": [{"node": "c", "already": False, "left": []}],
         "down": ["c-2"],
     }
+
+
+@pytest.mark.parametrize("command", ["drain", "leave"])
+@pytest.mark.parametrize(("name", "is_noted"), [("c", True), ("c-2", False), ("d", False)])
+def test_a_node_with_the_name_of_its_machine_gets_a_note(admin, capsys, command, name, is_noted):
+    nodes = [SimpleNamespace(name=each, machine=each[0]) for each in ("c", "c-2", "d")]
+    admin.answers["ring"] = [SimpleNamespace(nodes=nodes)]
+    admin.answers |= {"drain": [Drained(False, 0, [])], "leave": [Changed([], [])]}
+    assert run(["cluster", command, name]) == 0
+    assert ("--machine" in capsys.readouterr().err) is is_noted

@@ -26,6 +26,7 @@ class FakeCluster:
         self.states = {"n1": "up", "n2": "up", "n3": "up"}
         self.hint_counts = dict.fromkeys(self.states, 0)
         self.incomplete = dict.fromkeys(self.states, 0)
+        self.machines: dict[str, str] = {}
         self.replicas = 3
         self.remote: list[NodeStatus] = []
         self.remote_replicas = 1
@@ -39,7 +40,7 @@ class FakeCluster:
         nodes = [
             NodeStatus(
                 name, "00", "h:1", "", 1, "member", state, 1, 0, 0, self.hint_counts[name],
-                self.incomplete[name],
+                self.incomplete[name], machine=self.machines.get(name, ""),
             )
             for name, state in self.states.items()
         ]  # fmt: skip
@@ -255,3 +256,16 @@ def test_a_large_cluster_can_be_restarted_around_a_dead_node(cluster, capsys, de
     assert (f"{dead} is already down" in capsys.readouterr().out) == bool(status)
     assert run(["cluster", "wait", "--for", "hints,sync", "--timeout", "5"]) != 0
     assert run(["cluster", "wait", "--for", "hints,sync", "--timeout", "5", "--ignore", dead]) == 0
+
+
+@pytest.mark.parametrize(("machine", "status"), [("c", 0), ("d", 4)])
+def test_wait_ignores_the_dead_nodes_of_a_machine(cluster, machine, status):
+    enlarge(cluster, "n7")
+    cluster.machines = {"n7": "c", "n8": "d"}
+    assert run(["cluster", "wait", "--for=hints", "--timeout=5", "--ignore", machine]) == status
+
+
+def test_check_of_a_first_node_points_out_the_rest_of_its_machine(cluster, capsys):
+    cluster.machines = {"n1": "n1", "n2": "n1"}
+    assert run(["check", "n1"]) == 0
+    assert "--machine n1" in capsys.readouterr().err
