@@ -16,7 +16,7 @@ of a partition. With too few machines to survive the loss of one, both count nod
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from math import lcm
 from typing import Generic, TypeVar
 
@@ -72,6 +72,10 @@ class FailureUnits(Generic[Node]):
         """Return the number of failures that it takes to lose all of ``nodes``."""
         return len(self.grouped(nodes))
 
+    def is_single_failure(self, nodes: Iterable[Node]) -> bool:
+        """Return whether one failure, which the region has to survive, can take all ``nodes``."""
+        return self.total >= VOTING_MACHINES_MIN and self.count(nodes) <= 1
+
     def is_majority(self, nodes: Iterable[Node]) -> bool:
         """Return whether ``nodes`` have more than half of the region's votes."""
         return 2 * self._votes_of(nodes) > self._all_votes
@@ -100,27 +104,39 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
 
     A machine that has a primary can stand in only for its own primaries, and any other machine for
     one primary. W copies are then on as many machines as W primaries, and they still are after any
-    of the hints have been delivered.
+    of the hints have been delivered. A machine on its own counts as one replica, even if N is so
+    large that it has several primaries.
     """
 
     primaries: tuple[bytes, ...]
     machines: Mapping[bytes, str]
     """The machine of each node. Empty if every node counts on its own."""
+    sisters_stand_in: bool = False
+    """Whether any node may stand in for any primary, because one machine has at least half of the
+    primaries. Without that machine, the partition could otherwise reach no quorum."""
+    has_sister_primaries: bool = False
+    """Whether two copies can be on one machine, so that a write has to check `is_one_machine`."""
 
     @classmethod
     def of(cls, primaries: tuple[bytes, ...], machines: Mapping[bytes, str]) -> ReplicaMachines:
-        """Count machines, unless one of them has several primaries and at least half of all.
+        """Return the rules for these primaries. ``machines`` is empty if no member names one."""
+        sizes = Counter(machines.get(node, node) for node in primaries).values() if machines else ()
+        if max(sizes, default=1) == 1:
+            return cls(primaries, machines)
+        if len(sizes) < VOTING_MACHINES_MIN:
+            return cls(primaries, {})
+        return cls(primaries, machines, 2 * max(sizes) >= len(primaries), has_sister_primaries=True)
 
-        Without that machine, such a partition reaches its quorums only through sister nodes.
-        """
-        if machines:
-            most = max(Counter(machines.get(node, node) for node in primaries).values())
-            if most > 1 and 2 * most >= len(primaries):
-                return cls(primaries, {})
-        return cls(primaries, machines)
+    def is_one_machine(self, nodes: Iterable[bytes]) -> bool:
+        """Return whether all of ``nodes`` are on the same machine."""
+        return len(set(map(self._machine_of, nodes))) == 1
 
-    def count(self, nodes: Iterable[bytes]) -> int:
+    def count(self, nodes: Collection[bytes]) -> int:
         """Return the number of replicas for which ``nodes`` count together."""
+        if self.is_one_machine(nodes):
+            return 1
+        if self.sisters_stand_in:
+            return len(nodes)
         primaries_on = Counter(map(self._machine_of, self.primaries))
         nodes_on = Counter(map(self._machine_of, nodes))
         return sum(min(count, primaries_on[machine] or 1) for machine, count in nodes_on.items())
@@ -130,6 +146,8 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
 
         ``chosen`` maps the fallbacks that the request already uses to their primaries.
         """
+        if self.sisters_stand_in:
+            return True
         machine = self._machine_of(fallback)
         if machine in map(self._machine_of, self.primaries):
             return machine == self._machine_of(primary)

@@ -81,6 +81,7 @@ class ProgressReports:
         """Return the members that need this node's report because its partners are silent.
 
         These are the other primaries of its partitions, without which it reaches no strict quorum.
+        They also get the report if all partners are on one machine, which could fail.
         """
         now = self._monotonic()
         self._reporting_since = min(self._reporting_since, now)
@@ -92,7 +93,8 @@ class ProgressReports:
         partners_heard = sum(self._agent.received_at(node, None) >= since for node in partners)
         # A node that has only just started has not had time to hear from its partners.
         has_just_started = since < self._reporting_since
-        if partners_heard >= min(HEARD_MIN, len(local)) or has_just_started:
+        is_heard = partners_heard >= min(HEARD_MIN, len(local)) or has_just_started
+        if is_heard and not view.units.is_single_failure(partners):
             return ()
         lists = map(view.preference_list, view.placement.partitions_of(view.me))
         primaries = {node for each in lists for node in each.primaries if node in view.up}

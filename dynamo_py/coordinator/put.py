@@ -208,7 +208,7 @@ class PutGroup(Group):
         self._own_slot = own_slot
         self._is_voting = is_voting
         self._answer = answer
-        self._tally = PutTally(self._primaries, needs)
+        self._tally = PutTally(self._primaries, needs, route.machines)
         self._primaries_asked = {self._view.me}
         self._placement_changed = False
         self._is_sent = False

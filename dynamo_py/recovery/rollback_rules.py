@@ -218,7 +218,7 @@ def other_receivers(
     """
     reports = _reports_of(facts, partners)
     running_count = sum(not report.is_starting for report in reports)
-    if running_count < majority(len(partners)) or awaited_partners(facts, regular_partners):
+    if running_count < majority(len(partners)) or _are_all_silent(facts, regular_partners):
         return None
     # `absentees` is None if the partner has received no report since its own start.
     lists = [set(report.absentees) for report in reports if report.absentees is not None]
@@ -247,10 +247,18 @@ def partners_with_report(facts: StartFacts, regular_partners: Set[bytes]) -> lis
 
 
 def awaited_partners(facts: StartFacts, regular_partners: Set[bytes]) -> Set[bytes]:
-    """Return the regular partners if none has answered, because they may have the only reports."""
-    if facts.had_replicas and not _reports_of(facts, regular_partners):
-        return regular_partners
-    return frozenset()
+    """Return the regular partners if none has answered, because they may have the only reports.
+
+    If they are all on one machine, the other primaries have received the reports too.
+    """
+    if facts.units.is_single_failure(regular_partners):
+        return frozenset()
+    return regular_partners if _are_all_silent(facts, regular_partners) else frozenset()
+
+
+def _are_all_silent(facts: StartFacts, partners: Set[bytes]) -> bool:
+    """Return whether this node has sent reports to ``partners``, and none of them has answered."""
+    return bool(facts.had_replicas and partners) and not _reports_of(facts, partners)
 
 
 def can_regions_replace(sponsors: SponsorsAnswer) -> bool:

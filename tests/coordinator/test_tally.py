@@ -12,6 +12,7 @@ from dynamo_py.coordinator.replicas.quorum import GetTally, Needs, PutTally
 
 PRIMARIES = (b"p0", b"p1", b"p2", b"p3")
 FALLBACKS = (b"f0", b"f1", b"f2")
+SEPARATE = ReplicaMachines(PRIMARIES, {})
 
 
 def subsets(found):
@@ -45,7 +46,7 @@ class DumbWrite:
 @given(st.integers(1, 4), st.data())
 def test_a_put_tally_agrees_with_a_simple_model(n, data):
     wanted = data.draw(needs(n))
-    tally, model = PutTally(PRIMARIES[:n], wanted), DumbWrite(n, wanted)
+    tally, model = PutTally(PRIMARIES[:n], wanted, SEPARATE), DumbWrite(n, wanted)
     for _ in range(data.draw(st.integers(0, 14))):
         if len(model.open) < 6 and data.draw(st.booleans()):
             place = data.draw(st.integers(0, n - 1))
@@ -74,7 +75,7 @@ def test_a_put_tally_agrees_with_a_simple_model(n, data):
 
 
 def test_a_place_counts_once_however_many_fill_it():
-    tally = PutTally(PRIMARIES[:3], Needs(2, 0))
+    tally = PutTally(PRIMARIES[:3], Needs(2, 0), SEPARATE)
     for node in (b"p0", b"f0", b"f1"):
         tally.asked(0, node)
         tally.acked(0, node)
@@ -84,7 +85,7 @@ def test_a_place_counts_once_however_many_fill_it():
 
 
 def test_an_acknowledgement_that_comes_twice_counts_once():
-    tally = PutTally(PRIMARIES[:3], Needs(2, 0))
+    tally = PutTally(PRIMARIES[:3], Needs(2, 0), SEPARATE)
     for _ in range(2):
         tally.asked(0, b"f0")
         tally.acked(0, b"f0")
@@ -92,7 +93,7 @@ def test_an_acknowledgement_that_comes_twice_counts_once():
 
 
 def test_a_write_is_degraded_where_fewer_primaries_than_w_took_it():
-    tally = PutTally(PRIMARIES[:3], Needs(2, 0))
+    tally = PutTally(PRIMARIES[:3], Needs(2, 0), SEPARATE)
     for place, node in ((0, b"p0"), (1, b"f0")):
         tally.asked(place, node)
         tally.acked(place, node)
@@ -105,7 +106,7 @@ def test_a_write_is_degraded_where_fewer_primaries_than_w_took_it():
 
 def test_a_write_is_degraded_where_fewer_that_may_vote_took_it():
     """Who reads by a walk of before may not know of a primary that is still to be completed."""
-    tally = PutTally(PRIMARIES[:3], Needs(2, 2))
+    tally = PutTally(PRIMARIES[:3], Needs(2, 2), SEPARATE)
     for place, node in ((0, b"p0"), (1, b"p1")):
         tally.asked(place, node)
         tally.acked(place, node)
@@ -116,7 +117,7 @@ def test_a_write_is_degraded_where_fewer_that_may_vote_took_it():
 
 
 def test_a_holder_of_two_places_is_named_once():
-    tally = PutTally(PRIMARIES[:2], Needs(2, 0))
+    tally = PutTally(PRIMARIES[:2], Needs(2, 0), SEPARATE)
     for place in (0, 1):
         tally.asked(place, b"f0")
         tally.acked(place, b"f0")
@@ -214,3 +215,12 @@ def test_silent_replicas_are_waited_for_only_while_answers_are_lacking():
     tally.answered(b"p0", is_voting=True)
     tally.answered(b"p1", is_voting=True)
     assert tally.is_met
+
+
+def test_primaries_on_one_machine_need_a_copy_on_another():
+    machines = ReplicaMachines.of(PRIMARIES, dict(zip(PRIMARIES, "aabc", strict=True)))
+    tally = PutTally(PRIMARIES, Needs(2, 0), machines)
+    for place, is_met in enumerate([False, False, True]):
+        tally.asked(place, PRIMARIES[place])
+        tally.acked(place, PRIMARIES[place])
+        assert (tally.is_met, tally.is_hopeless) == (is_met, not is_met)

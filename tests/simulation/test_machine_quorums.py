@@ -19,6 +19,10 @@ def cluster(*sizes, **settings):
     return Simulation(seed=1, machines=machines, partitions=32, is_formed=True, **settings)
 
 
+def has_started(node):
+    return node.background.rollback_detection.confirmed.is_set()
+
+
 def machines_of(sim, names):
     return {host.server for host in sim.hosts if host.name in names}
 
@@ -67,7 +71,7 @@ def test_one_of_only_two_machines_stays_writable():
     cluster(3, 3).run(main)
 
 
-@pytest.mark.parametrize("sizes", [(4, 1, 1), (9, 2, 2)])
+@pytest.mark.parametrize("sizes", [(4, 1, 1), (8, 4, 1), (12, 2, 2)])
 def test_the_small_machines_serve_without_the_large_one_after_a_power_failure(sizes):
     async def main(sim):
         bucket = sim.store.bucket("orders")
@@ -76,6 +80,8 @@ def test_the_small_machines_serve_without_the_large_one_after_a_power_failure(si
         sim.power_off("a", "b", "c")
         await trio.sleep(1)
         sim.power_on("b", "c")
+        await until(lambda: len(sim.nodes) == sum(sizes[1:]))
+        await until(lambda: all(map(has_started, sim.nodes.values())))
         for key in KEYS:
             assert (await bucket.get(key, timeout=20)).values == (b"paid",)
 

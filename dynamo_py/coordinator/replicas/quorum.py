@@ -118,8 +118,11 @@ class PutTally:
     the caller asks only the fallbacks that `ReplicaMachines` allows.
     """
 
-    def __init__(self, primaries: tuple[bytes, ...], needs: Needs) -> None:
+    def __init__(
+        self, primaries: tuple[bytes, ...], needs: Needs, machines: ReplicaMachines
+    ) -> None:
         self._primaries = primaries
+        self._machines = machines
         self.needs = needs
         self._asked: set[tuple[int, bytes]] = set()
         """The (slot, node) pairs that were sent the record and have not answered."""
@@ -127,6 +130,8 @@ class PutTally:
         """The (slot, node) pairs that have stored the record, in the order of their replies."""
         self.filled = 0
         """Number of slots whose primary or fallback has stored the record."""
+        self._replicas = 0
+        """Like `filled`, but 1 as long as all copies are on one machine."""
         self.primaries = 0
         """Number of primaries that have stored the record themselves."""
 
@@ -143,6 +148,9 @@ class PutTally:
             self.filled += all(slot != other for other, _ in self._acked)
             self.primaries += node == self._primaries[slot]
             self._acked[slot, node] = None
+            machines = self._machines
+            is_alone = machines.has_sister_primaries and machines.is_one_machine(self.holders())
+            self._replicas = 1 if is_alone else self.filled
 
     def failed(self, slot: int, node: bytes) -> None:
         """Record that ``node`` has not stored the write, as far as is known."""
@@ -151,11 +159,13 @@ class PutTally:
     @property
     def is_met(self) -> bool:
         """Whether the put may be acknowledged."""
-        return self.filled >= self.needs.answers and self.primaries >= self.needs.primaries
+        return self._replicas >= self.needs.answers and self.primaries >= self.needs.primaries
 
     @property
     def is_hopeless(self) -> bool:
         """Whether the quorum is out of reach, even if all outstanding requests succeed."""
+        if not self._asked:
+            return not self.is_met
         silent = self.unfilled_slots()
         open_slots = {slot for slot, _ in self._asked if slot in silent}
         return self.filled + len(open_slots) < self.needs.answers or self.lacks_primaries
@@ -181,7 +191,7 @@ class PutTally:
     @property
     def shortfall(self) -> str:
         """The unmet quorum, described for an error message. See the function `shortfall`."""
-        return shortfall(self.needs, self.filled, self.primaries)
+        return shortfall(self.needs, self._replicas, self.primaries)
 
     def unfilled_slots(self) -> list[int]:
         """Return the slots that neither a primary nor a fallback has filled yet."""

@@ -36,7 +36,7 @@ LISTED_SUBSTITUTES = 7
 MACHINES_MIN = 2
 """Minimum number of machines that several sponsors must be on, however small their region is."""
 ZONES_MIN = 3
-"""Minimum number of zones at which a starting node does not wait for one silent zone."""
+"""Minimum number of zones or machines at which a starting node does not wait for a silent one."""
 _ALL_PARTITIONS: Mask = -1
 
 Counted = TypeVar("Counted", bound=Hashable)
@@ -213,7 +213,8 @@ def _known_to_starting_sponsors(facts: SponsorFacts, partners: Collection[bytes]
     machines_needed = min(STARTING_SPONSORS, max(1, facts.region_machines // 2))
     with_enough &= _at_least(machines_needed, _on_other_machines(facts, with_partners))
     with_one_sponsor = _at_least(1, _on_other_machines(facts, sponsors))
-    return with_one_sponsor & (with_enough | _with_all_listed_outside_one_zone(facts))
+    with_enough |= _with_all_listed_outside_one_zone(facts)
+    return with_one_sponsor & (with_enough | _with_all_listed_outside_one_machine(facts))
 
 
 def _with_all_listed(facts: SponsorFacts) -> Mask:
@@ -231,6 +232,14 @@ def _with_all_listed_outside_one_zone(facts: SponsorFacts) -> Mask:
         silent_by_zone[facts.others[node]] |= _listed_by(facts, node)
     # Leave out the partitions that have silent nodes in two or more zones.
     return facts.partitions & ~_at_least(2, silent_by_zone)
+
+
+def _with_all_listed_outside_one_machine(facts: SponsorFacts) -> Mask:
+    """Like `_with_all_listed_outside_one_zone`, if machines run several nodes."""
+    if not ZONES_MIN <= facts.region_machines < facts.region_size:
+        return 0
+    silent = {node: _listed_by(facts, node) for node in _silent(facts, facts.partitions)}
+    return facts.partitions & ~_at_least(2, _by_machine(facts, silent))
 
 
 # --- the nodes that count, each with the partitions for which it counts ---------------------------

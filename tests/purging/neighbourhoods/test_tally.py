@@ -105,6 +105,8 @@ AAAA-------.  machines=mmmmaaaabbbb               waits:7
 AA--A------.  machines=mmmmaaaabbbb               alone
 SSSSS------.  machines=mmmmmaaabbbb               waits:6
 SSSSS------.  machines=mmmmaaaabbbb               majority
+S-----------  machines=baaaaaaaaaaa               majority
+SS----------  machines=bbbaaaaaaaaa               waits:10
 SSSSS------.  machines=mmmaabbccddd               waits:6
 S-------....  machines=mmmmaaaabbbb partners=8,9,10,11    waits:7
 
