@@ -394,7 +394,7 @@ class _Execution:
             await self._run_after_loss(clients)
             await self._run_drills(clients)
             await self._heal()
-            self._check_purges(self.sim.now - began_s)
+            await self._check_purges(self.sim.now - began_s)
             await self._check_workloads()
             await self._check_feeds(follower, absent, *follower.companions)
             await self._check_read_paths()
@@ -678,13 +678,27 @@ class _Execution:
         self.violations += [f"{late}: {problem}" for problem in problems[:SHOWN_MAX]]
         self._check_nodes()
 
-    def _check_purges(self, worked_s: float) -> None:
+    async def _check_purges(self, worked_s: float) -> None:
         """Check that a large run has tested purging at all."""
         if self.conditions.is_large:
             self._record_totals("healing")
             has_deleted = self.run.workloads == "standard" and self.run.clients > 0
             if has_deleted and worked_s >= PURGED_AFTER_S and not self._purges.total():
-                self.violations.append("no deleted key was purged")
+                # Outages of machines can stop the clients for most of a run.
+                if self.topology.machines and not self.violations:
+                    await self._provoke_purge()
+                if not self._purges.total():
+                    self.violations.append("no deleted key was purged")
+
+    async def _provoke_purge(self) -> None:
+        """Delete a key in the healed cluster, and give the nodes time to purge it."""
+        async with self.sim.client("purger") as store:
+            bucket = store.bucket("purged")
+            await bucket.put("key", b"value")
+            await bucket.delete("key", context=(await bucket.get("key")).context)
+        with trio.move_on_after(HEALED_S):
+            while not self._purges.total():  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
 
     def _recovery_problems(self) -> list[str]:
         """Return the reasons why the cluster has not recovered yet, or an empty list if it has."""
