@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain, groupby
+from itertools import chain, groupby, product
 from typing import Final, NamedTuple
 
 from . import arcs
@@ -163,8 +163,21 @@ class MachineClaim:
         if len(holders) < size or len(self._holders) > replicas or len(set(holders)) < replicas:
             holding = [{self._holder_of[node] for node in nodes} for nodes in held]
             holders = sweep(present, holding, self._holder_shares, self._groups, replicas)
+            if len(self._holders) == replicas:
+                holders = self._renumbered(holders)
         self._provide_for_all_nodes(holders)
         return holders
+
+    def _renumbered(self, holders: list[int]) -> list[int]:
+        """Swap the roles of N holders, which all store every key, so that few tokens move."""
+        present = map(self._holder_of.get, self._ring.owners)
+        kept = Counter(zip(holders, present, strict=True))
+        numbers: dict[int, int] = {}
+        pairs = product(range(len(self._holders)), range(len(self._holders)))
+        for role, holder in sorted(pairs, key=lambda pair: -kept[pair]):
+            if role not in numbers and holder not in numbers.values():
+                numbers[role] = holder
+        return [numbers[role] for role in holders]
 
     def _provide_for_all_nodes(self, holders: list[int]) -> None:
         """Give more tokens to each holder that has fewer tokens than nodes."""

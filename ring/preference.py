@@ -23,10 +23,12 @@ The lists depend only on the ring, not on which nodes are up.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, compress, islice
+from functools import cache
+from itertools import chain, compress
 from operator import ne
 from typing import cast
 
@@ -118,8 +120,14 @@ class PreferenceLists:
         Unlike `after`, this does not compare the owners of all tokens.
         """
         later = PreferenceLists(self.ring.flip(token, receiver))
-        has_same_domains = self._has_same_domains(later)
-        partitions = self.reaching([token]) if has_same_domains else range(self.ring.partitions)
+        size = self.ring.partitions
+        partitions: Sequence[int] = range(size)
+        if self._has_same_domains(later):
+            partitions = self.reaching([token])
+            if self._zones == later._zones:
+                # With few machines, `reaching` returns the whole ring.
+                walks = ((at, self.of_partition(at).walked) for at in partitions)
+                partitions = [at for at, walked in walks if (token - at) % size < len(walked)]
         return {partition: later.of_partition(partition) for partition in partitions}
 
     def reaching(self, tokens: Collection[int]) -> Sequence[int]:
@@ -227,6 +235,27 @@ class PreferenceLists:
     def _clockwise_from(self, partition: int) -> Iterator[int]:
         return chain(range(partition, self.ring.partitions), range(partition))
 
+    def _owners_from(self, partition: int) -> Iterator[tuple[int, Node]]:
+        """Yield the owners clockwise with their distances, but skip most repetitions of a node.
+
+        A walk to a machine with few tokens thus takes time for each node, not for each token.
+        """
+        ring = self.ring
+        owners, size = ring.owners, ring.partitions
+        near = min(size, len(ring.nodes))
+        for distance in range(near):
+            yield distance, owners[(partition + distance) % size]
+        far = []
+        for node in ring.nodes:
+            tokens = ring.tokens_of(node)
+            distance = (tokens[bisect_left(tokens, partition) % len(tokens)] - partition) % size
+            if distance >= near:
+                far.append((distance, node))
+        yield from sorted(far)
+
+    def _walk(self, partition: int, distance: int) -> tuple[int, ...]:
+        return _two_laps(self.ring.partitions)[partition : partition + distance + 1]
+
     def _has_same_domains(self, later: PreferenceLists) -> bool:
         """Return whether both rings choose equally many primaries from the same failure domains."""
         old, new = self.ring, later.ring
@@ -255,23 +284,19 @@ class PreferenceLists:
         `_rounds` holds the number of primaries for each round. There is only one round, unless
         there are fewer failure domains than primaries.
         """
-        owners, domain_of = self.ring.owners, self._domain_of
+        domain_of = self._domain_of
         primaries: tuple[Node, ...] = ()
-        walked: list[int] = []
+        furthest = 0
         for count in self._rounds:
             chosen: dict[Zone | Machine, Node] = {}
-            for steps, token in enumerate(self._clockwise_from(partition)):
-                # Each round starts again at the partition, so record a token only on its first
-                # visit.
-                if steps == len(walked):
-                    walked.append(token)
-                owner = owners[token]
+            for distance, owner in self._owners_from(partition):
                 if owner not in primaries:
                     chosen.setdefault(domain_of(owner), owner)
                     if len(chosen) == count:
+                        furthest = max(furthest, distance)
                         break
             primaries += tuple(chosen.values())
-        return PreferenceList(primaries, tuple(walked))
+        return PreferenceList(primaries, self._walk(partition, furthest))
 
     def _spread_over_zones(self, partition: int) -> PreferenceList:
         """Choose each primary from the zones, and then the machines, with the fewest so far."""
@@ -283,8 +308,7 @@ class PreferenceLists:
         # The rounds add up to the number of primaries.
         for _ in range(sum(self._rounds)):
             lowest = self._lowest_counts(distances, by_zone, by_machine)
-            for distance, token in enumerate(self._clockwise_from(partition)):
-                owner = ring.owners[token]
+            for distance, owner in self._owners_from(partition):
                 zone, machine = ring.zone_of(owner), ring.machine_of(owner)
                 if owner not in distances and (by_zone[zone], by_machine[machine]) == lowest:
                     distances[owner] = distance
@@ -296,8 +320,8 @@ class PreferenceLists:
         machines = [ring.machine_of(node) for node in clockwise]
         # A node's round is the number of earlier primaries that are on the same machine.
         round_of = {node: machines[:at].count(machines[at]) for at, node in enumerate(clockwise)}
-        walked = islice(self._clockwise_from(partition), max(distances.values()) + 1)
-        return PreferenceList(tuple(sorted(clockwise, key=round_of.__getitem__)), tuple(walked))
+        walked = self._walk(partition, max(distances.values()))
+        return PreferenceList(tuple(sorted(clockwise, key=round_of.__getitem__)), walked)
 
     def _lowest_counts(
         self, chosen: Container[Node], by_zone: Counter[Zone], by_machine: Counter[Machine]
@@ -311,6 +335,12 @@ class PreferenceLists:
                     if not by_machine[machine]:
                         break  # No other node in this zone can have a lower count.
         return min(found)
+
+
+@cache
+def _two_laps(partitions: int) -> tuple[int, ...]:
+    """Return all tokens twice, so that every walk is a slice of the result."""
+    return tuple(range(partitions)) * 2
 
 
 def _rounds(nodes_by_domain: Counter[Zone | Machine], primaries: int) -> tuple[int, ...]:

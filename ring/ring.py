@@ -42,7 +42,7 @@ class Ring:
     machines: Mapping[Node, str] = field(default_factory=dict)
     spreads_over_zones: bool = False
     _nodes: tuple[Node, ...] = field(init=False, compare=False, repr=False)
-    _tokens: Mapping[Node, list[int]] = field(
+    _tokens: Mapping[Node, tuple[int, ...]] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
     """A cache of `tokens_of`."""
@@ -95,8 +95,8 @@ class Ring:
             tokens: dict[Node, list[int]] = {owner: [] for owner in self._nodes}
             for token, owner in enumerate(self.owners):
                 tokens[owner].append(token)
-            object.__setattr__(self, "_tokens", tokens)
-        return tuple(self._tokens.get(node, ()))
+            object.__setattr__(self, "_tokens", {each: tuple(tokens[each]) for each in tokens})
+        return self._tokens.get(node, ())
 
     def zone_of(self, node: Node) -> Zone:
         """Return the node's zone, or its machine if it has no zone. O(1)."""

@@ -29,6 +29,7 @@ attempt to transfer all tokens that should move.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -79,8 +80,8 @@ BATCH_SHARE = 1 / 256
 COPYING_PARTITIONS_MAX = 8
 """Maximum number of open `CopyPartition` requests to one receiver, for a joint move."""
 EMPTY_WAIT_S = 10.0
-"""How long a node with many tokens and no data waits for its replicas to get in sync, so that it
-can give the tokens away without a transfer."""
+"""How long a node with many tokens and no data waits for another replica to get in sync, so that
+it can give the tokens away without a transfer."""
 BATCH_WAIT_S = 4.0
 """How long a copied token waits for more tokens to join its batch. Must be below
 `receiver.KEEP_S`."""
@@ -227,26 +228,44 @@ class TransferSender:
         if len(tokens) > BATCH_TOKENS_MAX and await self._wait_in_sync_if_empty():
             await self.run_round()  # The target may have changed meanwhile.
             return
-        tokens = await self._move_jointly({token: target[token] for token in tokens})
+        await self._move({token: target[token] for token in tokens})
+
+    async def _move(self, moves: dict[int, bytes]) -> None:
+        """Make those of ``moves`` that need not wait. A move is a token and its new owner."""
+        scheduled = self._target_ring.scheduled_moves()
+        if scheduled is not None:
+            await self._move_jointly(scheduled, [scheduled] if scheduled else [])
+            return
+        view = self._membership.view
+        # A receiver that is down must not hold up the others.
+        live = {token: node for token, node in moves.items() if view.is_up(node)}
+        tokens = await self._move_jointly(moves, joint_moves(view.ring, view.me, live))
         self._copied.clear()
         self._unavailable.clear()
         all_copied = trio.Event()
         jobs = iter(  # Two tasks run concurrently: one copies tokens, and one transfers them.
-            (self._copy_tokens(tokens, target, all_copied), self._transfer_until(all_copied))
+            (self._copy_tokens(tokens, moves, all_copied), self._transfer_until(all_copied))
         )
         await in_parallel(lambda: next(jobs), 2)
 
     async def _wait_in_sync_if_empty(self) -> bool:
         """Return True if this node has no data, and its replicas have got in sync in time."""
-        with trio.move_on_after(EMPTY_WAIT_S):
+        fewest = math.inf
+        with trio.CancelScope() as waiting:
             while _are_all_up(self._membership.view) and self._is_empty():
-                if not self._in_sync_replicas.incomplete():
+                incomplete = len(self._in_sync_replicas.incomplete())
+                if not incomplete:
                     return True
+                if incomplete < fewest:
+                    fewest = incomplete
+                    waiting.deadline = trio.current_time() + EMPTY_WAIT_S
                 await trio.sleep(REPEAT_S / 4)
         return False
 
-    async def _move_jointly(self, moves: dict[int, bytes]) -> list[int]:
-        """Move a group of tokens that must change their owner together, if there is one.
+    async def _move_jointly(
+        self, moves: dict[int, bytes], groups: list[dict[int, bytes]]
+    ) -> list[int]:
+        """Move one of ``groups``, whose tokens must change their owner together.
 
         ``moves`` maps each token to its new owner. Return the tokens that this round should still
         move in ordinary batches, which are none if the ring has changed.
@@ -257,7 +276,7 @@ class TransferSender:
         left = set(moves)
         if any(placement.ring.owners[token] != me for token in moves):
             return []  # Another member has taken a token over.
-        for group in joint_moves(placement.ring, me, moves):
+        for group in groups:
             left -= group.keys()
             entries = [state.table.transferred(token, me, node) for token, node in group.items()]
             changes = placement.changes_to(state.placement_with(entries))
@@ -299,19 +318,21 @@ class TransferSender:
     # --- copying --------------------------------------------------------------------------------
 
     async def _copy_tokens(
-        self, tokens: Sequence[int], target: Sequence[bytes], all_copied: trio.Event
+        self, tokens: Sequence[int], moves: Mapping[int, bytes], all_copied: trio.Event
     ) -> None:
         """Have the tokens' partitions copied, a few tokens at a time, then set ``all_copied``."""
         members = self._state.members
         # Each token has the number of its partition. Small partitions raise the limits.
         factor = self._widening(tokens)
-        batch_tokens_max = max(BATCH_TOKENS_MAX * factor, BATCH_SHARE * len(target))
+        batch_tokens_max = max(BATCH_TOKENS_MAX * factor, BATCH_SHARE * self._state.partitions)
 
         async def copy(token: int) -> None:
+            # Computing a move takes time, and a token may fail or finish without any waiting.
+            await trio.lowlevel.checkpoint()
             if self._state.members is not members:
                 # The members, and so the target owners, have changed. Leave it to the next round.
                 return
-            await self._copy_token(token, target[token])
+            await self._copy_token(token, moves[token])
             if len(self._copied) >= batch_tokens_max:
                 await self._transfer_copied()
 

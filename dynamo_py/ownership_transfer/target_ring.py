@@ -7,7 +7,7 @@ move twice. The target is recomputed only in these cases:
 
 - The region's members or its number of replicas have changed.
 - The last member has been upgraded to a release with a different claim.
-- A token has moved to a node other than its target owner.
+- A token has moved to a node other than its target owner, unless a `Schedule` relays it.
 - No token has moved for a while, and this node has no tokens to give away. The other nodes may then
   be working towards a different target, because a node that restarts computes its target from the
   ring as it is at that moment.
@@ -22,7 +22,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from itertools import compress
+from itertools import compress, starmap
 from operator import ne
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ from dynamo_py.cluster.changes.staging import claimants
 from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
+from dynamo_py.ownership_transfer.joint_moves import Schedule, schedule_for
 from dynamo_py.runtime.environment import Offload
 
 STALLED_S = 60.0
@@ -38,6 +39,8 @@ STALLED_S = 60.0
 ORPHANED_S = 5.0
 """Replaces `STALLED_S` while a token belongs to a removed member. It is shorter because each node
 may be expecting a different node to take that token over."""
+RELAY_S = 600.0
+"""How long the owners wait for step 2 of a `Schedule`. For other steps, they wait `STALLED_S`."""
 GATHER_S = 2.0
 """If members name their machines, transfers start this long after the latest join or leave. The
 nodes of a machine start together but join one by one, and each join changes the target."""
@@ -51,6 +54,13 @@ class _Target(NamedTuple):
     owners: tuple[bytes, ...]
     claimants: frozenset[bytes]
     """The members that should get tokens, because their weight is above zero."""
+    schedule: Schedule | None
+
+    def is_on_course(self, token: int, owner: bytes) -> bool:
+        """Return whether ``owner`` is expected to have ``token`` before its target owner."""
+        schedule = self.schedule
+        is_relayed = schedule is not None and owner == schedule.relay and token in schedule.relayed
+        return is_relayed or owner == self.start[token]
 
 
 class TargetRing:
@@ -90,6 +100,21 @@ class TargetRing:
             and me not in self._state.placement.ring.owners
         )
 
+    def scheduled_moves(self) -> dict[int, bytes] | None:
+        """Return the moves that this node should make now, or None if no `Schedule` applies.
+
+        A schedule only saves work, so it is ignored if it stalls or if one of its nodes is down.
+        """
+        schedule = None if self._target is None else self._target.schedule
+        ring, up = self._state.placement.ring, self._membership.view.up
+        if schedule is None or not up.issuperset((*ring.nodes, *schedule.target)):
+            return None
+        giver, moves = schedule.next_moves(ring)
+        wait_s = RELAY_S if moves == schedule.relayed else STALLED_S
+        if self._monotonic() - self._unchanged_since_s >= wait_s:
+            return None
+        return moves if giver == self._me else {}
+
     def latest(self) -> tuple[bytes, ...]:
         """Return the target owners that were computed last, or () if there are none."""
         return () if self._target is None else self._target.owners
@@ -114,7 +139,7 @@ class TargetRing:
             if self._target is not None and present == self._target.owners:
                 # The target has been reached. Keep it with this ring as its start, because another
                 # claim would change nothing.
-                self._target = self._target._replace(start=present, owners=present)
+                self._target = self._target._replace(start=present, owners=present, schedule=None)
         if self._target is None or not self._is_valid(self._target, present, members.digest):
             wanting = frozenset(
                 node for node, claimant in claimants(members).items() if claimant.weight
@@ -124,7 +149,9 @@ class TargetRing:
             replicas = members.regions[state.region].target.replicas
             claim = partial(rules.target, present, members, replicas)
             owners = await self._offload(claim) if wanting else present
-            target = _Target(members.digest, present, owners, wanting)
+            # An earlier release would take a relayed token as a reason for a new target.
+            schedule = schedule_for(view.ring, owners) if rules.balances_machines else None
+            target = _Target(members.digest, present, owners, wanting, schedule)
             self._unchanged_since_s = self._monotonic()
             # Tokens may already have moved towards this target, if other nodes computed it sooner.
             # The target is still valid then.
@@ -136,9 +163,9 @@ class TargetRing:
         return self._target.owners
 
     def _note_claimants(self, wanting: frozenset[bytes], members: MemberMap) -> None:
-        """Start the wait of `GATHER_S` if the claimants are new, and span several machines."""
+        """Start the wait of `GATHER_S` if the claimants are new, and name their machines."""
         is_new = self._target is None or wanting != self._target.claimants
-        if is_new and len(set(map(members.machines.get, wanting))) > 1:
+        if is_new and members.machines:
             self._gathers_until_s = self._monotonic() + GATHER_S
 
     def _is_valid(self, target: _Target, present: tuple[bytes, ...], members: int) -> bool:
@@ -156,7 +183,7 @@ class TargetRing:
         # `compress` avoids a Python loop over all tokens, of which there can be thousands.
         tokens_to_move = compress(range(len(present)), map(ne, present, target.owners))
         givers = {token: present[token] for token in tokens_to_move}
-        if any(owner != target.start[token] for token, owner in givers.items()):
+        if not all(starmap(target.is_on_course, givers.items())):
             return False  # A token has moved to a node other than its target owner.
         # A node that still has tokens to give away keeps its target even if the moves stall.
         return self._me in givers.values() or unchanged_s < STALLED_S

@@ -259,6 +259,9 @@ class FixedTarget:
     def __init__(self, owners) -> None:
         self.target = owners
 
+    def scheduled_moves(self):
+        return None
+
     async def owners(self):
         await trio.lowlevel.checkpoint()
         return self.target
