@@ -29,7 +29,6 @@ attempt to transfer all tokens that should move.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -80,8 +79,8 @@ BATCH_SHARE = 1 / 256
 COPYING_PARTITIONS_MAX = 8
 """Maximum number of open `CopyPartition` requests to one receiver, for a joint move."""
 EMPTY_WAIT_S = 10.0
-"""How long a node with many tokens and no data waits for another replica to get in sync, so that
-it can give the tokens away without a transfer."""
+"""How long a node without data waits for another replica to get in sync, so that it can give its
+tokens away without a transfer."""
 BATCH_WAIT_S = 4.0
 """How long a copied token waits for more tokens to join its batch. Must be below
 `receiver.KEEP_S`."""
@@ -216,19 +215,23 @@ class TransferSender:
             for token in tokens:
                 self._record_blocked(token, error)
             return
-        # A node without data just changes the owners, once none of its replicas is bootstrapping.
-        # That is not allowed while a token's owner is down, because the moves must then take turns.
-        needs_no_transfer = self._is_empty() and not needs_turns(self._membership.view)
-        if needs_no_transfer and not self._in_sync_replicas.incomplete():
+        if self._needs_no_transfer():
             me = self._membership.view.me
             table = self._state.table
             await self._store([table.transferred(token, me, target[token]) for token in tokens])
             return
-        # With many tokens, it is worth waiting for that shortcut.
-        if len(tokens) > BATCH_TOKENS_MAX and await self._wait_in_sync_if_empty():
+        # That shortcut is worth waiting for if many tokens move, or all nodes of a machine do.
+        is_large = len(tokens) > BATCH_TOKENS_MAX or bool(self._state.members.machines)
+        if is_large and await self._wait_in_sync_if_empty():
             await self.run_round()  # The target may have changed meanwhile.
             return
         await self._move({token: target[token] for token in tokens})
+
+    def _needs_no_transfer(self) -> bool:
+        """Return whether this node has no data and expects none, so it can just change owners."""
+        # While a token's owner is down, the moves must take turns.
+        is_free = self._is_empty() and not needs_turns(self._membership.view)
+        return is_free and not self._in_sync_replicas.incomplete()
 
     async def _move(self, moves: dict[int, bytes]) -> None:
         """Make those of ``moves`` that need not wait. A move is a token and its new owner."""
@@ -250,14 +253,14 @@ class TransferSender:
 
     async def _wait_in_sync_if_empty(self) -> bool:
         """Return True if this node has no data, and its replicas have got in sync in time."""
-        fewest = math.inf
+        earlier = 0
         with trio.CancelScope() as waiting:
-            while _are_all_up(self._membership.view) and self._is_empty():
+            while not needs_turns(self._membership.view) and self._is_empty():
                 incomplete = len(self._in_sync_replicas.incomplete())
                 if not incomplete:
                     return True
-                if incomplete < fewest:
-                    fewest = incomplete
+                if incomplete != earlier:
+                    earlier = incomplete
                     waiting.deadline = trio.current_time() + EMPTY_WAIT_S
                 await trio.sleep(REPEAT_S / 4)
         return False
@@ -332,6 +335,8 @@ class TransferSender:
             if self._state.members is not members:
                 # The members, and so the target owners, have changed. Leave it to the next round.
                 return
+            if self._needs_no_transfer():
+                return  # The next round gives all tokens away at once.
             await self._copy_token(token, moves[token])
             if len(self._copied) >= batch_tokens_max:
                 await self._transfer_copied()
@@ -454,7 +459,7 @@ class TransferSender:
         async with self._transfer_lock:
             copied, self._copied = self._copied, {}
             batches = [list(copied.items())] if copied else []
-            while batches:
+            while batches and not self._needs_no_transfer():
                 batch = batches.pop()
                 try:
                     is_transferred = await self._try_transfer(dict(batch), can_split=len(batch) > 1)
@@ -619,10 +624,6 @@ class TransferSender:
         await self._state.decide(entries)
         self.tokens_left -= len(entries)
         log.info("tokens transferred", count=len(entries), left=self.tokens_left)
-
-
-def _are_all_up(view: ClusterView) -> bool:
-    return len(view.up) == len(view.nodes)
 
 
 def _check_keeps_majorities(

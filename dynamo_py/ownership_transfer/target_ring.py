@@ -26,6 +26,8 @@ from itertools import compress, starmap
 from operator import ne
 from typing import NamedTuple
 
+import trio
+
 from dynamo_py.cluster.changes.planning import ClaimRules
 from dynamo_py.cluster.changes.staging import claimants
 from dynamo_py.cluster.maps.members import MemberMap
@@ -80,6 +82,7 @@ class TargetRing:
         """The actual token owners at the last call of `owners`."""
         self._unchanged_since_s = 0.0
         self._gathers_until_s = -math.inf
+        self._claimants: frozenset[bytes] = frozenset()
 
     @property
     def is_provisional(self) -> bool:
@@ -144,7 +147,8 @@ class TargetRing:
             wanting = frozenset(
                 node for node, claimant in claimants(members).items() if claimant.weight
             )
-            self._note_claimants(wanting, members)
+            if not await self._gather(wanting, members):
+                return None
             # Claim for the target N, so that tokens move once and not after every step towards it.
             replicas = members.regions[state.region].target.replicas
             claim = partial(rules.target, present, members, replicas)
@@ -162,11 +166,22 @@ class TargetRing:
             self._target = target
         return self._target.owners
 
-    def _note_claimants(self, wanting: frozenset[bytes], members: MemberMap) -> None:
-        """Start the wait of `GATHER_S` if the claimants are new, and name their machines."""
-        is_new = self._target is None or wanting != self._target.claimants
-        if is_new and members.machines:
+    async def _gather(self, wanting: frozenset[bytes], members: MemberMap) -> bool:
+        """Wait for further joins and leaves, and return whether ``members`` is still current.
+
+        Otherwise every node would compute a claim for each node of a new machine.
+        """
+        state, earlier = self._state, self._claimants
+        self._claimants = wanting
+        if wanting != earlier and members.machines:
             self._gathers_until_s = self._monotonic() + GATHER_S
+        # Neither this node's start nor a takeover should be delayed.
+        if earlier and self.is_provisional and has_only_members(state):
+            with trio.move_on_after(max(0, self._gathers_until_s - self._monotonic())):
+                while state.members.in_region(state.region).digest == members.digest:
+                    await self._membership.changed.wait()
+                return False
+        return True
 
     def _is_valid(self, target: _Target, present: tuple[bytes, ...], members: int) -> bool:
         """Return whether the cluster is still moving from ``target.start`` to ``target.owners``.

@@ -16,6 +16,7 @@ from dynamo_py.ownership_transfer.sender import (
     CONFIRM_S,
     CONFIRMED_S,
     COPYING_TOKENS_MAX,
+    EMPTY_WAIT_S,
     KEEP_ALIVE_S,
     RETRY_S,
     Obstacle,
@@ -104,6 +105,23 @@ async def test_an_incomplete_copy_is_not_taken_for_an_empty_one(founder, node_id
     founder.receivers.failing[CopyPartition] = GONE
     await founder.run_round()
     assert counts(founder) == [Q]
+
+
+async def test_an_empty_node_of_a_machine_waits_while_its_replicas_get_in_sync(
+    founder, member, node_id, autojump_clock
+):
+    founder.state.merge([], [member(2)._replace(machine="b")])
+    for partition in range(3):
+        founder.in_sync_replicas.hold(partition, [node_id(1)])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(founder.sender.run)
+        for partition in range(3):
+            await trio.sleep(EMPTY_WAIT_S * 0.7)
+            founder.in_sync_replicas.hold(partition, [])
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert counts(founder) == [5, 5, 6]
+    assert founder.receivers.asked == []
 
 
 async def test_nothing_is_transferred_to_a_target_that_is_outdated_once_computed(founder, member):

@@ -162,7 +162,9 @@ async def test_a_successor_should_own_exactly_the_tokens_of_the_removed_member(
 
 
 @pytest.mark.parametrize("machine", ["", "large"])
-async def test_each_join_on_a_named_machine_makes_the_transfers_wait(start, member, machine):
+async def test_each_join_on_a_named_machine_makes_the_transfers_wait(
+    start, member, machine, autojump_clock
+):
     found = start()
     for number in (1, 2):
         found.state.merge([], [member(number)._replace(machine=machine)])
@@ -170,3 +172,24 @@ async def test_each_join_on_a_named_machine_makes_the_transfers_wait(start, memb
         assert found.target_ring.is_provisional == bool(machine)
         found.now_s += GATHER_S
         assert not found.target_ring.is_provisional
+
+
+async def test_an_owner_stops_waiting_for_a_schedule_that_has_stalled(start, member):
+    found = start([0, 1] * (Q // 2), replicas=3)
+    found.state.merge([], [member(1), *(member(k)._replace(machine="c") for k in (2, 3))])
+    await found.target_ring.owners()
+    assert found.target_ring.scheduled_moves() is not None
+    found.now_s += STALLED_S
+    assert found.target_ring.scheduled_moves() is None
+
+
+async def test_the_joins_of_one_machine_share_one_claim(start, member, autojump_clock):
+    found = start()
+    await found.target_ring.owners()
+    async with trio.open_nursery() as nursery:
+        for number in range(1, 5):
+            found.state.merge([], [member(number)._replace(machine="b")])
+            nursery.start_soon(found.target_ring.owners)
+            await trio.sleep(GATHER_S / 2)
+    assert found.claims == 2
+    assert len(set(found.target_ring.latest())) == 5

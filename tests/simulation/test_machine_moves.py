@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 import trio
 
 from dynamo_py.cluster.changes.planning import ClaimRules
+from dynamo_py.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.ownership_transfer.sender import TransferSender
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.engine import SimulatedEngine
@@ -52,6 +56,62 @@ def test_a_machine_that_joins_or_leaves_copies_little_more_than_its_share(monkey
         assert 0.8 <= await shares_copied(sim) <= 1.5
 
     Simulation(machines=dict.fromkeys("abc", 3), partitions=64, is_formed=True).run(main)
+
+
+@pytest.fixture
+def calls(monkeypatch) -> Counter[str]:
+    """The numbers of changes of the ring, and of requests to copy a partition."""
+    counts = Counter[str]()
+
+    def count(owner, name):
+        method = getattr(owner, name)
+
+        def counted(*arguments, **options):
+            counts[name] += 1
+            return method(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count(TransferSender, "_store")
+    count(TransferReceiver, "copy_partition")
+    return counts
+
+
+async def until_placed(sim: Simulation, owners: int) -> None:
+    await until(lambda: len(sim.nodes[1].view.ring.nodes) == owners and sim.has_tokens_in_place())
+
+
+@pytest.mark.parametrize(("pause_s", "changes_max"), [(0, 1), (5, 1 + 3 + 6)])
+def test_empty_machines_form_a_cluster_without_transfers(calls, pause_s, changes_max):
+    async def main(sim: Simulation) -> None:
+        calls.clear()
+        for machine, processes in ("a", 2), ("b", 3), ("c", 3):
+            sim.add_machine(machine, processes)
+            await trio.sleep(0.5 + pause_s)
+        await until_placed(sim, 9)
+        assert not calls["copy_partition"]
+        assert 0 < calls["_store"] <= changes_max
+
+    Simulation(machines={"a": 1}, partitions=128).run(main)
+
+
+def test_the_third_machine_joins_and_leaves_in_few_changes_of_the_ring(calls):
+    async def main(sim: Simulation) -> None:
+        bucket = sim.store.bucket("b")
+        await bucket.overwrite_many({str(key): b"v" for key in range(KEYS)})
+        calls.clear()
+        added = sim.add_machine("c", 3)
+        await until_placed(sim, 9)
+        assert calls["_store"] <= 2 * 6
+        assert 64 <= calls["copy_partition"] <= 3.5 * 64
+        for number in added:
+            await sim.store.admin.leave(f"n{number}", force=True)
+        calls.clear()
+        await until_placed(sim, 6)
+        assert calls["_store"] <= 9
+        assert await bucket.count() == KEYS
+
+    Simulation(machines={"a": 3, "b": 3}, partitions=64).run(main)
 
 
 def test_the_rule_follows_the_last_reported_release_of_a_member_that_is_down():
