@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from operator import eq
 
 import trio
 
@@ -53,6 +54,8 @@ class PlacementHistory:
         self._first = self._view().placement
         """The placement at which all histories begin, except for those in `_since`."""
         self._since: dict[int, tuple[TableEntry, ...]] = {}
+        self._before_resize: dict[int, list[PastPlacement]] = {}
+        """Each partition's placements from before the last change of the failure domains."""
         self._unreleased: set[int] = set()
         """The partitions that this node has lost, and for which it may be needed as a witness."""
         self._is_recovering = True
@@ -69,15 +72,28 @@ class PlacementHistory:
             self._clear()
             return
         owned = before.partitions_of(view.me)
+        has_other_domains = _domains_of(before) != _domains_of(after)
         # For a gained partition, the ended placement names the nodes to ask for their histories.
         for partition in owned | after.partitions_of(view.me) | self._past.keys():
             ended, begun = _past(before, partition), _past(after, partition)
             if ended != begun:
                 self._add(partition, ended, has_counted=self._replicas.is_voting(partition))
-                if all(old == new for old, new in zip(ended.entries, begun.entries, strict=False)):
-                    # Only the zones or machines have changed, so the placements have no order.
-                    self.on_loss(partition)
+                if ended.entries == begun.entries:
+                    self.on_loss(partition)  # `since` could not tell these placements apart.
+                elif has_other_domains or all(map(eq, ended.entries, begun.entries)):
+                    self._on_resize(partition, ended)
         self._unreleased = (self._unreleased | owned) - after.partitions_of(view.me)
+
+    def _on_resize(self, partition: int, ended: PastPlacement) -> None:
+        """Keep a base from outliving two changes of the failure domains.
+
+        The second change may undo the first, so the same placement could occur twice.
+        """
+        past = self._past[partition]
+        for each in self._before_resize.get(partition, ()):
+            if each in past and each != ended:
+                past[each] = False
+        self._before_resize[partition] = list(past)
 
     def on_handover(self, after: Placement, partitions: Collection[int]) -> None:
         """Record that successors may count under ``after``, which this node itself may skip."""
@@ -104,7 +120,7 @@ class PlacementHistory:
 
     def _clear(self) -> None:
         self._first = self._view().placement
-        self._past, self._since, self._unreleased = {}, {}, set()
+        self._past, self._since, self._before_resize, self._unreleased = {}, {}, {}, set()
 
     def _end_recovery_if_done(self) -> None:
         # A node that has lost its disk may start with an older table than it had. It has caught up
@@ -220,6 +236,13 @@ class HistoryInquiry:
 def _past(placement: Placement, partition: int) -> PastPlacement:
     entries = tuple(placement.deciding_entries(partition))
     return PastPlacement(entries, placement.preference_list(partition).primaries)
+
+
+def _domains_of(placement: Placement) -> list[int]:
+    """Return the numbers of zones and of machines over which the primaries can be spread."""
+    ring = placement.ring
+    labels = ring.zone_of, ring.machine_of
+    return [min(ring.replicas, len(set(map(label, ring.nodes)))) for label in labels]
 
 
 def _rules_of(placement: Placement) -> tuple[int, bool]:

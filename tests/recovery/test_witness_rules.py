@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from dataclasses import replace
 from itertools import combinations
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import pytest
 
@@ -25,6 +26,7 @@ def past(version, primaries):
 
 
 ABC, ABD, ADE = past(1, "abc"), past(2, "abd"), past(3, "ade")
+LONG = PastPlacement((*ABC.entries, TableEntry(1, 0, 1, b"")), (b"a", b"b", b"z"))
 
 
 def history(*counted, seen=(), since=ABC):
@@ -45,6 +47,18 @@ CASES = {
         False,
     ),
     "a later base replaces an earlier one": ({"a": history(ABC, ADE), "e": history(ADE)}, True),
+    "a shorter walk may be later": (
+        {"a": history(LONG, ABC, since=LONG), "z": history(LONG, since=LONG)},
+        False,
+    ),
+    "a node of that walk remembers everything since the base": (
+        {"a": history(LONG, ABC), "z": history(LONG), "c": history(since=LONG)},
+        True,
+    ),
+    "that node may have forgotten the shorter walk": (
+        {"a": history(LONG, ABC), "z": history(LONG), "c": history(since=ABC)},
+        False,
+    ),
     "no history": ({"a": history(), "b": history()}, False),
 }
 
@@ -64,8 +78,23 @@ def test_a_report_is_void_after_the_witness_has_lost_data():
 # --- the model ----------------------------------------------------------------------------------
 
 MACHINES = {f"{machine}{k}".encode(): machine for machine in "abcd" for k in (1, 2)}
-MOVING_TOKENS = 4
-"""The later tokens stay, so that the ring always has all machines."""
+ZONES = {node: dict(a="x", b="y", c="x", d="z")[machine] for node, machine in MACHINES.items()}
+
+
+class Layout(NamedTuple):
+    """A ring, in which each dot is a token that moves."""
+
+    tokens: str
+    replicas: int
+    zones: dict[bytes, str]
+
+
+STEADY = Layout(". . . . a1 b1 c1 d1", 3, {})
+LAYOUTS = {
+    "all machines stay": STEADY,
+    "a zone comes and goes": Layout(". . a1 b1 c1 a2 . b2", 3, ZONES),
+    "a machine comes and goes with N=5": Layout(". a1 b1 c1 a2 b2 . .", 5, {}),
+}
 
 
 class Node:
@@ -77,6 +106,7 @@ class Node:
         self.me, self.placement = me, placement
         self.is_in_sync = me in self.primaries
         self.confirmed = 0
+        self.missed: list[OwnershipTable] = []
         self.writes: set[int] = set()
         self.restart()
 
@@ -101,12 +131,22 @@ class Node:
     def learn(self, entries) -> None:
         before, was = self.placement, self.primaries
         if (table := before.table.merged(entries)) is not before.table:
-            self.placement = placed(table)
+            self.placement = placed(table, before.ring)
             self.history.on_placement(before)
             if self.me not in self.primaries:
                 self.is_in_sync = False
             elif self.me not in was:
                 self.is_in_sync = self.confirmed == self.placement.digest(0)
+            if not self.is_in_sync or self.has_returned_unaware():
+                self.is_in_sync, self.missed = False, []
+
+    def has_returned_unaware(self) -> bool:
+        """Return whether this node has skipped a placement that has served without it.
+
+        A real node cannot tell. The model excludes this limit, which docs/design/recovery.md states.
+        """
+        table = self.placement.table
+        return any(table.merged(each.entries) is table for each in self.missed)
 
 
 class FirstPartition(Placement):
@@ -114,20 +154,25 @@ class FirstPartition(Placement):
         return frozenset([0] if node in self.preference_list(0).primaries else [])
 
 
-def placed(table: OwnershipTable) -> Placement:
-    return FirstPartition(table, Ring(table.owners, 3, {}, MACHINES))
+def placed(table: OwnershipTable, ring: Ring) -> Placement:
+    return FirstPartition(table, replace(ring, owners=table.owners))
 
 
 class World:
     """Nodes that hear of moves in any order, and get in sync only as successors or by witnesses."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, layout: Layout = STEADY) -> None:
         self.rng = random.Random(seed)
-        owners = [*self.rng.choices(list(MACHINES), k=MOVING_TOKENS), b"a1", b"b1", b"c1", b"d1"]
-        first = placed(OwnershipTable([TableEntry(at, 0, 1, n) for at, n in enumerate(owners)]))
+        tokens = layout.tokens.encode().split()
+        self.moving = [at for at, owner in enumerate(tokens) if owner == b"."]
+        self.majority = layout.replicas // 2 + 1
+        owners = [self.rng.choices(list(MACHINES))[0] if n == b"." else n for n in tokens]
+        table = OwnershipTable([TableEntry(at, 0, 1, n) for at, n in enumerate(owners)])
+        first = placed(table, Ring(table.owners, layout.replicas, layout.zones, MACHINES))
         self.nodes = {name: Node(name, first) for name in MACHINES}
         self.moves: list[list[TableEntry]] = [[]]
         self.acknowledged = 0
+        self.silent = self.rng.sample(list(MACHINES), 2)
         self.counts: Counter[str] = Counter()
 
     def agree(self, nodes) -> None:
@@ -137,11 +182,11 @@ class World:
 
     def move(self, giver: Node) -> None:
         table, rng = giver.placement.table, self.rng
-        tokens = [at for at in range(MOVING_TOKENS) if table.owners[at] == giver.me]
+        tokens = [at for at in self.moving if table.owners[at] == giver.me]
         if not tokens or (giver.me in giver.primaries and not giver.is_in_sync):
             return
         entries = [table.transferred(rng.choice(tokens), giver.me, rng.choice(list(MACHINES)))]
-        after = placed(table.merged(entries))
+        after = placed(table.merged(entries), giver.placement.ring)
         now = after.preference_list(0).primaries
         if is_replacement(giver.primaries, now, giver.me):
             (successor,) = (self.nodes[name] for name in now if name not in giver.primaries)
@@ -157,20 +202,14 @@ class World:
         self.moves.append(entries)
 
     def hear(self, node: Node) -> None:
-        node.learn(self.rng.choice(self.moves[-3:]))
-
-    def write(self, node: Node) -> None:
-        pair = [self.nodes[name] for name in self.rng.sample(node.primaries, 2)]
-        self.agree(pair)
-        if all(each.is_in_sync for each in pair):
-            self.acknowledged += 1
-            for each in pair:
-                each.writes.add(self.acknowledged)
+        if node.me not in self.silent:
+            node.learn(self.rng.choice(self.moves[-3:]))
 
     def rescue(self, node: Node) -> None:
         if node.is_in_sync or node.me not in node.primaries:
             return
-        reached = [each for each in self.nodes.values() if each is node or self.rng.random() < 0.55]
+        side = node.me in self.silent
+        reached = [each for each in self.nodes.values() if (each.me in self.silent) == side]
         self.agree(reached)
         digest = node.placement.digest(0)
         witnesses: Any = {each.me: each.history._history(0, digest) for each in reached}
@@ -178,6 +217,17 @@ class World:
             node.writes.update(*(each.writes for each in reached))
             node.is_in_sync = True
             self.counts["rescued"] += 1
+            for each in self.nodes.values():
+                if each.is_in_sync and each.me not in node.primaries:
+                    each.missed.append(node.placement.table)
+
+    def recover(self) -> None:
+        """Let all nodes answer, so that every primary can bootstrap without witnesses."""
+        self.agree(self.nodes.values())
+        for node in self.nodes.values():
+            if node.me in node.primaries and not node.is_in_sync:
+                node.writes, node.is_in_sync = set(range(1, self.acknowledged + 1)), True
+        self.silent = self.rng.sample(list(MACHINES), self.rng.randint(1, 4))
 
     def forget(self, node: Node) -> None:
         """Restart a node, or let a former primary delete its replica much too early."""
@@ -188,24 +238,57 @@ class World:
             node.writes, node.confirmed = set(), 0
 
     def check(self) -> None:
-        for one, other in combinations([n for n in self.nodes.values() if n.is_in_sync], 2):
-            if one.placement.digest(0) == other.placement.digest(0):
-                assert len(one.writes | other.writes) == self.acknowledged, "a write is missing"
+        """Let every majority that can serve read all writes, and acknowledge another one."""
+        for quorum in combinations([n for n in self.nodes.values() if n.is_in_sync], self.majority):
+            if len({each.placement.digest(0) for each in quorum}) == 1:
+                found = set().union(*(each.writes for each in quorum))
+                assert len(found) == self.acknowledged, "a write is missing"
+                self.acknowledged += 1
+                for each in quorum:
+                    each.writes.add(self.acknowledged)
 
 
-def walk(seed: int) -> World:
-    world = World(seed)
-    steps = [world.move, world.hear, world.write, world.rescue, world.forget]
+def walk(seed: int, layout: Layout = STEADY) -> World:
+    world = World(seed, layout)
+    steps = [world.move, world.hear, world.rescue, world.forget]
     nodes = list(world.nodes.values())
-    for step in world.rng.choices(steps, [4, 2, 3, 5, 1], k=40):
-        for node in world.rng.sample(nodes, 8 if step == world.rescue else 3):
+    for step in world.rng.choices(steps, [6, 2, 5, 1], k=40):
+        for node in world.rng.sample(nodes, 2 if step == world.forget else 8):
+            before = node.placement, node.is_in_sync
             step(node)
+            if (node.placement, node.is_in_sync) != before:
+                world.check()
+        if world.rng.random() < 0.1:
+            world.recover()
             world.check()
     return world
 
 
-def test_every_majority_in_sync_has_all_acknowledged_writes():
-    assert sum(walk(seed).counts["rescued"] for seed in range(15)) > 10
+@pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+def test_every_majority_in_sync_has_all_acknowledged_writes(layout):
+    assert sum(walk(seed, layout).counts["rescued"] for seed in range(40)) > 5
+
+
+def history_of(node):
+    return node.history._history(0, node.placement.digest(0))
+
+
+@pytest.mark.parametrize(("giver", "receiver"), [("c2", "d1"), ("d1", "c2")])
+@pytest.mark.parametrize(("replicas", "zones"), [(3, ZONES), (5, {})])
+def test_the_first_or_last_token_of_a_domain_leaves_a_base(giver, receiver, replicas, zones):
+    world = World(0, Layout(f"a1 b1 c1 a2 b2 a1 {giver} b1", replicas, zones))
+    reached = [node for node in world.nodes.values() if MACHINES[node.me] != "b"]
+    for entry in (TableEntry(6, 0, 2, receiver.encode()), TableEntry(0, 0, 2, b"a2")):
+        for node in reached:
+            node.learn([entry])
+        assert rules.have_every_write({node.me: history_of(node) for node in reached})
+
+
+def test_a_base_does_not_outlive_two_changes_of_the_domains():
+    node = World(0, Layout("a1 b1 c1 c2", 3, ZONES)).nodes[b"a1"]
+    node.learn([TableEntry(3, 0, 2, b"d1")])
+    node.learn([TableEntry(3, 0, 3, b"c2"), TableEntry(1, 0, 2, b"b2")])
+    assert [each.primaries for each in history_of(node).counted] == [(b"a1", b"b1", b"d1")]
 
 
 def test_a_new_primary_remembers_the_former_primaries():

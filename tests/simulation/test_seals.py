@@ -29,6 +29,32 @@ def test_gets_store_nothing_while_a_machine_is_down():
     Simulation(machines=dict.fromkeys("abc", 2), partitions=16, is_formed=True).run(main)
 
 
+def test_a_returning_node_drops_its_void_proposal_without_any_request():
+    async def main(sim):
+        names, view = sim.store.bucket(NAMES), sim.nodes[1].view
+        partition = view.partition_of(KEY)
+        first, *others = (int(view.name_of(n)[1:]) for n in view.route(partition).primaries)
+        await names.put("k", b"old")
+        await trio.sleep(1)
+        sim.split([first], others)
+        with trio.move_on_after(0.1):
+            await names.put("k", b"hidden")
+        assert sim.nodes[first].proposals.is_undecided(partition, KEY)
+        sim.crash(first)
+        await trio.sleep(6)
+        terms = sim.nodes[others[0]].coordinators.strong.terms
+        await terms.hold(partition, deadline=float("inf"), unable=())
+        await eventually(lambda: sim.nodes[others[1]].proposals.seal_of(partition), poll_s=0.1)
+        sim.heal()
+        sim.restart(first)
+        await trio.sleep(5 * SETTLE_S)
+        for node in sim.nodes.values():
+            assert b"old" in node.proposals.newest(partition, KEY)
+            assert not node.proposals.undecided()
+
+    Simulation(nodes=3, partitions=8, is_formed=True).run(main)
+
+
 def test_a_seal_keeps_a_chosen_write_that_one_replica_has_only_as_a_proposal(monkeypatch):
     async def main(sim):
         names, view = sim.store.bucket(NAMES), sim.nodes[1].view
