@@ -78,7 +78,7 @@ def test_a_report_is_void_after_the_witness_has_lost_data():
 # --- the model ----------------------------------------------------------------------------------
 
 MACHINES = {f"{machine}{k}".encode(): machine for machine in "abcd" for k in (1, 2)}
-ZONES = {node: dict(a="x", b="y", c="x", d="z")[machine] for node, machine in MACHINES.items()}
+ZONES = {node: "xyxz"["abcd".index(machine)] for node, machine in MACHINES.items()}
 
 
 class Layout(NamedTuple):
@@ -143,7 +143,7 @@ class Node:
     def has_returned_unaware(self) -> bool:
         """Return whether this node has skipped a placement that has served without it.
 
-        A real node cannot tell. The model excludes this limit, which docs/design/recovery.md states.
+        A real node cannot tell. The model excludes this limit (docs/design/recovery.md).
         """
         table = self.placement.table
         return any(table.merged(each.entries) is table for each in self.missed)
@@ -317,5 +317,5 @@ def has_a_base(witnesses):
 def test_a_broken_rule_loses_a_write(broken, monkeypatch):
     monkeypatch.setattr(*broken)
     with pytest.raises(AssertionError, match="a write is missing"):  # noqa: PT012
-        for seed in range(730, 2000):  # Seed 739 is one of the few that need a later placement.
-            walk(seed)
+        for seed in range(2000):
+            walk(seed, LAYOUTS["a zone comes and goes"])

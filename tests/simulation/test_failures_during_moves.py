@@ -100,3 +100,19 @@ def without_majority(sim, partitions):
 def test_all_keys_survive_the_loss_of_a_machine(change, victim, moment, processes, partitions):
     sizes = {"processes": processes, "partitions": partitions}
     assert fail_during(change, victim, moment, 1, wipes=True, **sizes), "the moment never came"
+
+
+def test_partitions_keep_a_majority_while_the_third_zone_joins():
+    async def main(sim):
+        stock = sim.store.bucket(BUCKETS[0])
+        await stock.overwrite_many({f"k{each}": b"v" for each in range(32)})
+        await start_change(sim, "join", 3)
+        assert await wait_for_moment(sim, "bootstrap", 1)
+        sim.power_off("b")
+        await trio.sleep(RECOVERY_S)
+        assert without_majority(sim, 32) == []
+        for each in range(32):
+            assert (await stock.get(f"k{each}")).one() == b"v"
+
+    sizes = dict.fromkeys("abc", 2)
+    Simulation(machines=sizes, zones=list("xyxz"), partitions=32, is_formed=True).run(main)

@@ -36,10 +36,15 @@ def test_a_returning_node_drops_its_void_proposal_without_any_request():
         first, *others = (int(view.name_of(n)[1:]) for n in view.route(partition).primaries)
         await names.put("k", b"old")
         await trio.sleep(1)
-        sim.split([first], others)
-        with trio.move_on_after(0.1):
-            await names.put("k", b"hidden")
-        assert sim.nodes[first].proposals.is_undecided(partition, KEY)
+        # The coordinator crashes after it has stored its next proposal, which no other node gets.
+        proposals = sim.nodes[first].proposals
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(names.overwrite, "k", b"hidden")
+            await eventually(lambda: proposals.is_undecided(partition, KEY), poll_s=1e-5)
+            sim.split([first], others)
+            nursery.cancel_scope.cancel()
+        await trio.sleep(0.1)
+        assert proposals.is_undecided(partition, KEY)
         sim.crash(first)
         await trio.sleep(6)
         terms = sim.nodes[others[0]].coordinators.strong.terms
