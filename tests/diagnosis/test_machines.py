@@ -72,6 +72,17 @@ def test_a_dead_machine_is_one_finding(sizes, command):
 
 
 @pytest.mark.parametrize(
+    ("replaced", "advice"), [((), "first start or replace machine c;"), (("c1", "c2"), "commit")]
+)
+def test_a_join_should_not_be_committed_beside_a_dead_machine(replaced, advice):
+    nodes = members(dict.fromkeys("abcd", 2), {"c": DOWN, "d": {"membership": "joining"}})
+    waits = [sentences.staged(name, "join") for name in ("d1", "d2")]
+    waits += [sentences.staged(name, "be replaced") for name in replaced]
+    remedies = {f.code: f.remedy for f in diagnose(situation(nodes, wait_reasons=waits))}
+    assert remedies["change_staged"].startswith(advice)
+
+
+@pytest.mark.parametrize(
     ("sizes", "changes", "expected"),
     [
         (LARGE, {"b": DOWN, "c": DOWN}, "critical node_down: machines b and c"),

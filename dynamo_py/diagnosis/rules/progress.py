@@ -79,6 +79,11 @@ def _staged_changes(found: Situation) -> Iterator[Finding]:
             ]
         )
         remedy = "commit or discard the planned membership change: `dyn-cli cluster plan`"
+        # A committed join can wait for a dead member's data, whose removal then needs --force.
+        if any(each.detail == "join" for each in staged):
+            planned = {each.node for each in staged}
+            if dead := [n.name for n in found.stopped if n.tokens and n.name not in planned]:
+                remedy = f"first start or replace {found.machines.listed(dead)}; only then {remedy}"
         yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", evidence, remedy)
 
 
