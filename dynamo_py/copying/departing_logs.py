@@ -100,6 +100,8 @@ class _Takeover(NamedTuple):
     taken_over: int
     """The log's `Coverage.taken_over`, which shows whether it has been replaced since."""
     giver: bytes
+    giver_keeps_log: bool
+    """Whether the giver is known to keep its log running, because no single node replaces it."""
     logs: dict[bytes, LogEntries]
     """The logs of the other primaries that have answered so far, without their entries."""
 
@@ -196,12 +198,14 @@ class DepartingLogs:
         # The second field is `taken_over`, the time at which the log last moved.
         return Coverage(start, max(own.start, own.taken_over), (*downtimes, *own.downtimes), gaps)
 
-    def note_takeover(self, partition: int, giver: bytes) -> None:
+    def note_takeover(self, partition: int, giver: bytes, *, giver_keeps_log: bool = False) -> None:
         """Record that the partition's log has just received the downtimes of ``giver``."""
         taken_over = self._log.coverage[partition].taken_over
-        self._displaceable[partition] = _Takeover(taken_over, giver, {})
+        self._displaceable[partition] = _Takeover(taken_over, giver, giver_keeps_log, {})
 
-    async def extend_in_transfer(self, partition: int, giver: bytes, *, may_copy: bool) -> None:
+    async def extend_in_transfer(
+        self, partition: int, giver: bytes, *, may_copy: bool, replaces_giver: bool
+    ) -> None:
         """Ask the other primaries about their logs, while this node takes over from ``giver``.
 
         If ``may_copy`` is set, also copy each log that starts clearly earlier than the own log. The
@@ -214,7 +218,7 @@ class DepartingLogs:
         if own is None:
             return
         others = set(view.preference_list(partition).primaries) - {giver, view.me}
-        self.note_takeover(partition, giver)
+        self.note_takeover(partition, giver, giver_keeps_log=not replaces_giver)
         logs = self._displaceable[partition].logs
         now = self._log.clock.now()
         with trio.move_on_after(TRANSFER_S_MAX):
@@ -234,12 +238,13 @@ class DepartingLogs:
     def on_placement(self, before: Placement) -> None:
         """Give each transferred log the downtimes of the primary that this node has displaced.
 
-        If the giver remains a primary, its downtimes would otherwise count twice, and the displaced
-        primary's not at all. An outage could then look like a rollback, or the reverse.
+        If the giver remains a primary, or has several receivers, its downtimes would otherwise
+        count twice, and the displaced primary's not at all. An outage could then look like a
+        rollback, or the reverse.
         """
         view = self._context.view()
         for partition in sorted(view.placement.partitions_of(view.me) & self._displaceable.keys()):
-            taken_over, giver, logs = self._displaceable.pop(partition)
+            taken_over, giver, giver_keeps_log, logs = self._displaceable.pop(partition)
             own = self._log.coverage.get(partition)
             was = set(before.preference_list(partition).primaries)
             now = set(view.placement.preference_list(partition).primaries)
@@ -250,6 +255,9 @@ class DepartingLogs:
             # has displaced no primary.
             if own is None or own.taken_over != taken_over or view.me not in displaced:
                 continue
+            # Whether another log has the giver's downtimes. A giver that keeps its log offers them
+            # again, so they cannot get lost.
+            is_duplicate = giver in now or (giver_keeps_log and displaced[view.me] != giver)
             if theirs := logs.get(displaced[view.me]):
                 # That node's clock may be ahead, and this node must not serve within its downtimes.
                 self._log.clock.observe(max((end for _, end in theirs.downtimes), default=0))
@@ -258,7 +266,7 @@ class DepartingLogs:
                 downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
                 gaps = as_gaps((*own.gaps, *overlaps(own.downtimes, theirs.gaps)), own.start)
                 self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
-            elif own.downtimes and giver in now:
+            elif own.downtimes and is_duplicate:
                 # The displaced primary seemed to be down, or has not answered in time. It later
                 # offers its former log, which fills these gaps and brings its own downtimes.
                 gaps = as_gaps((*own.gaps, *own.downtimes), own.start)

@@ -122,7 +122,9 @@ class LogHandover:
             # departs. That is so if the giver keeps its place, and if a log was already running
             # here, because another giver's transfer may then win.
             may_copy = is_running or not replaces_giver
-            await self._departing.extend_in_transfer(partition, giver, may_copy=may_copy)
+            await self._departing.extend_in_transfer(
+                partition, giver, may_copy=may_copy, replaces_giver=replaces_giver
+            )
 
     def end(self, partition: int) -> None:
         """Drop the state of a transfer that has finished or was abandoned.
