@@ -352,6 +352,8 @@ class Bootstrap:
         """Stop waiting for sources that have been removed from the cluster."""
         for partition in self._in_sync_replicas.incomplete():
             facts = self._facts(partition)
+            if plan := rules.after_removal(facts):
+                self._follow(partition, plan)
             for source in facts.sources:
                 if source in rules.gone(facts):
                     log.info("source removed", partition=partition, source=source.hex())

@@ -8,6 +8,7 @@ Each function takes the `ReplicaFacts` at one moment, and handles one event:
     there are fewer primaries            those too, and its sources, except after a step down of N
     another primary is replaced          its sources and the new primaries, if it has any sources
     a handover is disturbed              the old and the new primaries, and its sources
+    a source is removed                  its other sources, and the primaries that are up
     a record is damaged                  the primaries, its sources and the other regions
     its store is old or empty            the primaries and its sources
 
@@ -103,6 +104,17 @@ def after_damage(facts: ReplicaFacts) -> SourcePlan:
     """Plan after the loss of a record, which may have come from a source that has finished."""
     plan = _wait_for(facts, (*facts.primaries, *facts.sources, *facts.remote))
     return SourcePlan(plan.sources, is_depleted=True)
+
+
+def after_removal(facts: ReplicaFacts) -> SourcePlan | None:
+    """Plan to copy the live primaries again before a removed source is given up, if there is one.
+
+    A primary may have been bootstrapping itself when this replica copied it.
+    """
+    again = set(facts.primaries).difference(facts.sources, facts.down, facts.removed, [facts.me])
+    if not again or gone(facts).isdisjoint(facts.sources):
+        return None
+    return SourcePlan(frozenset(facts.sources) | again, is_depleted=True)
 
 
 def after_reset(facts: ReplicaFacts) -> SourcePlan:

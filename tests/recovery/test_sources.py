@@ -38,6 +38,9 @@ step   was=abc now=ab  handover=abc                         =
 step   was=abc now=ab  handover=abd                         bcd
 step   was=abc now=ab  handover=abc skipped                 bc
 step   was=a   now=a   skipped                              XY
+removal        now=abc sources=d                            =
+removal        now=abc sources=d removed=d                  bcd!
+removal        now=abc sources=d removed=d down=c           bd!
 damage         now=abc sources=d                            XYbcd!
 damage         now=a   remote=                              -!
 reset          now=abc sources=d                            bcd!
@@ -80,6 +83,8 @@ def decide(event: str, given: dict[str, str]) -> rules.SourcePlan | None:
         return rules.after_step(facts, nodes("was"), is_skipped="skipped" in given)
     if event == "stand_ins":
         return rules.SourcePlan(frozenset(rules.stand_ins(facts)))
+    if event == "removal":
+        return rules.after_removal(facts)
     if event == "refill":
         return rules.for_refill(facts)
     return {"damage": rules.after_damage, "reset": rules.after_reset}[event](facts)

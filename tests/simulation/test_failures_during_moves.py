@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 import trio
 
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.testing import Simulation
 
@@ -116,3 +116,42 @@ def test_partitions_keep_a_majority_while_the_third_zone_joins():
 
     sizes = dict.fromkeys("abc", 2)
     Simulation(machines=sizes, zones=list("xyxz"), partitions=32, is_formed=True).run(main)
+
+
+def replace_during(change, victim, *, processes=1, partitions=16, second=""):
+    """Replace a machine that has died during a move. Return whether a replica was waiting for it.
+
+    The machine ``second`` loses its disk as well.
+    """
+
+    async def main(sim):
+        stock = sim.store.bucket(BUCKETS[0])
+        await stock.overwrite_many({f"k{each}": b"v" for each in range(32)})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(start_change, sim, change, processes)
+            assert await wait_for_moment(sim, "bootstrap", 1), "the moment never came"
+            sim.power_off(victim)
+        sim.add_machine("e", processes, is_staged=True)
+        await trio.sleep(RECOVERY_S)
+        if second:
+            sim.wipe(second)
+            sim.power_on(second)
+        await trio.sleep(RECOVERY_S)
+        is_awaited = any(node.in_sync_replicas.incomplete() for node in sim.nodes.values())
+        await sim.store.admin.replace_machine(victim, "e")
+        await sim.wait_converged()
+        for each in range(32):
+            assert (await stock.get(f"k{each}")).one() == b"v"
+        return is_awaited
+
+    machines = dict.fromkeys("abcd" if change == "leave" else "abc", processes)
+    return Simulation(seed=1, machines=machines, partitions=partitions, is_formed=True).run(main)
+
+
+def test_a_dead_source_is_replaced_without_force():
+    assert replace_during("join", "b"), "no replica was waiting for the dead machine"
+
+
+def test_a_dead_source_is_not_replaced_after_a_second_lost_disk():
+    with pytest.raises(WrongState, match="incomplete cop"):
+        replace_during("join", "b", second="c")

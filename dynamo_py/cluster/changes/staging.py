@@ -59,7 +59,7 @@ class MemberStatus(NamedTuple):
     """False if the member is believed to be down."""
     incomplete: int | None
     """The number of the member's replicas that are still bootstrapping; None if it did not
-    reply."""
+    reply. For a removal, partitions that keep a majority in sync do not count."""
     partitions: frozenset[int] = frozenset()
     """The partitions of which the member is a primary. Only the checks of a removal use them."""
 

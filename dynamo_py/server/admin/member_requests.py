@@ -37,6 +37,7 @@ from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, after_earl
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.admin.all_members import ask_members
+from dynamo_py.server.admin.removal_risks import replicas_at_risk
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.cluster import Reason
@@ -387,7 +388,7 @@ class MemberRequests:
         return await ask_members(self._peers, view, nodes, GetNodeFacts())
 
     async def _status(self, region: str, after: MemberMap) -> dict[bytes, MemberStatus]:
-        """Return whether each member of a region is up, and how many of its replicas bootstrap.
+        """Return whether each member of a region is up, and how many of its replicas are at risk.
 
         That number is None if it is unknown. ``after`` has the members after the planned change.
         """
@@ -399,6 +400,8 @@ class MemberRequests:
         # In a large cluster, the members are asked for their stats only before a removal.
         stats = await self._stats(region) if removed or not is_large else {}
         incomplete = {node: facts.incomplete for node, facts in stats.items()}
+        if removed:
+            incomplete = await replicas_at_risk(self._peers, view, placement, incomplete, removed)
         if is_large:
             # In a large cluster, some member is always down. Treat it as in sync unless a removed
             # member holds one of its partitions. The holders include former primaries, from which
