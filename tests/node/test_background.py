@@ -42,7 +42,7 @@ KEY = b"bucket\0key"
 class Members:
     """Stands in for `Membership`."""
 
-    state = SimpleNamespace(partitions=PARTITIONS)
+    state = SimpleNamespace(partitions=PARTITIONS, on_deciding=Subscribers())
 
     reports = SimpleNamespace(stored={})
 

@@ -172,8 +172,8 @@ async def test_a_filling_region_causes_neither_scans_nor_lag_in_its_source(sim, 
 
 @in_regions({"eu": 1}, replicas=1)
 async def test_a_region_with_an_unreachable_node_is_not_added(sim, eu, monkeypatch):
-    def with_wrong_address(config, *others, real=founding._join_request):
-        join = real(config, *others)
+    async def with_wrong_address(config, *others, real=founding._join_request):
+        join = await real(config, *others)
         return replace(join, peer_address="n3:1") if config.name == "n3" else join
 
     monkeypatch.setattr(founding, "_join_request", with_wrong_address)
