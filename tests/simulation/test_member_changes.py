@@ -40,6 +40,10 @@ async def put_all(sim: Simulation) -> None:
         await sim.store.bucket("b").put(f"k{number}", b"v", w="all")
 
 
+def is_linked_to_all(node) -> bool:
+    return all(map(node.links.is_connected, node.view.peer_addresses.values()))
+
+
 async def check_all(sim: Simulation) -> None:
     for number in range(20):
         found = await sim.store.bucket("b").get(f"k{number}", r="all")
@@ -208,6 +212,9 @@ def test_a_leaving_that_is_undone_on_one_side_of_a_split_is_undone_on_both():
         await wait_members(sim, *names[:5])
         with trio.fail_after(MOVED_S):
             while not (sim.is_converged() and sim.has_tokens_in_place()):  # noqa: ASYNC110
+                await trio.sleep(0.1)
+            # Gossip can converge through other nodes before every link is back.
+            while not all(map(is_linked_to_all, sim.nodes.values())):  # noqa: ASYNC110
                 await trio.sleep(0.1)
         assert sim.nodes[3].view.ring.tokens_of(sim.nodes[3].view.me)
         await check_all(sim)
