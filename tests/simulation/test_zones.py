@@ -30,7 +30,8 @@ def simulation(zones: str, *, older: int = 0) -> Simulation:
             host.level = OLDER if k == older else LEVEL
             host.start()
 
-    sim = Simulation(nodes=len(zones), partitions=16)
+    # The seed sets the order of the joins, which must leave some partitions in a single zone.
+    sim = Simulation(seed=6, nodes=len(zones), partitions=16)
     sim.start_hosts = start
     return sim
 
