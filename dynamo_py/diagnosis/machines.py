@@ -13,7 +13,7 @@ from dynamo_py.diagnosis.words import listed, machines_named, nodes_named
 from dynamo_py.wire.client.cluster import NodeStatus
 
 
-class Machine:
+class MachineStatus:
     """One machine, with the status of each of its nodes."""
 
     def __init__(self, nodes: Sequence[NodeStatus], is_ambiguous: bool) -> None:
@@ -54,7 +54,7 @@ class Machine:
 class Split(NamedTuple):
     """Some nodes, divided into whole machines of several nodes and the remaining nodes."""
 
-    machines: list[Machine]
+    machines: list[MachineStatus]
     nodes: list[str]
 
 
@@ -66,13 +66,13 @@ class Machines:
         for node in nodes:
             groups.setdefault((node.region, node.machine or node.name), []).append(node)
         uses = Counter(name for _, name in groups)
-        self.all = [Machine(group, uses[name] > 1) for (_, name), group in groups.items()]
+        self.all = [MachineStatus(group, uses[name] > 1) for (_, name), group in groups.items()]
         self.shared = [each for each in self.all if each.is_shared]
         """The machines with several nodes."""
         self.of = {name: each for each in self.all for name in each.names}
         """The machine of each member, by the member's name."""
 
-    def hosting(self, names: Iterable[str]) -> list[Machine]:
+    def hosting(self, names: Iterable[str]) -> list[MachineStatus]:
         """Return the machines that run any of these nodes."""
         return list(dict.fromkeys(self.of[name] for name in names if name in self.of))
 

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from dynamo_py.diagnosis.findings import Finding
-from dynamo_py.diagnosis.machines import Machine
+from dynamo_py.diagnosis.machines import MachineStatus
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import listed, nodes_named
 from dynamo_py.wire.client.cluster import NodeStatus
 
 
-class Subject(NamedTuple):
+class Affected(NamedTuple):
     """The node or the machine that a finding is about."""
 
     name: str
@@ -22,7 +22,7 @@ class Subject(NamedTuple):
     """The nodes that show the symptom."""
 
 
-NodeRule = Callable[[NodeStatus, Subject, Situation], Iterable[Finding]]
+NodeRule = Callable[[NodeStatus, Affected, Situation], Iterable[Finding]]
 """Judges one aspect of a node, and words at most one finding about the subject."""
 
 
@@ -33,12 +33,12 @@ def by_machine(found: Situation, *rules: NodeRule) -> Iterator[Finding]:
             yield from _of_machine(machine, rule, found)
 
 
-def _of_machine(machine: Machine, rule: NodeRule, found: Situation) -> Iterator[Finding]:
+def _of_machine(machine: MachineStatus, rule: NodeRule, found: Situation) -> Iterator[Finding]:
     """Blame the machine if several of its nodes show a symptom, with the worst as the evidence."""
     own = {
         node: finding
         for node in machine.nodes
-        for finding in rule(node, Subject(node.name, nodes_named([node.name]), [node.name]), found)
+        for finding in rule(node, Affected(node.name, nodes_named([node.name]), [node.name]), found)
     }
     names = list(dict.fromkeys(node.name for node in own))
     if len(names) < 2:
@@ -47,5 +47,5 @@ def _of_machine(machine: Machine, rule: NodeRule, found: Situation) -> Iterator[
     worst = min(own, key=lambda node: own[node].rank)
     explained = tuple(name for each in own.values() for name in each.nodes)
     extent = "" if names == machine.names else f" (seen only on {listed(names)})"
-    for finding in rule(worst, Subject(machine.label, machine.label, names), found):
+    for finding in rule(worst, Affected(machine.label, machine.label, names), found):
         yield finding._replace(evidence=finding.evidence + extent, nodes=explained)

@@ -9,7 +9,7 @@ from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 
 
-class Machine(NamedTuple):
+class MachineName(NamedTuple):
     """Identifies a machine. Machines in different regions may have the same name."""
 
     region: str
@@ -24,7 +24,7 @@ class Machine(NamedTuple):
         return name in (self.name, str(self))
 
 
-def find_machine(machines: Collection[Machine], name: str) -> Machine:
+def find_machine(machines: Collection[MachineName], name: str) -> MachineName:
     """Return the machine called ``name``. Raises `WrongState` unless there is exactly one."""
     found = sorted({each for each in machines if each.is_called(name)})
     if not found:
@@ -38,6 +38,6 @@ def find_machine(machines: Collection[Machine], name: str) -> Machine:
 
 def nodes_on(status: Status, name: str) -> list[NodeStatus]:
     """Return the nodes on the machine called ``name``. See `find_machine` for the errors."""
-    machines = [Machine(node.region, node.machine or node.name) for node in status.nodes]
+    machines = [MachineName(node.region, node.machine or node.name) for node in status.nodes]
     found = find_machine(machines, name)
     return [node for node, machine in zip(status.nodes, machines, strict=True) if machine == found]

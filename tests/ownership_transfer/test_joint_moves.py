@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from bench.claims import Cluster, Shape
+from bench.claims import ModelCluster, RingShape
 from dynamo_py.ownership_transfer.joint_moves import joint_moves, schedule_for
 from ring import PreferenceLists, Ring, changes
 
@@ -15,15 +15,15 @@ from ring import PreferenceLists, Ring, changes
 @pytest.mark.parametrize(
     ("shape", "history", "copies_max"),
     [
-        (Shape((8, 8), 1024), [{0: 8}, {1: 8}, {2: 8}], 3.5),
-        (Shape((8, 8), 1024), [{0: 8, 1: 8, 2: 8}, {2: 0}, {3: 8}], 1.6),
-        (Shape((8, 8), 256), [{0: 6, 1: 3}, {2: 4}], 2.9),
-        (Shape((8, 8), 256, replicas=5), [dict.fromkeys(range(4), 3), {4: 3}], 5.1),
-        (Shape((4,) * 3, 256, zones=3), [dict.fromkeys((0, 1, 3, 4), 4), {2: 4}], 1.8),
+        (RingShape((8, 8), 1024), [{0: 8}, {1: 8}, {2: 8}], 3.5),
+        (RingShape((8, 8), 1024), [{0: 8, 1: 8, 2: 8}, {2: 0}, {3: 8}], 1.6),
+        (RingShape((8, 8), 256), [{0: 6, 1: 3}, {2: 4}], 2.9),
+        (RingShape((8, 8), 256, replicas=5), [dict.fromkeys(range(4), 3), {4: 3}], 5.1),
+        (RingShape((4,) * 3, 256, zones=3), [dict.fromkeys((0, 1, 3, 4), 4), {2: 4}], 1.8),
     ],
 )
 def test_a_schedule_gives_the_new_machine_each_partition_once(shape, history, copies_max):
-    cluster = Cluster(shape)
+    cluster = ModelCluster(shape)
     cluster.change(history[:-1])
     cluster.set_processes(history[-1])
     ring, target = cluster.lists().ring, cluster.target()

@@ -7,18 +7,18 @@ import random
 
 import pytest
 
-from bench.claims import SHAPES, Cluster, Shape, changes
+from bench.claims import SHAPES, ModelCluster, RingShape, changes
 from ring import Claimant, PreferenceLists, Ring, claim
 from ring.claim import machine_claim
 from ring.machine_claim import primary_tokens
 from ring.shares import WHOLE, fair_shares
 
-FOUR_BY_FOUR = Shape((4,) * 4, 128)
+FOUR_BY_FOUR = RingShape((4,) * 4, 128)
 
 
-def grown(shape: Shape, **options) -> Cluster:
+def grown(shape: RingShape, **options) -> ModelCluster:
     """Return a cluster in which all machines but the last have raised their processes."""
-    cluster = Cluster(shape, **options)
+    cluster = ModelCluster(shape, **options)
     cluster.change(next(changes(shape))[1])
     return cluster
 
@@ -43,7 +43,7 @@ def test_shares_follow_the_weights_as_far_as_the_placement_allows(weights, zones
     ids=str,
 )
 def test_each_change_copies_little_and_leaves_the_nodes_balanced(shape):
-    cluster = Cluster(shape)
+    cluster = ModelCluster(shape)
     for name, steps in changes(shape):
         cost = cluster.change(steps)
         assert cost.fullest <= 1.2, name
@@ -69,7 +69,7 @@ def test_a_claim_halfway_through_a_join_finishes_the_join(seed):
 
 @pytest.mark.parametrize("zones", [0, 1, 2, 3])
 def test_a_leave_is_cheap_even_if_the_labels_of_its_nodes_are_unknown(zones):
-    cluster = grown(Shape((4,) * 6, 128, zones=zones))
+    cluster = grown(RingShape((4,) * 6, 128, zones=zones))
     staying = {node: each for node, each in cluster.claimants.items() if each.machine != "m0"}
     cluster.target = lambda: claim(cluster.owners, staying, 3)
     assert cluster.change([{0: 0}]).copied <= 1.5
@@ -77,7 +77,7 @@ def test_a_leave_is_cheap_even_if_the_labels_of_its_nodes_are_unknown(zones):
 
 @pytest.mark.parametrize("steps", [[{0: 4}, {1: 4}, {2: 4}], [{0: 4}, {1: 1, 2: 1}, {1: 4, 2: 4}]])
 def test_a_new_cluster_has_one_arc_per_node_in_whichever_order_it_starts(steps):
-    assert Cluster(Shape((4, 4), 128)).change(steps).sets <= 3
+    assert ModelCluster(RingShape((4, 4), 128)).change(steps).sets <= 3
 
 
 def test_a_fourth_machine_lines_its_arcs_up_with_the_others():
@@ -86,7 +86,7 @@ def test_a_fourth_machine_lines_its_arcs_up_with_the_others():
 
 
 def test_an_upgrade_moves_tokens_only_if_the_ring_is_unbalanced():
-    balanced, uneven = (grown(Shape((count,) * 4, 256), is_earlier=True) for count in (2, 8))
+    balanced, uneven = (grown(RingShape((count,) * 4, 256), is_earlier=True) for count in (2, 8))
     assert uneven.change([{}]).fullest > 1.2
     balanced.is_earlier = uneven.is_earlier = False
     assert balanced.target() == balanced.owners
@@ -94,7 +94,7 @@ def test_an_upgrade_moves_tokens_only_if_the_ring_is_unbalanced():
 
 
 def test_the_earlier_rule_gives_the_result_of_release_0_5():
-    owners = grown(Shape((8, 4, 5, 2), 256), is_earlier=True).owners
+    owners = grown(RingShape((8, 4, 5, 2), 256), is_earlier=True).owners
     assert hashlib.sha256(b"".join(owners)).hexdigest()[:16] == "350d51f1728fe161"
 
 

@@ -27,7 +27,7 @@ from ring.claim import machine_claim
 from ring.shares import WHOLE
 
 
-class Shape(NamedTuple):
+class RingShape(NamedTuple):
     """A cluster. The last of its machines is the one that joins."""
 
     processes: tuple[int, ...]
@@ -38,27 +38,27 @@ class Shape(NamedTuple):
 
 
 SHAPES = (
-    Shape((2,) * 4, 256),
-    Shape((5,) * 4, 256),
-    Shape((8,) * 4, 256),
-    Shape((8,) * 5, 512),
-    Shape((16,) * 4, 1024),
-    Shape((4,) * 6, 256),
-    Shape((4,) * 10, 512),
-    Shape((8, 4, 4, 4), 256),
-    Shape((16, 8, 4, 2, 8), 512),
-    Shape((8,) * 4, 512, zones=3),
-    Shape((4,) * 7, 512, zones=3),
-    Shape((4,) * 5, 256, zones=2),
-    Shape((4,) * 9, 512, zones=4),
-    Shape((8,) * 6, 512, replicas=5),
-    Shape((4,) * 7, 512, replicas=5, zones=3),
-    Shape((4,) * 4, 128, replicas=5),
-    Shape((3,) * 5, 128, replicas=5),
+    RingShape((2,) * 4, 256),
+    RingShape((5,) * 4, 256),
+    RingShape((8,) * 4, 256),
+    RingShape((8,) * 5, 512),
+    RingShape((16,) * 4, 1024),
+    RingShape((4,) * 6, 256),
+    RingShape((4,) * 10, 512),
+    RingShape((8, 4, 4, 4), 256),
+    RingShape((16, 8, 4, 2, 8), 512),
+    RingShape((8,) * 4, 512, zones=3),
+    RingShape((4,) * 7, 512, zones=3),
+    RingShape((4,) * 5, 256, zones=2),
+    RingShape((4,) * 9, 512, zones=4),
+    RingShape((8,) * 6, 512, replicas=5),
+    RingShape((4,) * 7, 512, replicas=5, zones=3),
+    RingShape((4,) * 4, 128, replicas=5),
+    RingShape((3,) * 5, 128, replicas=5),
 )
 
 
-class Cost(NamedTuple):
+class ChangeCost(NamedTuple):
     """The columns that the module's docstring describes."""
 
     copied: float
@@ -68,10 +68,10 @@ class Cost(NamedTuple):
     ms: float
 
 
-class Cluster:
+class ModelCluster:
     """The members and the ring of a cluster whose transfers finish after each change."""
 
-    def __init__(self, shape: Shape, *, seed: int = 0, is_earlier: bool = False) -> None:
+    def __init__(self, shape: RingShape, *, seed: int = 0, is_earlier: bool = False) -> None:
         self.shape = shape
         self.is_earlier = is_earlier
         self.claimants: dict[bytes, Claimant] = {}
@@ -104,7 +104,7 @@ class Cluster:
         ring = Ring(self.owners, self.shape.replicas, zones, machines, spreads_over_zones=True)
         return PreferenceLists(ring)
 
-    def change(self, steps: Sequence[Mapping[int, int]], *, in_steps: bool = False) -> Cost:
+    def change(self, steps: Sequence[Mapping[int, int]], *, in_steps: bool = False) -> ChangeCost:
         """Apply each of ``steps`` with `set_processes`, and return their total cost."""
         sets, shares = self._sets(), self._shares()
         minimum = 0.0
@@ -123,7 +123,9 @@ class Cluster:
             loads = Counter(node for nodes in sets for node in nodes)
             fullest = max(fullest, *(loads[node] * WHOLE / shares[node] for node in shares))
         sets_per_node = sum(map(len, set(sets))) / len(shares)
-        return Cost(copied / minimum, stepwise / minimum, fullest, sets_per_node, slowest_s * 1000)
+        return ChangeCost(
+            copied / minimum, stepwise / minimum, fullest, sets_per_node, slowest_s * 1000
+        )
 
     def _sets(self) -> list[frozenset[bytes]]:
         return [frozenset(each.primaries) for each in self.lists().all()]
@@ -145,7 +147,7 @@ class Cluster:
         return copied
 
 
-def changes(shape: Shape) -> Iterator[tuple[str, list[dict[int, int]]]]:
+def changes(shape: RingShape) -> Iterator[tuple[str, list[dict[int, int]]]]:
     """Yield the name and the steps of each change in a cluster's life."""
     sizes, count = shape.processes, len(shape.processes)
     yield "raise processes", [{machine: sizes[machine]} for machine in range(count - 1)]
@@ -162,7 +164,7 @@ def main(earlier: bool) -> None:
     """Print a table for each shape."""
     for shape in SHAPES:
         click.echo(f"{shape}\n{'':18}   copied in steps  fullest     sets       ms")
-        cluster = Cluster(shape, is_earlier=earlier)
+        cluster = ModelCluster(shape, is_earlier=earlier)
         for name, steps in changes(shape):
             cost = cluster.change(steps, in_steps=True)
             click.echo(f"  {name:16}" + "".join(f"{figure:9.2f}" for figure in cost))

@@ -13,7 +13,7 @@ from itertools import cycle
 from dynamo_py.cluster.changes.staging import StateRequest, machine_of, stage
 from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED, MemberMap
 from dynamo_py.errors import WrongState
-from dynamo_py.wire.machine_names import Machine, find_machine
+from dynamo_py.wire.machine_names import MachineName, find_machine
 from dynamo_py.wire.peer.membership import MemberEntry
 
 
@@ -88,8 +88,8 @@ def _ever_on(members: MemberMap, name: str) -> list[MemberEntry]:
     return [entry for entry in members.entries if _machine(members, entry).is_called(name)]
 
 
-def _machine(members: MemberMap, entry: MemberEntry) -> Machine:
-    return Machine(members.regions[entry.region].name, machine_of(entry))
+def _machine(members: MemberMap, entry: MemberEntry) -> MachineName:
+    return MachineName(members.regions[entry.region].name, machine_of(entry))
 
 
 def _in_order(entries: Iterable[MemberEntry]) -> list[MemberEntry]:

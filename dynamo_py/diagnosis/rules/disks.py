@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
-from dynamo_py.diagnosis.shared_faults import NodeRule, Subject, by_machine
+from dynamo_py.diagnosis.shared_faults import Affected, NodeRule, by_machine
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import command, counted, disks_of, listed, share, size, span
 from dynamo_py.storage.disk_health import HUNG_S
@@ -34,10 +34,10 @@ def findings(found: Situation) -> Iterator[Finding]:
     return by_machine(found, *map(_rule, (_damage, _speed, _space)))
 
 
-def _rule(symptoms: Callable[[NodeVitals, Subject, Situation], _Symptoms]) -> NodeRule:
+def _rule(symptoms: Callable[[NodeVitals, Affected, Situation], _Symptoms]) -> NodeRule:
     """Return a rule that blames a node's disk for its ``symptoms``."""
 
-    def rule(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Finding]:
+    def rule(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
         # The status has a few facts about a node that has sent no vitals.
         from_status = NodeVitals(
             node.name,
@@ -52,7 +52,7 @@ def _rule(symptoms: Callable[[NodeVitals, Subject, Situation], _Symptoms]) -> No
     return rule
 
 
-def _damage(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms:
+def _damage(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:
     """Yield the worst of these symptoms: damage, a failed disk, or damage that was repaired."""
     name, scrub = subject.name, command("scrub", vitals.node)
     if subject.nodes[1:]:
@@ -71,7 +71,7 @@ def _damage(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms
         yield Code.DAMAGE_REPAIRED, Severity.NOTE, f"{evidence} since it started", remedy
 
 
-def _speed(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms:
+def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:
     """Yield a symptom if the disk hangs, or if its commits are slow."""
     name, disk = subject.name, vitals.disk
     # `commit_ms` is the usual duration of a commit, and `wait_ms` is the current write's wait.
@@ -94,7 +94,7 @@ def _speed(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms:
         )
 
 
-def _space(vitals: NodeVitals, subject: Subject, found: Situation) -> _Symptoms:
+def _space(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:
     """Yield a symptom if the disk is full, nearly full, or half full and filling quickly."""
     name, disk = subject.name, vitals.disk
     total_bytes = disk.used_bytes + disk.free_bytes

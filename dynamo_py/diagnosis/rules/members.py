@@ -12,7 +12,7 @@ from dynamo_py.config import PARTITIONS_MAX
 from dynamo_py.diagnosis.condensing import LISTED_MAX
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
 from dynamo_py.diagnosis.rules.outages import BRIEF_OUTAGE_MS
-from dynamo_py.diagnosis.shared_faults import Subject, by_machine
+from dynamo_py.diagnosis.shared_faults import Affected, by_machine
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import (
     counted,
@@ -98,7 +98,7 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
     )
 
 
-def _wrong_clock(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Finding]:
+def _wrong_clock(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
     if node.ahead_ms and not found.is_down(node):
         name, culprit = subject.name, subject.culprit
         skew = f"{span(abs(node.ahead_ms) / 1000)} {'ahead' if node.ahead_ms > 0 else 'behind'}"
@@ -107,7 +107,7 @@ def _wrong_clock(node: NodeStatus, subject: Subject, found: Situation) -> Iterat
         yield Finding(Code.WRONG_CLOCK, Severity.WARNING, culprit, evidence, remedy)
 
 
-def _drained(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Finding]:
+def _drained(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
     if node.state == "drained" and not found.is_down(node):
         service, culprit = found.machines.services([node.name]), subject.culprit
         drained = found.machines.listed(subject.nodes)
@@ -117,7 +117,7 @@ def _drained(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[F
         yield Finding(Code.NODE_DRAINED, Severity.WARNING, culprit, evidence, remedy, (node.name,))
 
 
-def _not_serving(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Finding]:
+def _not_serving(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
     vitals = found.vitals_of.get(node.name)
     if vitals and vitals.why_not_serving and node.state != "drained":
         yield Finding(
@@ -132,7 +132,7 @@ def _not_serving(node: NodeStatus, subject: Subject, found: Situation) -> Iterat
         )
 
 
-def _busy(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Finding]:
+def _busy(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
     if (vitals := found.vitals_of.get(node.name)) and vitals.lag_ms >= BUSY_LAG_MS:
         evidence = f"each step of a request waits {vitals.lag_ms:,} ms for the event loop"
         more = "machines" if subject.nodes[1:] else "nodes"
@@ -140,7 +140,7 @@ def _busy(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Find
         yield Finding(Code.NODE_BUSY, Severity.NOTE, subject.culprit, evidence, remedy)
 
 
-def _file_limit(node: NodeStatus, subject: Subject, found: Situation) -> Iterator[Finding]:
+def _file_limit(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
     """Yield a finding if a node has run out of file descriptors, or may soon do so."""
     vitals = found.vitals_of.get(node.name)
     if vitals is None or not vitals.open_files_max:

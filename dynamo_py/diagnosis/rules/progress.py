@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
-from dynamo_py.diagnosis.machines import Machine
+from dynamo_py.diagnosis.machines import MachineStatus
 from dynamo_py.diagnosis.rules.outages import removal_advice
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import counted, listed, span
@@ -68,7 +68,7 @@ def waiting_work(found: Situation, nodes: Collection[str]) -> list[str]:
 
 def _staged_changes(found: Situation) -> Iterator[Finding]:
     if staged := [each for each in found.waits if each.kind == Kind.STAGED]:
-        by_change: dict[tuple[Machine | str, str], list[str]] = {}
+        by_change: dict[tuple[MachineStatus | str, str], list[str]] = {}
         for each in staged:
             machine = found.machines.of.get(each.node, each.node)
             by_change.setdefault((machine, each.detail), []).append(each.node)

@@ -10,7 +10,7 @@ from dynamo_py.cluster.changes.machines import stage_departure, stage_replacemen
 from dynamo_py.cluster.changes.staging import MemberStatus, commit, refuse_unsafe
 from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.errors import WrongState
-from dynamo_py.wire.machine_names import Machine, find_machine
+from dynamo_py.wire.machine_names import MachineName, find_machine
 from dynamo_py.wire.peer.membership import MemberEntry
 
 
@@ -47,7 +47,7 @@ def test_a_name_that_no_machine_has_selects_no_node(name):
 
 
 def test_a_name_that_two_regions_use_needs_its_region():
-    machines = [Machine("east", "a"), Machine("west", "a")]
+    machines = [MachineName("east", "a"), MachineName("west", "a")]
     with pytest.raises(WrongState, match="give east/a or west/a"):
         find_machine(machines, "a")
     assert find_machine(machines, "west/a") == machines[1]

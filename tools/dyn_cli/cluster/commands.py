@@ -15,7 +15,7 @@ from dyn_cli.framework.output import Answer, TextTable, known, size
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.diagnosis.machines import Machine, Machines
+    from dynamo_py.diagnosis.machines import Machines, MachineStatus
     from dynamo_py.wire.client.cluster import NodeStatus, Status
 
 _LAZY_COMMANDS = LazyCommands(
@@ -166,7 +166,7 @@ def _tables(machines: Machines, *, is_short: bool, has_regions: bool) -> Iterato
         yield _machine_table(shown, has_regions=has_regions)
 
 
-def _machine_table(machines: list[Machine], *, has_regions: bool) -> TextTable:
+def _machine_table(machines: list[MachineStatus], *, has_regions: bool) -> TextTable:
     columns = ["machine", *(["region"] if has_regions else []), "state", "up", *STAT_COLUMNS]
     rows = []
     for machine in machines:

@@ -44,11 +44,11 @@ def _ignoring(
     """Make ``check`` ignore the named nodes and machines, but only while they are down."""
 
     async def pending(store: Store, found: Status) -> list[str]:
-        from dynamo_py.wire.machine_names import Machine
+        from dynamo_py.wire.machine_names import MachineName
 
         named = set(names)
         for seen in found.nodes:
-            if seen.machine and any(map(Machine(seen.region, seen.machine).is_called, names)):
+            if seen.machine and any(map(MachineName(seen.region, seen.machine).is_called, names)):
                 named.add(seen.name)
         running = (seen.name for seen in found.nodes if seen.state != "down")
         return await check(store, found, named.difference(running))
