@@ -191,6 +191,18 @@ def test_a_node_that_waits_for_a_seed_joins_once_it_has_the_right_one(caplog):
     simulate(main)
 
 
+def test_a_clash_with_a_derived_name_is_explained():
+    async def main(sim):
+        for name, machine in (("n1-2", "n1"), ("n1-2", "")):
+            await sim.wait_converged()
+            k = sim.add()
+            host = sim.host(k)
+            host.config = msgspec.structs.replace(host.config, name=name, machine=machine)
+        assert "machine n1 names its additional nodes n1-2" in await error_of(sim, k)
+
+    simulate(main, nodes=1)
+
+
 def test_a_node_whose_name_is_taken_joins_by_another_one():
     async def main(sim):
         k = sim.add()

@@ -25,7 +25,7 @@ from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
-from dynamo_py.cluster.view import ClusterView
+from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.errors import (
     DynamoError,
     NodeUnavailable,
@@ -308,14 +308,29 @@ def _check_same_region(state: ClusterState, member: bytes, join: Join) -> None:
         )
 
 
+def _advice_for_taken_name(member: NodeView, join: Join) -> str:
+    """Explain the clash if `processes` has derived the name, which no operator has then typed."""
+    machines = {member.machine or member.name, join.machine or join.name}
+    first = join.name.rpartition("-")[0]
+    if machines == {first, join.name}:
+        return (
+            f"machine {first} names its additional nodes {first}-2, {first}-3 and so on, so it"
+            f" clashes with machine {join.name}; give the newer machine another `name` and an"
+            " empty data directory"
+        )
+    return (
+        "if that one has lost its directory, start it at this address again; else choose"
+        " another name"
+    )
+
+
 def _check_is_returning_member(view: ClusterView, member: bytes, join: Join) -> None:
     """Raise an error unless ``join`` comes from ``member`` itself, after the loss of its disk."""
     address = view.address_of(member)
     if address and address != join.peer_address:
         raise WrongState(
             f"cluster {view.cluster!r} has a node of the name {join.name!r} already, at {address}:"
-            " if that one has lost its directory, start it at this address again; else choose"
-            " another name"
+            f" {_advice_for_taken_name(view.nodes[member], join)}"
         )
     if view.is_up(member):
         # The member's crash may not have been detected yet, so the node should retry. If the member
