@@ -55,8 +55,13 @@ class FailureUnits(Generic[Node]):
         """Return a value that is equal exactly for the nodes of one unit."""
         return self._units.get(node, (node,))
 
+    def together_with(self, node: Node) -> list[Node]:
+        """Return the members of the unit of ``node``, including ``node`` itself."""
+        own = self.unit_of(node)
+        return [each for each, unit in self._units.items() if unit == own]
+
     def apart_from(self, node: Node, nodes: Iterable[Node]) -> list[Node]:
-        """Return those of ``nodes`` that do not fail together with ``node``."""
+        """Return the ``nodes`` that do not fail together with ``node``."""
         own = self.unit_of(node)
         return [each for each in nodes if self._units.get(each, own) != own]
 

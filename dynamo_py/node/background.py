@@ -346,9 +346,9 @@ class Background:
         if replaced := list(filter(mirror.is_replaced, mirror.partitions)):
             self.history.on_handover(self._membership.state.placement_with(entries), replaced)
 
-    def _on_replaced(self, partition: int) -> None:
+    def _on_replaced(self, partition: int, successor: bytes) -> None:
         self.former_logs.on_replaced(partition)
-        self.cleanup.on_replaced(partition)
+        self.cleanup.on_replaced(partition, successor)
 
     def _view(self) -> ClusterView:
         return self._membership.view

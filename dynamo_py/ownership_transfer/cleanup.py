@@ -1,7 +1,8 @@
 """Deletes this node's replicas of partitions for which it is no longer a primary.
 
 A replica is deleted immediately if the node that replaced this node has confirmed that it has all
-the data, and no hints are waiting for any of the primaries.
+the data, no hints are waiting for any of the primaries, and that node's machine has no hint in the
+partition.
 
 Otherwise, this node first sends each current primary the records that the primary is missing. The
 ring may have changed without a transfer, through a merge of two rings, and then this replica may
@@ -24,12 +25,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
 from dynamo_py.background.context import BackgroundContext
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.copying.history import PlacementHistory
@@ -48,11 +51,14 @@ from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.eraser import Eraser
 from dynamo_py.replica.runs import rows_per_page
+from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.overlay import has_rows
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.levels import LEVEL_WITH_HINT_CHECKS
+from dynamo_py.wire.peer.replicas import AskHintsHeld
 
 REMOVED_ROWS = 200
 """Number of records outside of runs that are deleted per throttle permit."""
@@ -62,8 +68,17 @@ RETRY_S = 1.0
 """Pause before retrying the replicas that could not be deleted."""
 CHECK_S = 10.0
 """Interval at which all partitions are checked again, to find records that arrived late."""
+HINT_CHECK_S = 2.0
+"""Timeout for a node to report whether it has hints."""
 
 log = get_logger(__name__)
+
+
+class _Confirmation(NamedTuple):
+    """A successor's confirmation that it has all records of the replica with this root."""
+
+    successor: bytes
+    root: int
 
 
 class Cleanup:
@@ -90,13 +105,14 @@ class Cleanup:
         self._replica = context.replica
         self._throttle = context.throttle
         self._view = context.view
+        self._peers = context.peers
         self._receiver = receiver
         self._proposals = proposals
         self._eraser = eraser
         receiver.on_abandoned.subscribe(self.recheck_all)
         self._work = Signal()
-        self._replaced: dict[int, int] = {}
-        """Each partition's root hash at the time another node replaced this node."""
+        self._replaced: dict[int, _Confirmation] = {}
+        """The partitions in which another node has replaced this node."""
         self._empty: set[int] = set()
         """Partitions that this node does not need, and that were empty at their last check."""
         self._occupied: set[int] | None = None
@@ -128,11 +144,11 @@ class Cleanup:
             self._occupied |= own
         self._work.set()
 
-    def on_replaced(self, partition: int) -> None:
-        """Record that another node has replaced this node as a primary, and has all its data."""
+    def on_replaced(self, partition: int, successor: bytes) -> None:
+        """Record that ``successor`` has replaced this node as a primary, and has all its data."""
         root = self._root(partition)
         if root is not None and self._is_unneeded(partition):
-            self._replaced[partition] = root
+            self._replaced[partition] = _Confirmation(successor, root)
 
     def recheck_all(self) -> None:
         """Recheck all partitions, and compare each with its primaries before deleting it."""
@@ -243,15 +259,38 @@ class Cleanup:
     async def _gather_evidence(self, partition: int) -> CleanupEvidence:
         """Rely on a successor's confirmation, or otherwise send the records to all primaries."""
         view = self._view()
-        root = self._root(partition)
-        confirmed_root = None if root is None else self._replaced.pop(partition, None)
+        confirmed = self._replaced.get(partition)
         # The successor may be the node that holds a hint, and that hint may have counted towards
         # the write's quorum. The successor's replica is on the same disk as the hint, so this
         # replica may be the only one on another disk.
         is_hinted = not view.hinted.isdisjoint(view.route(partition).primaries)
-        if confirmed_root is not None and confirmed_root == root and not is_hinted:
-            return CleanupEvidence(partition, view, confirmed_root, exchanges=None)
-        return await self._send_to_primaries(view, partition)
+        if confirmed is not None and confirmed.root == self._root(partition) and not is_hinted:
+            has_hints = await self._may_have_hints(view, partition, confirmed.successor)
+            # The confirmation may have been discarded during the wait.
+            if self._replaced.pop(partition, None) == confirmed and not has_hints:
+                return CleanupEvidence(partition, view, confirmed.root, exchanges=None)
+        self._replaced.pop(partition, None)
+        return await self._send_to_primaries(self._view(), partition)
+
+    async def _may_have_hints(self, view: ClusterView, partition: int, successor: bytes) -> bool:
+        """Ask all nodes on the successor's machine, because gossip omits the most recent hints."""
+        if successor not in view.local_nodes:
+            return True
+        holders = {
+            node
+            for node in view.units.together_with(successor)
+            if not view.nodes[node].is_known_to_lack(LEVEL_WITH_HINT_CHECKS)
+        }
+        asked = AskHintsHeld(partition, view.placement.digest(partition))
+
+        async def rule_out(node: bytes) -> None:
+            with suppress(DynamoError):
+                if not (await ask(self._peers, view, node, asked, wait_s=HINT_CHECK_S)).has_any:
+                    holders.remove(node)
+
+        if holders and holders <= view.up:
+            await for_each(sorted(holders), rule_out, at_once=len(holders))
+        return bool(holders)
 
     async def _send_to_primaries(self, view: ClusterView, partition: int) -> CleanupEvidence:
         """Send each primary the records that it is missing. Raise unless all have stored them."""

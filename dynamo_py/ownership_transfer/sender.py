@@ -143,12 +143,12 @@ class TransferSender:
         *,
         is_empty: Callable[[], bool],
         check_may_move: Callable[[], None],
-        on_replaced: Callable[[int], None],
+        on_replaced: Callable[[int, bytes], None],
     ) -> None:
         """``is_empty`` returns whether this node has nothing that needs a transfer.
 
         ``check_may_move`` raises a `DynamoError` if this node's data must not get new primaries.
-        ``on_replaced`` is called with a partition when another node has replaced this node as its
+        ``on_replaced`` is called with a partition and the node that has replaced this node as its
         primary, and has received all of this node's data for it.
         """
         self._membership = membership
@@ -536,9 +536,9 @@ class TransferSender:
             session.is_committing = True
             await self._store(entries)
         moves.add(entries, (receiver for receiver, _ in requests))
-        for _, request in requests:
+        for receiver, request in requests:
             if request.next_placement:
-                self._give_up_vote(view, request)
+                self._give_up_vote(view, request, receiver)
 
     def _check_still_valid(self, confirmed: Sequence[ConfirmCopy]) -> None:
         """Raise if the ring or this node's replicas have changed during the confirmations."""
@@ -576,12 +576,12 @@ class TransferSender:
         if remaining and self._state.placement is not view.placement:
             raise NodeUnavailable("the ring is changing")
 
-    def _give_up_vote(self, before: ClusterView, request: ConfirmCopy) -> None:
+    def _give_up_vote(self, before: ClusterView, request: ConfirmCopy, successor: bytes) -> None:
         """Handle a finished transfer in which a successor took this node's place in the quorums."""
         view, partition = self._membership.view, request.partition
         # The ring is now exactly the one for which the successor was confirmed.
         if view.placement.digest(partition) == request.next_placement:
-            self._on_replaced(partition)
+            self._on_replaced(partition, successor)
         elif view.is_primary(partition, view.me):
             # Another change arrived while the entries were being stored, and it keeps this node
             # among the primaries. This node and its successor must not both count as the same

@@ -293,7 +293,7 @@ class Owner:
             self.in_sync_replicas,
             is_empty=lambda: self.is_empty,
             check_may_move=lambda: None,
-            on_replaced=self.replaced.append,
+            on_replaced=lambda partition, successor: self.replaced.append(partition),
         )
 
     def set_target(self, tokens: dict[int, int]) -> None:

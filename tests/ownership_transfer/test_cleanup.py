@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from builders import NO_ERASER, build_context
 from dynamo_py.background.throttle import Throttle
@@ -28,6 +29,8 @@ from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
+from dynamo_py.wire.levels import LEVEL
+from dynamo_py.wire.peer.replicas import AskHintsHeld, HintsHeld
 from planted_bugs import with_planted_bugs
 from proposals import NO_HISTORY, NO_PROPOSALS
 from replica_pair import key_of
@@ -46,6 +49,11 @@ class Primaries:
         self.failed: dict[bytes, int] = {}
         self.errors: dict[bytes, NodeUnavailable] = {}
         self.on_exchange: Any = lambda node: None
+        self.hints: Any = lambda: HintsHeld(False)
+
+    def ask(self, view, node, message, *, wait_s, on_reply):
+        assert message == AskHintsHeld(P, view.placement.digest(P))
+        on_reply(self.hints())
 
     async def exchange(self, partition, peer, *, weight=1, is_fetching):
         assert not is_fetching, "a copy that is about to be removed needs nothing"
@@ -89,7 +97,12 @@ class Holder:
         )
         self.logged: set[int] = set()
         self.cleanup = Cleanup(
-            build_context(replica=home.replica, throttle=self.throttle, view=lambda: home.view),
+            build_context(
+                peers=self.primaries,
+                replica=home.replica,
+                throttle=self.throttle,
+                view=lambda: home.view,
+            ),
             cast(Any, self.primaries),
             tree_builder,
             cast(Any, receiver),
@@ -111,7 +124,10 @@ class Holder:
     async def be_replaced(self) -> None:
         """Another node has taken this node's place in partition P, and everything held of it."""
         await self.tree_builder.wait_built(P)
-        self.cleanup.on_replaced(P)
+        view = self.home.view
+        nodes = {node: replace(seen, level=LEVEL) for node, seen in view.nodes.items()}
+        self.home.view = dataclasses.replace(view, nodes=nodes)
+        self.cleanup.on_replaced(P, view.route(P).primaries[0])
 
     def held(self, partition=P) -> int:
         page = self.home.replica.scan(partition, b"", 10_000)
@@ -184,6 +200,21 @@ async def test_a_replaced_copy_is_kept_while_hints_for_a_primary_that_is_down_ar
     await trio.sleep(1.5 * RETRY_S)
     assert holder.held() == 0
     assert holder.primaries.done[-1] == (P, node_id(2))
+
+
+@pytest.mark.parametrize("reply", [HintsHeld(True), GONE])
+async def test_a_replaced_copy_is_compared_unless_the_successor_rules_out_hints(holder, reply):
+    await holder.be_replaced()
+    holder.primaries.hints = lambda: reply
+    await holder.run()
+    assert (holder.held(), len(holder.primaries.done)) == (0, 2)
+
+
+async def test_a_confirmation_that_is_discarded_while_the_successor_replies_is_not_used(holder):
+    await holder.be_replaced()
+    holder.primaries.hints = lambda: holder.cleanup.recheck_all() or HintsHeld(False)
+    await holder.run()
+    assert (holder.held(), len(holder.primaries.done)) == (0, 2)
 
 
 async def test_records_that_come_late_are_found_by_the_next_check_of_all(holder, autojump_clock):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import QuorumNotMet
 from dynamo_py.testing import Simulation
 from simulated_feeds import until
@@ -57,6 +58,32 @@ def test_a_dead_machine_gets_hints_that_do_not_count():
             assert machines_of(sim, (await bucket.put(f"new {key}", b"paid")).acked) == {"a", "b"}
 
     cluster(2, 2, 2).run(main)
+
+
+def test_a_former_primary_keeps_a_write_whose_hint_gossip_has_not_announced(monkeypatch):
+    monkeypatch.setattr(Membership, "publish_hint_targets", lambda self, targets: None)
+
+    def machines_with_a_copy(sim, address):
+        nodes = sim.nodes.items()
+        return {sim.host(k).server for k, node in nodes if node.replica.read(*address)[0]}
+
+    async def main(sim):
+        await trio.sleep(30)  # A node that has just started deletes nothing.
+        sim.power_off("c")
+        await until(lambda: all(len(node.view.up) == 6 for node in sim.nodes.values()))
+        keys = [f"k{number}" for number in range(100)]
+        for key in keys:
+            await sim.store.bucket("orders").put(key, b"paid", w=3)
+        before = sim.nodes[3].view.placement
+        await sim.store.admin.leave_machine("a", force=True)
+        await trio.sleep(20)
+        view = sim.nodes[3].view
+        assert view.placement is not before
+        for key in (b"orders\0" + key.encode() for key in keys):
+            address = view.partition_of(key), key
+            assert machines_with_a_copy(sim, address) == {"a", "b", "d"}
+
+    cluster(2, 2, 2, 2).run(main)
 
 
 def test_one_of_only_two_machines_stays_writable():

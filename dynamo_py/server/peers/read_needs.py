@@ -28,6 +28,7 @@ from dynamo_py.wire.peer.change_log import GetLogEntries, ListChanges, ReadState
 from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.peer.regions import RegionPuts
 from dynamo_py.wire.peer.replicas import (
+    AskHintsHeld,
     CountShare,
     GetArc,
     GetPage,
@@ -82,7 +83,7 @@ def _needs_of(asked: Message, log: EntryStore) -> ReadNeeds:
             return ReadNeeds(order, [(p.partition, p.key) for p in puts if p.hinted_for is None])
         case OfferRecords():
             return ReadNeeds(RequestOrder.GET, [(put.partition, put.key) for put in asked.puts])
-        case GetHistories():
+        case GetHistories() | AskHintsHeld():
             return ReadNeeds(RequestOrder.GET)
         case Chosen():
             # Each row starts with its partition and its key, here and in `RegionPuts`.

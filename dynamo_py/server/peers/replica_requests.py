@@ -54,10 +54,12 @@ from dynamo_py.wire.peer.ballots import AskPromises, GetBallots
 from dynamo_py.wire.peer.index import Entries, GetEntries
 from dynamo_py.wire.peer.replicas import (
     BATCH_BYTES_MAX,
+    AskHintsHeld,
     CountShare,
     GetArc,
     GetPage,
     HandOff,
+    HintsHeld,
     OtherPlacement,
     Page,
     ReplicaAcks,
@@ -123,6 +125,7 @@ class ReplicaRequests:
             ReplicaPuts: self._puts,
             ReplicaGets: self._gets,
             HandOff: self._take_hint,
+            AskHintsHeld: self._report_hints,
             GetPage: self._get_page,
             GetArc: self._get_arc,
             CountKeys: self._count_keys,
@@ -237,6 +240,9 @@ class ReplicaRequests:
             raise InvalidRequest("this node has no strong buckets")
         elif refused := self._ballots.accept(puts, on_commit):
             reply(refused)
+
+    def _report_hints(self, asked: AskHintsHeld, reply: OnReply) -> None:
+        reply(HintsHeld(self._replica.hints.may_have_any(asked.partition)))
 
     def _take_hint(self, hand_off: HandOff, reply: OnReply) -> None:
         """Store a handed-off hint. It is synced to disk first, because the sender then

@@ -309,3 +309,24 @@ class HandOff(Request[Done], frozen=True):
     """The digest of the placement according to which the receiver is a primary of the key."""
     record: bytes
     """The encoded record."""
+
+
+@message(253, since=5)
+class HintsHeld(Message, frozen=True):
+    """The reply to `AskHintsHeld`."""
+
+    has_any: bool
+    """Whether the node has a hint in the partition, or has not counted its hints yet."""
+
+
+@node_request(252, changes_state=False, since=5)
+class AskHintsHeld(Request[HintsHeld], frozen=True):
+    """Ask whether a node stores hints in a partition, before the sender deletes its old replica.
+
+    A node that replies knows the sender's placement, so it rejects later hints for an older one.
+    """
+
+    partition: Counter
+    """The partition number."""
+    placement_digest: int
+    """The sender's placement digest for the partition."""
