@@ -913,20 +913,24 @@ def second_cluster(injector: FaultInjector) -> Course:
     """Wipe one node's disk and restart it without seeds, so that it founds a second cluster.
 
     The fault ends with the remedy that the node's error message recommends: a restart with an empty
-    directory and with seeds.
+    directory and with seeds. Nodes that have joined the second cluster need the same remedy.
     """
     host = injector.running(each for each in injector.victims_in_place if each.config.seeds)
     seeds, expect = host.config.seeds, host.config.expect
+    known = {None, *(each.cluster_id for each in injector.hosts)}
     text = injector.crash(host)
     host.disk.wipe()
     # With neither seeds nor ``expect``, a node with an empty disk founds a cluster by itself.
     host.config = msgspec.structs.replace(host.config, seeds=(), expect=0)
     host.start()
     yield f"founder without disk: {text}"
-    host.crash()
-    host.disk.wipe()
     host.config = msgspec.structs.replace(host.config, seeds=seeds, expect=expect)
-    host.start()
+    founded = {host.cluster_id} - known
+    for each in injector.sim.hosts:
+        if each is host or each.cluster_id in founded:
+            each.crash()
+            each.disk.wipe()
+            each.start()
 
 
 @fault("older", ended="upgraded", excludes=COPY)

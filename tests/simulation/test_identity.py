@@ -12,7 +12,7 @@ import trio
 from dynamo_py.errors import DynamoError, QuorumNotMet, WrongState
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.hosts import Host
-from dynamo_py.testing.simulation import CLIENT_PORT
+from dynamo_py.testing.simulation import CLIENT_PORT, seed_of
 
 pytestmark = pytest.mark.slow
 
@@ -55,6 +55,45 @@ def test_a_founder_that_lost_its_disk_ends_once_a_member_of_its_cluster_calls(se
         assert 1 in sim.nodes
 
     Simulation(nodes=3, seed=seed).run(main)
+
+
+async def found_second_cluster(sim: Simulation) -> None:
+    """Let n1 and n2 form a cluster on empty disks, before any other node reaches them."""
+    sim.split([1, 2], range(3, len(sim.hosts) + 1))
+    sim.crash(2)
+    await start_without_disk_and_seed(sim, 1)
+    sister = sim.host(2)
+    sister.disk.wipe()
+    sister.config = msgspec.structs.replace(sister.config, seeds=(seed_of(sim.host(1).config),))
+    sister.start()
+    await trio.sleep(2)
+    assert sim.nodes[1].view.cluster_id == sister.cluster_id != sim.host(3).cluster_id
+    sim.heal()
+
+
+def test_all_nodes_of_a_machine_that_has_founded_a_second_cluster_exit():
+    async def main(sim: Simulation) -> None:
+        await found_second_cluster(sim)
+        await trio.sleep(10)
+        assert list(sim.nodes) == [3, 4]
+        assert all("holds a second cluster" in str(sim.host(k).exit_error) for k in (1, 2))
+
+    Simulation(machines={"a": 2, "b": 1, "c": 1}, partitions=8).run(main)
+
+
+def test_a_sister_that_is_left_in_a_second_cluster_does_not_stop_the_first():
+    async def main(sim: Simulation) -> None:
+        founder = sim.host(1)
+        snapshot = founder.disk.snapshot()
+        await found_second_cluster(sim)
+        sim.split([2], [3])
+        founder.crash()
+        founder.disk.roll_back(snapshot)
+        founder.start()
+        await trio.sleep(10)
+        assert sim.nodes[1].view.cluster_id == sim.nodes[3].view.cluster_id
+
+    Simulation(machines={"a": 3}, partitions=8).run(main)
 
 
 async def start_all_on_empty_disks(

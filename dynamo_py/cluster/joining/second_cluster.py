@@ -1,6 +1,7 @@
 """Stops a node that has accidentally founded a second cluster after losing its disk.
 
-1. A member loses its disk, and is restarted without seeds. It therefore founds a new cluster.
+1. A member loses its disk, and is restarted without seeds. It therefore founds a new cluster. The
+   other nodes of its machine have lost the same disk, and join that cluster.
 2. A member of the original cluster connects to it, and names the member that it expects there.
 3. The node records this on its disk, and exits with an error. Later starts fail immediately with
    the same error.
@@ -77,8 +78,9 @@ class SecondCluster:
     def on_hello(self, hello: Hello) -> None:
         """Check whether a handshake shows that this node has accidentally founded a second cluster.
 
-        This only applies to a founder that is still alone. If other nodes have joined it, either
-        the two clusters have the same name on purpose, or an operator has to decide what to do.
+        This only applies to a cluster that is still on one machine. If other machines have joined,
+        either the two clusters have the same name on purpose, or an operator has to decide what to
+        do. The same holds if the sender is a sister, which may itself be in the second cluster.
         """
         if hello.cluster != self._config.cluster or hello.cluster_id is None:
             return
@@ -87,8 +89,9 @@ class SecondCluster:
         is_expected = terms.member == self._config.name
         if hello.cluster_id == view.cluster_id or not is_expected or self._detected.is_set():
             return
-        # Other nodes have joined this node's cluster, so only log the conflict.
-        if len(view.members.entries) > 1:
+        members = view.members.entries
+        machines = {(each.region, each.machine or each.name) for each in members}
+        if len(machines) > 1 or any(each.name == hello.name for each in members):
             if hello.name not in self._reported and len(self._reported) < REPORTED_MAX:
                 self._reported.add(hello.name)
                 log.error(

@@ -143,6 +143,7 @@ class Host:
         """
         self.is_declared_dead = False
         """Whether an operator is removing or replacing the node, so its disk counts as lost."""
+        self._storage: NodeStorage | None = None
         self._world = world
         self._latency = world.streams.named(f"commits {config.name}")
         self._is_wanted = False
@@ -190,6 +191,11 @@ class Host:
     def region(self) -> str:
         """The name of the node's region."""
         return self.config.region or DEFAULT_NAME
+
+    @property
+    def cluster_id(self) -> bytes | None:
+        """The cluster that the latest process has founded or joined, even if it has exited."""
+        return None if self._storage is None else self._storage.cluster_id
 
     @property
     def has_lost(self) -> bool:
@@ -380,6 +386,7 @@ class Host:
                 # Clear `node` before the storage closes. Closing may set a damaged store aside, and
                 # that disk change calls the monitors, which must see the node as down.
                 end.callback(setattr, self, "node", None)
+                self._storage = storage
                 starting = node_type(self.config, environment, storage)
                 starting.unexpected_errors.are_fatal = True  # A bug must fail the run.
                 async with starting.running() as node:
