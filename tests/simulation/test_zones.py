@@ -19,6 +19,9 @@ pytestmark = pytest.mark.slow
 OLDER = LEVEL_WITH_ZONE_SPREAD - 1
 SEATS = "strong/seats"
 KEYS = 30
+LOPSIDED = "eeeeew"
+"""Zones that need the switch whichever ring the joins produce. Under the old rule, the three tokens
+of the only western node make it a primary of about half of the partitions."""
 
 
 def simulation(zones: str, *, older: int = 0) -> Simulation:
@@ -30,8 +33,7 @@ def simulation(zones: str, *, older: int = 0) -> Simulation:
             host.level = OLDER if k == older else LEVEL
             host.start()
 
-    # The seed sets the order of the joins, which must leave some partitions in a single zone.
-    sim = Simulation(seed=6, nodes=len(zones), partitions=16)
+    sim = Simulation(nodes=len(zones), partitions=16)
     sim.start_hosts = start
     return sim
 
@@ -118,12 +120,13 @@ def test_a_cluster_switches_once_every_member_is_upgraded_and_up() -> None:
             sim.restart(k)
         await sim.wait_converged()
         assert switched(sim) == {True}
-        for k in 1, 2, 3:
+        for k in range(1, 6):
             sim.crash(k)
         await sim.wait_converged()
-        assert await count_keys(carts) == KEYS
+        for number in range(KEYS):
+            assert (await carts.get(f"k{number}", r=1)).exists
 
-    simulation("eeewww", older=6).run(main)
+    simulation(LOPSIDED, older=6).run(main)
 
 
 @pytest.mark.parametrize("bucket", ["carts", SEATS])
@@ -163,7 +166,7 @@ def test_no_read_misses_a_write_while_a_former_primary_is_cut_off(bucket, monkey
 
     monkeypatch.setattr(zone_switch, "_are_all_in_sync", never)
     monkeypatch.setattr("dynamo_py.testing.convergence.is_switch_due", lambda view: False)
-    simulation("eeewww").run(main)
+    simulation(LOPSIDED).run(main)
 
 
 def test_counters_stay_exact_during_the_switch() -> None:
@@ -177,7 +180,7 @@ def test_counters_stay_exact_during_the_switch() -> None:
             assert await counter.add(1) == added + 1
             await trio.sleep(0.02)
 
-    simulation("eeewww", older=6).run(main)
+    simulation(LOPSIDED, older=6).run(main)
 
 
 def test_after_the_switch_an_older_node_is_refused_until_it_is_upgraded() -> None:
@@ -196,13 +199,14 @@ def test_after_the_switch_an_older_node_is_refused_until_it_is_upgraded() -> Non
         await sim.wait_converged()
         assert await count_keys(carts) == KEYS
 
-    simulation("eeewww").run(main)
+    simulation(LOPSIDED).run(main)
 
 
 def test_an_older_node_that_was_connected_during_the_switch_is_disconnected() -> None:
     async def main(sim: Simulation) -> None:
         await sim.nodes[1].membership.state.spread_over_zones()
         await until_up(sim, 1, 3)
+        sim.crash(4)  # It has not learned of the switch, so it must not answer the status request.
         assert "needs release 0.4: upgrade n4" in await warnings(sim)
         restart_at(sim, 4, LEVEL)
         await until_up(sim, 1, 4)
