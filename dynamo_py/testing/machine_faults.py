@@ -27,6 +27,7 @@ from dynamo_py.testing.faults import (
     Impossible,
 )
 from dynamo_py.testing.machines.hosts import Host
+from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.topology import MACHINES_MAX, MACHINES_MIN, machine_name
 
 INTERVAL_S = (1.0, 5.0)
@@ -34,6 +35,22 @@ INTERVAL_S = (1.0, 5.0)
 DURATION_S = (1.0, 7.0)
 ACCEPTED_S = 30.0
 """Maximum time after the end of all faults until the cluster must have accepted every command."""
+
+
+def add_machine(sim: Simulation, processes: int, *, is_staged: bool) -> str:
+    """Start a new machine with ``processes`` nodes, and return its name."""
+    name = machine_name(len({host.server for host in sim.hosts}))
+    for host in map(sim.host, sim.add_machine(name, processes, is_staged=is_staged)):
+        # The setting tells the cluster how many nodes a replacement has to wait for.
+        host.config = msgspec.structs.replace(host.config, processes=processes)
+    return name
+
+
+def cut_off(sim: Simulation, inside: Sequence[str], outside: Sequence[str]) -> Callable[[], None]:
+    """Block the traffic between two groups of hosts. Return a function that ends the cut."""
+    return sim.network.block(
+        pair for one in inside for two in outside for pair in ((one, two), (two, one))
+    )
 
 
 class MachineFaults:
@@ -118,9 +135,7 @@ class MachineFaults:
         outside = [each for each in self._injector.nodes if each not in inside]
         for client in self._injector.clients:
             self._random.choice((inside, outside, [])).append(client)
-        heal = self._sim.network.block(
-            pair for one in inside for two in outside for pair in ((one, two), (two, one))
-        )
+        heal = cut_off(self._sim, inside, outside)
         await self._last(f"machine-cut: {name}")
         heal()
 
@@ -165,7 +180,7 @@ class MachineFaults:
         if len({host.server for host in self._injector.hosts}) >= MACHINES_MAX:
             raise Impossible
         _, model = self._choose(self._injector.staying)
-        name = self._add_machine(len(model), is_staged=False)
+        name = add_machine(self._sim, len(model), is_staged=False)
         self._took_effect(f"machine-join: {name} with {len(model)} nodes")
 
     async def leave(self) -> None:
@@ -185,17 +200,9 @@ class MachineFaults:
     async def replace(self) -> None:
         """Crash a machine and replace it. When it restarts afterwards, it must be rejected."""
         name, hosts = self._choose(self._injector.victims_staying)
-        new = self._add_machine(len(hosts), is_staged=True)
+        new = add_machine(self._sim, len(hosts), is_staged=True)
         text = f"machine-replace: {name} by {new}"
         await self._take_out(text, hosts, lambda admin: admin.replace_machine(name, new))
-
-    def _add_machine(self, processes: int, *, is_staged: bool) -> str:
-        name = machine_name(len({host.server for host in self._sim.hosts}))
-        numbers = self._sim.add_machine(name, processes, is_staged=is_staged)
-        for host in map(self._sim.host, numbers):
-            # The setting tells the cluster how many nodes a replacement has to wait for.
-            host.config = msgspec.structs.replace(host.config, processes=processes)
-        return name
 
     async def _take_out(
         self, text: str, hosts: Sequence[Host], call: Callable[[Admin], Awaitable[object]]

@@ -129,6 +129,8 @@ REGION_PARTITIONS = 8
 CUTS_SHARE = 0.25
 """The number of cuts for each other fault, if a run with regions uses a preset."""
 EVERYWHERE_SHARE = 0.15
+HALVED_SHARE = 0.75
+"""The probability that a scenario's machines get only half of their nodes, to save CPU time."""
 ELECTED_SHARE = 0.3
 """The probability that a run starts with the `FOUNDING` fault, if it is one of several kinds."""
 REGION_ELECTED_SHARE = 0.05
@@ -151,7 +153,8 @@ SMALL = "small"
 
 FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS, *DRILLS, *MACHINE_KINDS)
 """All names that `StandardRun.faults` may list."""
-NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, READS, *PAGE_FAULTS)
+MACHINE_SCENARIOS = [name for name, scenario in SCENARIOS.items() if scenario.needs_machines]
+NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, READS, *PAGE_FAULTS, *MACHINE_SCENARIOS)
 """The kinds that the presets `BOUNDED` and `UNBOUNDED` do not include."""
 NOT_WITH_MACHINES = (COPY, "replace", "rescue", FOUNDING)
 """The kinds that a run with the topology "machines" leaves out. A copy must not overlap with faults
@@ -183,7 +186,9 @@ def run_standard(run: StandardRun) -> Report:
     if topology.machines:
         has_data_types = True  # Earlier releases count processes instead of machines.
         nodes = sum(topology.machines.values())
-        conditions = Conditions(nodes, run.duration_s, None, None, topology.zones)
+        conditions = Conditions(
+            nodes, conditions.duration_s, conditions.scenario, None, topology.zones
+        )
         kinds = [kind for kind in kinds if kind not in NOT_WITH_MACHINES]
     # The fault `OLDER` runs a node as an earlier release, which lacks the features that these runs
     # use.
@@ -249,12 +254,12 @@ def _topology(
     """Choose the run's regions or machines, and the changes that an operator makes to them.
 
     A "mixed" run gets regions if it names the fault `CUT`, and machines if it names one of
-    `MACHINE_KINDS`. It stays fixed if it has a scenario, is large, or is not eligible for changes.
-    Otherwise its seed decides.
+    `MACHINE_KINDS` or `MACHINE_SCENARIOS`. It stays fixed if it has another scenario, is large, or
+    is not eligible for changes. Otherwise its seed decides.
     """
     name: str = run.topology
     is_eligible = is_mix and run.duration_s >= MIXED_S_MIN and run.nodes >= REPLICAS
-    needs_machines = not is_mix and any(kind in MACHINE_KINDS for kind in kinds)
+    needs_machines = not is_mix and not {*MACHINE_KINDS, *MACHINE_SCENARIOS}.isdisjoint(kinds)
     if name == MIXED and CUT in kinds:
         name = REGIONS
     elif name == MIXED and needs_machines:
@@ -265,9 +270,13 @@ def _topology(
         raise InvalidRequest("a scenario needs a cluster without regions: choose another topology")
     if needs_machines and name != MACHINES:
         raise InvalidRequest("faults of whole machines need the topology `machines`")
-    if name == MACHINES and not is_mix and (conditions.scenario or conditions.drills):
-        raise InvalidRequest("the topology `machines` has neither scenarios nor drills")
+    needs_nodes = conditions.scenario and not conditions.scenario.needs_machines
+    if name == MACHINES and not is_mix and (needs_nodes or conditions.drills):
+        raise InvalidRequest("the topology `machines` has no drills, and only its own scenario")
     topology = draw_topology(run.seed, name)
+    if conditions.scenario and Streams(run.seed).named("halved").random() < HALVED_SHARE:
+        halved = {machine: (size + 1) // 2 for machine, size in topology.machines.items()}
+        topology = replace(topology, machines=halved)
     # Only the presets lose a region. The removal needs a client in the surviving region.
     return topology if run.clients and is_mix else replace(topology, loss=None)
 
@@ -283,8 +292,10 @@ def _simulation(
     is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < share)
     partitions = REGION_PARTITIONS if topology.regions else PARTITIONS
     if topology.machines:
-        # Partitions cost CPU time, so one token for each node must do.
-        partitions = partitions_for(conditions.nodes) // 2
+        # Partitions cost CPU time, so one token for each node must do. A scenario gets more,
+        # so that joining nodes have tokens to take.
+        partitions = partitions_for(conditions.nodes)
+        partitions = max(PARTITIONS, partitions) if conditions.scenario else partitions // 2
     elif conditions.is_large:
         partitions = partitions_for(conditions.nodes)
         # Growing a large cluster is slow, so it normally starts with its final ring

@@ -13,7 +13,7 @@ from dynamo_py.testing.logs import LOGGERS, silence_logs
 from dynamo_py.testing.machine_faults import MACHINE_KINDS
 from dynamo_py.testing.report import StandardRun, replay_command
 from dynamo_py.testing.scenarios import SCENARIOS
-from dynamo_py.testing.standard import FAULT_KINDS, SMALL, TLS, run_standard
+from dynamo_py.testing.standard import FAULT_KINDS, MACHINE_SCENARIOS, SMALL, TLS, run_standard
 from dynamo_py.wire.frames import Frame
 
 WITH_OWN_TESTS = {*SCENARIOS, *DRILLS, *MACHINE_KINDS}
@@ -135,7 +135,7 @@ def test_a_run_with_these_faults_breaks_no_promise(seed, faults):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if name not in MACHINE_SCENARIOS])
 def test_a_scenario_breaks_no_promise(name):
     faults = f"{name},far" if SCENARIOS[name].needs_distance else name
     assert faults_of(StandardRun(2, duration_s=8.0, faults=faults, workloads="strong"))
@@ -169,6 +169,12 @@ def test_machines_with_many_nodes_break_no_promise():
     assert report.violations == ()
     assert report.acknowledged > OPERATIONS_MIN
     assert report.machine_faults >= 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [7])
+def test_all_keys_stay_available_if_one_machine_fails(seed):
+    assert faults_of(StandardRun(seed, duration_s=1.0, faults="machine-loss"))
 
 
 @pytest.mark.long

@@ -11,7 +11,10 @@ from typing import TypeVar
 
 import trio
 
+from dynamo_py.client.admin import Admin
+from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.testing.faults import COMMAND_RETRY_S
 from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads import Client, Workload
@@ -79,6 +82,19 @@ class Testbed:
             if self.sim.now > end_s:
                 raise Stalled(f"waited {STALL_TIMEOUT_S:g} s without success for {what}")
             await trio.sleep(POLL_S)
+
+    async def command(self, text: str, call: Callable[[Admin], Awaitable[object]]) -> None:
+        """Repeat a command until the cluster accepts it, and note ``text``, or raise `Stalled`."""
+        end_s = self.sim.now + STALL_TIMEOUT_S
+        while True:
+            try:
+                await call(self.sim.store.admin)
+                break
+            except DynamoError as error:
+                if self.sim.now > end_s:
+                    raise Stalled(f"{text}: refused: {error.message}") from error
+            await trio.sleep(COMMAND_RETRY_S)
+        self.note(text)
 
     async def converge(self) -> None:
         """Wait until the cluster has converged. Raise `Stalled` if that takes too long."""
