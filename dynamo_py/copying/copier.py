@@ -15,6 +15,8 @@ These rules determine the order:
   that the source has issued.
 - The fsync comes last, because the source may delete its replica afterwards.
 
+The records of `displaced` primaries are copied in the same round trip as the Paxos state.
+
 All methods raise `DynamoError`, and are safe to repeat.
 
 The *giver* is the node that gives a token away. A *leftover* proposal is a Paxos proposal that this
@@ -26,6 +28,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 
 from dynamo_py.background.context import BackgroundContext
+from dynamo_py.copying.displaced import DisplacedPrimaries
 from dynamo_py.copying.log_handover import LogHandover
 from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.copying.remote_puller import RemotePuller, is_remote
@@ -52,7 +55,9 @@ class PartitionCopier:
         store: RowStore,
         proposals: ProposalHandover,
         logs: LogHandover,
+        displaced: DisplacedPrimaries,
     ) -> None:
+        self._displaced = displaced
         self._context = context
         self._anti_entropy = anti_entropy
         self._store = store
@@ -74,7 +79,10 @@ class PartitionCopier:
         the partition, including those from other givers, so the copy must be repeated.
         """
         earlier = self._proposals.proposed(partition)
+        sharing = self._displaced.share(giver, {partition: ()})
         if not await self._proposals.take_over(giver, [partition]):
+            raise NodeUnavailable("the ring is changing")
+        if not await sharing():
             raise NodeUnavailable("the ring is changing")
         # Bypass the throttle, because writes are waiting on the giver until this finishes.
         if (await self._anti_entropy.exchange(partition, giver, is_urgent=True)).failed:
@@ -104,8 +112,11 @@ class PartitionCopier:
         the throttle, because the partitions cannot serve meanwhile.
         """
         await self._logs.follow_clock(source)
+        sharing = self._displaced.share(source, {at: self._displaced.of(at) for at in partitions})
         # This leaves out the partitions for which the source knows another placement.
         taken = await self._proposals.take_over(source, partitions)
+        shared = await sharing()
+        taken = [partition for partition in taken if partition in shared]
         roots = await self._anti_entropy.compare_roots(source, list(taken))
         # A partition with equal Merkle tree roots has nothing to fetch.
         await on_fetched(list(roots.equal))

@@ -23,6 +23,7 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.copying.departing_logs import DepartingLogs
+from dynamo_py.copying.displaced import DisplacedPrimaries
 from dynamo_py.copying.former_logs import FormerLogs
 from dynamo_py.copying.history import PlacementHistory
 from dynamo_py.copying.log_handover import LogHandover
@@ -123,7 +124,10 @@ class Background:
         log = copies.change_log
         self._departing_logs = departing = DepartingLogs(context, self.anti_entropy, log)
         self._logs = logs = LogHandover(log, peers, self._view, self.throttle.permit, departing)
-        self._copier = PartitionCopier(context, self.anti_entropy, copies.store, handover, logs)
+        self.displaced = DisplacedPrimaries(context, copies.store)
+        self._copier = PartitionCopier(
+            context, self.anti_entropy, copies.store, handover, logs, self.displaced
+        )
         self.receiver = TransferReceiver(context, self._copier, copies.trees)
         self.history = PlacementHistory(context, in_sync_replicas)
         self._membership.state.on_deciding.subscribe(self._on_deciding)
@@ -144,9 +148,9 @@ class Background:
         self.former_logs.on_stopped.subscribe(self.cleanup.notify)
         self.damage_times = DamageTimes()
         self.bootstrap = Bootstrap(
-            context, in_sync_replicas, copies.trees, self._copier, self.receiver
+            context, in_sync_replicas, copies.trees, self._copier, self.receiver, self.displaced
         )
-        self._witnessed = WitnessedBootstrap(context, self.bootstrap, self._copier)
+        self._witnessed = WitnessedBootstrap(context, self.bootstrap, self._copier, self.displaced)
 
     def _construct_upkeep(
         self, config: NodeConfig, replicas: InSyncReplicas, environment: Environment, clock: Clock
@@ -368,6 +372,7 @@ class Background:
             ("leave", self._departure.run),
             ("bootstrap", self.bootstrap.run),
             ("bootstrap from witnesses", self._witnessed.run),
+            ("displaced primaries", self.displaced.run),
             ("expiry of histories", self.history.expire),
             ("hash trees", self.tree_builder.run),
             ("renewal of hash trees", self.tree_builder.renew),
@@ -471,6 +476,7 @@ class Background:
             self._copies.change_log.clock.skip_lost_promises(has_source=False)
         self.history.on_placement(before)
         self.bootstrap.on_placement(before)
+        self.displaced.on_placement(before)
         self._witnessed.notify()
         # This must come after `bootstrap`, which asks the receiver for its confirmed replicas.
         self.receiver.on_placement()

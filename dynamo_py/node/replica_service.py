@@ -21,7 +21,7 @@ from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.strong.survey import holders_digest
 from dynamo_py.wire.peer.change_log import OfferLogs
 from dynamo_py.wire.peer.roster import OfferRecords, ShareRoster
-from dynamo_py.wire.peer.transfers import GetHistories
+from dynamo_py.wire.peer.transfers import GetHistories, ShareDisplaced
 
 
 class ReplicaService:
@@ -104,6 +104,7 @@ def _background_handlers(background: Background) -> NodeHandlers:
     context = background.context
     return {
         GetHistories: background.history.answer,
+        ShareDisplaced: background.displaced.answer,
         OfferLogs: background.former_logs.answer,
         ShareRoster: background.neighbourhoods.answer,
         OfferRecords: partial(answer_offer, context.replica, context.peers, context.view),

@@ -1,12 +1,13 @@
 """Bootstraps this node's incomplete replicas from other nodes, until they are in sync.
 
 A replica that is not in sync does not count towards read quorums. A replica has to bootstrap in
-four cases:
+five cases:
 
 - This node has become a primary of the partition.
 - Some of the replica's records have been lost.
 - Primaries have left, and a majority of the remaining primaries could now be missing a write
   (`dynamo_py.cluster.changes.majorities`).
+- A former primary returns that may not know that it was displaced (`dynamo_py.copying.displaced`).
 - This node has missed a step of a change of N, or the primaries change again during the handover
   that follows a step down (`dynamo_py.cluster.changes.replica_count`).
 
@@ -46,6 +47,7 @@ from dynamo_py.background.peer_calls import ANSWER_S, ask
 from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
 from dynamo_py.cluster.view import Placement
 from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
+from dynamo_py.copying.displaced import DisplacedPrimaries
 from dynamo_py.copying.history import HistoryInquiry
 from dynamo_py.copying.remote_puller import is_remote
 from dynamo_py.errors import DynamoError, StorageError
@@ -84,6 +86,7 @@ class Bootstrap:
         trees: Trees,
         copier: PartitionCopier,
         receiver: TransferReceiver,
+        displaced: DisplacedPrimaries,
     ) -> None:
         """``receiver`` knows which replicas an ownership transfer has already copied completely."""
         self._in_sync_replicas = in_sync_replicas
@@ -91,6 +94,7 @@ class Bootstrap:
         self._peers = context.peers
         self._view = context.view
         self._receiver = receiver
+        self._displaced = displaced
         self._copier = copier
         self._refill = Refill(context, in_sync_replicas)
         self._work = Signal()
@@ -169,6 +173,12 @@ class Bootstrap:
                 # because reading it reveals any damage. A transfer's copy is not read again.
                 if view.me not in old.primaries and not self._receiver.is_receiving(partition):
                     self._trees.mark_dirty(partition)
+            self._follow_returns(partition, old.primaries)
+
+    def _follow_returns(self, partition: int, was: Nodes) -> None:
+        returned = self._displaced.returned(partition)
+        if returned and self._in_sync_replicas.is_held(partition):
+            self._follow(partition, rules.after_return(self._facts(partition, was), was, returned))
 
     def on_damage(self, partition: int) -> None:
         """Handle a lost record by bootstrapping its replica again from the other primaries."""
@@ -210,6 +220,7 @@ class Bootstrap:
                 self._reset(partition)
             elif view.me not in primaries and self._in_sync_replicas.is_held(partition):
                 self._drop(partition)
+            self._follow_returns(partition, ())
 
     def _reset(self, partition: int) -> None:
         self._follow(partition, rules.after_reset(self._facts(partition)))

@@ -7,6 +7,7 @@ Each function takes the `ReplicaFacts` at one moment, and handles one event:
     it is any other new primary          the old and the new primaries
     there are fewer primaries            those too, and its sources, except after a step down of N
     another primary is replaced          its sources and the new primaries, if it has any sources
+    a displaced primary returns unaware  the other old and new primaries, and its sources
     a handover is disturbed              the old and the new primaries, and its sources
     a source is removed                  its other sources, and the primaries that are up
     a record is damaged                  the primaries, its sources and the other regions
@@ -86,6 +87,15 @@ def after_change(
     # can be that far behind if it has lost its disk, and so started with an old ownership table.
     gaining = frozenset(now).difference(was).union(remote)
     return SourcePlan(gaining.union(sources)) if sources and gaining else None
+
+
+def after_return(facts: ReplicaFacts, was: Nodes, returned: Set[bytes]) -> SourcePlan:
+    """Plan after the nodes ``returned`` have become primaries again, and may still be in sync.
+
+    They may lack the writes since their displacement, so a quorum with them relies on this replica.
+    """
+    others = {*was, *facts.primaries} - returned
+    return _wait_for(facts, (*others, *facts.sources), is_intact=not facts.sources)
 
 
 def after_step(facts: ReplicaFacts, holders: Nodes, *, is_skipped: bool) -> SourcePlan | None:

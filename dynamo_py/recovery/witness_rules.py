@@ -48,6 +48,11 @@ def have_every_write(witnesses: Witnesses) -> bool:
     return any(map(is_enough, _latest_bases(witnesses)))
 
 
+def passed_over(witnesses: Witnesses) -> set[bytes]:
+    """Return the primaries of earlier placements that may not know the current placement."""
+    return {node for past in mentioned(witnesses) for node in past.primaries} - witnesses.keys()
+
+
 def still_holds(earlier: ReplicaHistory, later: ReplicaHistory) -> bool:
     """Return whether a witness has lost and forgotten nothing between two of its reports."""
     return earlier.since == later.since and set(earlier.counted) <= set(later.counted)

@@ -6,6 +6,7 @@ be left without a majority in sync. Each new primary of such a partition then ta
 1. Ask its sources and the primaries for their histories, and then the nodes that these mention.
 2. Check that the nodes that have answered, the *witnesses*, have every write (`witness_rules`).
 3. Copy all witnesses, even those that it has copied before, which may have caught up since.
+   This also tells them of the silent former primaries (`dynamo_py.copying.displaced`).
 4. Ask them again, because a witness may have lost its data during step 3.
 5. Record that the replica is in sync.
 
@@ -23,6 +24,7 @@ import trio
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import while_up
 from dynamo_py.copying.copier import PartitionCopier
+from dynamo_py.copying.displaced import DisplacedPrimaries
 from dynamo_py.copying.history import HistoryInquiry
 from dynamo_py.errors import DynamoError
 from dynamo_py.observability.log import get_logger
@@ -45,12 +47,17 @@ class WitnessedBootstrap:
     """The background loop that restores the majorities that a failure during a move has cost."""
 
     def __init__(
-        self, context: BackgroundContext, bootstrap: Bootstrap, copier: PartitionCopier
+        self,
+        context: BackgroundContext,
+        bootstrap: Bootstrap,
+        copier: PartitionCopier,
+        displaced: DisplacedPrimaries,
     ) -> None:
         self._peers = context.peers
         self._view = context.view
         self._bootstrap = bootstrap
         self._copier = copier
+        self._displaced = displaced
         self._work = Signal()
 
     def notify(self) -> None:
@@ -78,6 +85,7 @@ class WitnessedBootstrap:
         while await inquiry.ask({p: _further_nodes(witnesses[p]) for p in stalled}):
             pass
         provable = {p: witnesses[p] for p in stalled if rules.have_every_write(witnesses[p])}
+        self._displaced.add({p: rules.passed_over(witnesses[p]) for p in provable})
         copied = await self._copy(provable)
         again = HistoryInquiry(self._peers, view)
         await again.ask({p: witnesses[p] for p in copied})

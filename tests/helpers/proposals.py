@@ -20,6 +20,14 @@ async def is_never_needed(partitions: Any = None) -> bool:
     return False
 
 
+NO_DISPLACED = cast(
+    Any,
+    SimpleNamespace(
+        of=lambda partition: frozenset(),
+        returned=lambda partition: frozenset(),
+        share=lambda node, told: lambda: _take_over(node, told),
+    ),
+)
 NO_HISTORY = cast(
     Any, SimpleNamespace(is_needed=is_never_needed, before_deleting=lambda partition: None)
 )

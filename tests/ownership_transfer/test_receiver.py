@@ -27,7 +27,7 @@ from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from feeds import NO_LOGS
-from proposals import NO_PROPOSALS
+from proposals import NO_DISPLACED, NO_PROPOSALS
 from replica_pair import TrioClock
 from single_steps import merge_one
 
@@ -99,7 +99,12 @@ class Receiver:
         self.abandoned = 0
         context = build_context(view=lambda: home.view, clock=TrioClock())
         copier = PartitionCopier(
-            context, cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS, NO_LOGS
+            context,
+            cast(Any, self.anti_entropy),
+            cast(Any, self.store),
+            NO_PROPOSALS,
+            NO_LOGS,
+            NO_DISPLACED,
         )
         self.receiver = TransferReceiver(context, copier, self.trees)
         self.receiver.on_abandoned.subscribe(self._on_abandoned)

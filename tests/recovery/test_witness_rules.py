@@ -14,6 +14,7 @@ import pytest
 from dynamo_py.cluster.changes.majorities import is_replacement
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
+from dynamo_py.copying.displaced import DisplacedPrimaries
 from dynamo_py.copying.history import PlacementHistory
 from dynamo_py.recovery import witness_rules as rules
 from dynamo_py.ring import Ring
@@ -98,21 +99,23 @@ LAYOUTS = {
 
 
 class Node:
-    """One node's replica of partition 0. It stands in for the view and for `InSyncReplicas`."""
+    """One node's replica of partition 0. It is its own view, store and `InSyncReplicas`."""
 
     is_suspended = False
+    members = SimpleNamespace(is_removed=lambda node: False)
 
     def __init__(self, me: bytes, placement: Placement) -> None:
         self.me, self.placement = me, placement
         self.is_in_sync = me in self.primaries
         self.confirmed = 0
-        self.missed: list[OwnershipTable] = []
+        self.row = None
         self.writes: set[int] = set()
         self.restart()
 
     def restart(self) -> None:
         context: Any = SimpleNamespace(view=lambda: self)
         self.history = PlacementHistory(context, cast(Any, self))
+        self.displaced = DisplacedPrimaries(context, cast(Any, self))
         self.history._end_recovery_if_done()
 
     @property
@@ -137,16 +140,18 @@ class Node:
                 self.is_in_sync = False
             elif self.me not in was:
                 self.is_in_sync = self.confirmed == self.placement.digest(0)
-            if not self.is_in_sync or self.has_returned_unaware():
-                self.is_in_sync, self.missed = False, []
+            if self.displaced.returned(0):
+                self.is_in_sync = False
+            self.displaced.on_placement(before)
 
-    def has_returned_unaware(self) -> bool:
-        """Return whether this node has skipped a placement that has served without it.
+    def get(self, space, partition, key):
+        return self.row
 
-        A real node cannot tell. The model excludes this limit (docs/design/recovery.md).
-        """
-        table = self.placement.table
-        return any(table.merged(each.entries) is table for each in self.missed)
+    def submit(self, changes, on_commit, durable):
+        self.row = changes[0].value
+
+    def inherit(self, other: Node) -> None:
+        self.displaced.add({0: other.displaced.of(0)})
 
 
 class FirstPartition(Placement):
@@ -194,6 +199,7 @@ class World:
             if giver.placement.table is not table:
                 return
             successor.writes |= giver.writes
+            successor.inherit(giver)
             successor.confirmed = after.digest(0)
             giver.history.on_handover(after, [0])
             self.hear(giver)  # This happens while it stores the entry.
@@ -217,9 +223,19 @@ class World:
             node.writes.update(*(each.writes for each in reached))
             node.is_in_sync = True
             self.counts["rescued"] += 1
-            for each in self.nodes.values():
-                if each.is_in_sync and each.me not in node.primaries:
-                    each.missed.append(node.placement.table)
+            node.displaced.add({0: rules.passed_over(witnesses)})
+            self.share(node, reached)
+
+    def share(self, node: Node, sources) -> None:
+        for each in sources:
+            each.inherit(node)
+            node.inherit(each)
+
+    def ask_displaced(self, node: Node) -> None:
+        for other in map(self.nodes.__getitem__, sorted(node.displaced.of(0))):
+            if other.placement.digest(0) == node.placement.digest(0):
+                node.inherit(other)
+                node.displaced._set(0, node.displaced.of(0) - {other.me})
 
     def recover(self) -> None:
         """Let all nodes answer, so that every primary can bootstrap without witnesses."""
@@ -256,6 +272,7 @@ def walk(seed: int, layout: Layout = STEADY) -> World:
         for node in world.rng.sample(nodes, 2 if step == world.forget else 8):
             before = node.placement, node.is_in_sync
             step(node)
+            world.ask_displaced(node)
             if (node.placement, node.is_in_sync) != before:
                 world.check()
         if world.rng.random() < 0.1:
@@ -267,6 +284,25 @@ def walk(seed: int, layout: Layout = STEADY) -> World:
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_every_majority_in_sync_has_all_acknowledged_writes(layout):
     assert sum(walk(seed, layout).counts["rescued"] for seed in range(40)) > 5
+
+
+@pytest.mark.parametrize(
+    ("layout", "seed"), [("all machines stay", 466), ("a zone comes and goes", 278)]
+)
+def test_a_write_is_lost_unless_the_return_of_a_primary_is_noticed(layout, seed, monkeypatch):
+    walk(seed, LAYOUTS[layout])
+    monkeypatch.setattr(DisplacedPrimaries, "returned", lambda self, partition: ())
+    with pytest.raises(AssertionError, match="a write is missing"):
+        walk(seed, LAYOUTS[layout])
+
+
+def test_a_primary_that_misses_the_arrival_and_the_departure_of_a_zone_has_no_quorum():
+    nodes = World(0, Layout("a1 b1 c1 c2", 3, ZONES)).nodes
+    aware, unaware = nodes[b"a1"], nodes[b"c1"]
+    aware.learn([TableEntry(3, 0, 2, b"d1")])
+    aware.learn([TableEntry(3, 0, 3, b"c2")])
+    assert aware.placement.digest(0) == unaware.placement.digest(0)
+    assert not aware.is_in_sync
 
 
 def history_of(node):

@@ -175,3 +175,35 @@ class GetHistories(Request[Histories], frozen=True):
 
     asked: list[PartitionPlacement]
     """The partitions to report."""
+
+
+class DisplacedFrom(NamedTuple):
+    """The former primaries of a partition that may not know that they have been displaced."""
+
+    partition: Counter
+    """The number of the partition."""
+    placement_digest: Counter
+    """The digest of the partition's placement on the sender."""
+    nodes: list[NodeId]
+    """The ids of these nodes."""
+
+
+@message(209, since=5)
+class Displaced(Message, frozen=True):
+    """The reply to `ShareDisplaced`."""
+
+    nodes: list[list[NodeId] | None]
+    """The displaced primaries of each partition in request order. It is None if the node has a
+    different placement, or cannot record the sender's nodes because it is handing its replica
+    over."""
+
+
+@node_request(208, since=5, changes_state=True)
+class ShareDisplaced(Request[Displaced], frozen=True):
+    """Tell a node of displaced primaries, and ask for those that it knows.
+
+    A node sends this to each node that it copies, and to the displaced primaries themselves.
+    """
+
+    partitions: list[DisplacedFrom]
+    """The partitions to report, with the nodes to record."""

@@ -1,0 +1,100 @@
+"""A primary that misses both its displacement and its return hides no acknowledged write."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+import trio
+
+from dynamo_py.errors import DynamoError
+from dynamo_py.ownership_transfer.sender import TransferSender
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.keys import routing_key
+
+pytestmark = pytest.mark.slow
+
+BUCKET = "strong/stock"
+U, V, W, X, Y = EVERYONE = range(1, 6)
+
+
+async def give(sim, owners, told):
+    """Move tokens without copying, as an empty owner does. The nodes ``told`` learn of it."""
+    table = sim.nodes[X].view.table
+    by_id = {node.view.me: node for node in sim.nodes.values()}
+    for token, number in owners.items():
+        giver, receiver = table.owners[token], sim.nodes[number].view.me
+        if giver != receiver:
+            entries = [table.transferred(token, giver, receiver)]
+            await by_id[giver].membership.state.decide(entries)
+            for each in told:
+                sim.nodes[each].membership.state.merge_entries(entries)
+
+
+def cut_off(sim, *numbers):
+    inside = [sim.host(each).machine for each in numbers]
+    outside = [sim.host(each).machine for each in EVERYONE if each not in numbers]
+    return sim.network.block(pair for a in inside for b in outside for pair in ((a, b), (b, a)))
+
+
+@asynccontextmanager
+async def bucket_on(sim, number):
+    """Open the bucket with a client that reaches only one node."""
+    name = f"client{number}"
+    sim.network.block((name, sim.host(each).machine) for each in EVERYONE if each != number)
+    async with sim.client(name) as store:
+        yield store.bucket(BUCKET)
+
+
+async def read_on(sim, number, key):
+    async with bucket_on(sim, number) as bucket:
+        return (await bucket.get(key)).one()
+
+
+async def wait_in_sync(sim, *numbers):
+    with trio.fail_after(30):
+        while not all(  # noqa: ASYNC110
+            each in sim.nodes and sim.nodes[each].in_sync_replicas.is_voting(0) for each in numbers
+        ):
+            await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_quorum_with_a_returned_primary_finds_all_writes(restarts, monkeypatch):
+    async def main(sim):
+        monkeypatch.setattr(TransferSender, "run_round", lambda self: trio.Event().wait())
+        view, bucket = sim.nodes[U].view, sim.store.bucket(BUCKET)
+        key = next(k for k in map(str, range(99)) if view.partition_of(routing_key(BUCKET, k)) == 0)
+        await give(sim, dict(enumerate([V, W, W, U, X, Y, W, U])), EVERYONE)
+        await wait_in_sync(sim, U, V, W)
+        await bucket.overwrite(key, b"old")
+        await trio.sleep(2)
+        assert not any(node.background.displaced.of(0) for node in sim.nodes.values())
+
+        reconnect_u = cut_off(sim, U)
+        await give(sim, {1: X, 2: Y}, [V, W, X, Y])
+        await wait_in_sync(sim, V, X, Y)
+        if restarts:
+            sim.crash(V)
+            sim.restart(V)
+            await wait_in_sync(sim, V)
+        heal = cut_off(sim, U, V)
+        await trio.sleep(10)
+        async with bucket_on(sim, X) as near_x:
+            await near_x.overwrite(key, b"new")
+
+        await give(sim, {2: X}, [V, W, X, Y])
+        sim.nodes[U].membership.state.merge_entries(sim.nodes[X].view.table.entries)
+        reconnect_u()
+        await trio.sleep(15)
+        assert sim.nodes[U].in_sync_replicas.is_voting(0), "it has noticed its displacement"
+        with suppress(DynamoError):
+            assert await read_on(sim, V, key) == b"new"
+
+        heal()
+        await wait_in_sync(sim, U, V, X)
+        cut_off(sim, U, V)
+        await trio.sleep(10)
+        assert await read_on(sim, V, key) == b"new"
+
+    Simulation(nodes=5, partitions=8, is_formed=True).run(main)
