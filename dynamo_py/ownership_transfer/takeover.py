@@ -8,6 +8,10 @@ The higher term makes the entry win over any entry that the removed owner wrote.
 over the same token because their rings differed, the higher node id wins. The new replicas do not
 count towards read quorums until they have been compared with the remaining replicas (`Bootstrap`).
 
+If members name their machines, each member in step 3 also writes the entries of the others that are
+up, so that the ring changes in one step. On a ring with tokens of both a dead machine and its
+successor, the two would share partitions, and displace healthy replicas.
+
 Step 1 happens automatically if a member has rejoined under the same name with a new id
 (`duplicate_names.py`).
 
@@ -80,7 +84,7 @@ class Takeover:
             log.warning("former id of a member removed", node=entry.name, id=entry.node.hex())
 
     async def take_over(self) -> None:
-        """Take over every token that belongs to a removed member and that this node should own."""
+        """Take over the tokens of removed members, if this node should own any of them."""
         state, me = self._membership.state, self._membership.view.me
         if has_only_members(state):
             return
@@ -88,15 +92,18 @@ class Takeover:
         if target is None:
             return  # The cluster has changed meanwhile, and that change wakes the loop again.
         present = {entry.node for entry in state.members.present} | self._presumed_joiners()
+        orphans = [entry for entry in state.table.entries if entry.owner not in present]
+        if all(target[entry.token] != me for entry in orphans):
+            return
+        takers = {me, *self._membership.view.up} if state.members.machines else {me}
         # The higher term beats any entry of the removed owner, so the version starts again at 1.
         entries = [
-            TableEntry(entry.token, term=entry.term + 1, version=1, owner=me)
-            for entry in state.table.entries
-            if entry.owner not in present and target[entry.token] == me
+            TableEntry(entry.token, term=entry.term + 1, version=1, owner=target[entry.token])
+            for entry in orphans
+            if target[entry.token] in takers
         ]
-        if entries:
-            await state.decide(entries)
-            log.info("tokens of removed members taken over", count=len(entries))
+        await state.decide(entries)
+        log.info("tokens of removed members taken over", count=len(entries))
 
     def _presumed_joiners(self) -> set[bytes]:
         """Return the token owners without a member entry that keep their tokens for now.

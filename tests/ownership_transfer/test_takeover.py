@@ -74,6 +74,21 @@ async def test_each_member_takes_over_only_what_it_should_own(start, member, nod
     assert tokens[0] | tokens[2] == {t for t, k in enumerate(OWNERS) if k == 1}
 
 
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_with_machines_one_change_gives_all_live_members_their_tokens(
+    start, member, node_id, is_down
+):
+    found = start([0, 1, 2, 1, 0, 1, 2, 1])
+    found.state.merge([], [member(k, version=2)._replace(machine="a") for k in (0, 2)])
+    remove(found, member, 1)
+    if is_down:
+        found.membership.see(node_id(2))
+    await found.takeover.take_over()
+    takers = {entry.owner for entry in found.state.table.entries if entry.term}
+    assert takers == {node_id(k) for k in ([0] if is_down else [0, 2])}
+    assert (node_id(1) in found.state.table.owners) == is_down
+
+
 @pytest.mark.parametrize("state", [None, LEAVING])
 async def test_nothing_is_taken_over_or_computed_while_all_owners_are_members(start, member, state):
     found = start()
