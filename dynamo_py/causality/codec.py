@@ -43,6 +43,8 @@ WITHOUT_ATTEMPTS = b"\x01"
 """Format 1: records and contexts without attempts."""
 WITH_FIELDS = b"\x03"
 """Format 3: records with named fields."""
+NUMBER_COUNT_BITS = 40
+"""Number of low bits in a strong record's number that count within its Paxos ballot."""
 
 
 class _RecordWithFields(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

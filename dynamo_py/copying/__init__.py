@@ -4,7 +4,8 @@
     proposal_handover   copies the Paxos state of strong buckets
     remote_puller       copies records from another region
     history             the recent placements of a replica, which show whom to copy after a failure
-    sealing             copies chosen records to a majority, so that older proposals can be dropped
+    sealing             copies chosen records to a majority, so that older proposals become void
+    older_coordinators  copies and replaces the void proposals of a downgraded node
 
 The copier fetches the records with an exchange of `dynamo_py.repair.anti_entropy`. Three modules
 copy change logs, and the first two use the third:

@@ -17,7 +17,6 @@ docs/design/strong-buckets.md explains why this is safe.
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 
 import trio
 
@@ -27,20 +26,17 @@ from dynamo_py.causality.codec import number_of
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.observability.log import get_logger
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
-from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.terms import BallotTerms
-from dynamo_py.wire.peer.ballots import SEAL_BEGIN, SEAL_STORE, SEAL_SYNC, AskPromise, SealBallot
+from dynamo_py.wire.peer.ballots import SEAL_BEGIN, SEAL_STORE, SEAL_SYNC, SealBallot
 
 EXCHANGES_MAX = 8
 """Maximum number of partitions whose records are exchanged concurrently."""
 DECIDED_PAUSES_S = (0.01, 0.1, 0.4, 1.0, 1.0, 1.0, 2.0)
 """Pauses between the checks of step 1. Their sum exceeds the time to resolve leftover proposals."""
-FETCH_S = 1.0
-"""Timeout for another primary to report its seal."""
 
 log = get_logger(__name__)
 
@@ -120,19 +116,3 @@ class BallotSealer:
                 if not pauses_s:
                     raise NodeUnavailable("a proposal is still undecided")
                 await trio.sleep(pauses_s.pop(0))
-
-    async def drop_if_void(self, key: bytes) -> None:
-        """Fetch the other primaries' seals, if a get has left a proposal of ``key`` undecided.
-
-        This node may have been down while the proposal became void, so no get will replace it.
-        """
-        view = self._view()
-        partition = view.partition_of(key)
-        route = view.route(partition)
-        # Ballot 0 promises nothing, and no key starts with this byte.
-        asked = AskPromise(partition, route.placement_digest, 0, view.me, b"\xff")
-        for node in filter(view.is_up, route.primaries):
-            if node != view.me and self._proposals.is_undecided(partition, key):
-                with suppress(DynamoError):
-                    reply = await ask(self._peers, view, node, asked, wait_s=FETCH_S)
-                    self._proposals.adopt_seal(partition, reply.seal, ignore)

@@ -7,9 +7,9 @@ A key can have a *proposal*, which is accepted but possibly not chosen, and a *r
 which readers see. The invariants are:
 
 - The promised ballot never decreases.
-- A key's newest record number, from its proposal or its regular record, never decreases, unless a
-  seal makes the proposal void.
-- No proposal has a ballot below the seal, and neither has the promise.
+- A key's newest record number, from its proposal or its regular record, never decreases. Scans,
+  cuts and feeds rely on that, so even a void proposal stays until a newer record replaces it.
+- The promised ballot is not below the seal.
 - A key has at most one proposal, and only while its regular record is older than the proposal.
 """
 
@@ -88,16 +88,17 @@ class Acceptor:
         return AcceptorUpdate(Promise(ballot) if ballot > self.promise.ballot else None, newer)
 
     def is_news(self, key: bytes, number: int) -> bool:
-        """Return whether a proposal is newer than the key's local state, and is not void."""
-        return number > self.newest_number(key) and ballot_of(number) >= self.seal
+        """Return whether a proposal is newer than the key's local state."""
+        return number > self.newest_number(key)
 
     def adopt_seal(self, seal: int) -> AcceptorUpdate:
         """Raise the seal. The promise rises with it, so that no new proposal can be void."""
         return self.adopt(seal, ())._replace(seal=max(seal, self.seal))
 
-    def void_keys(self, seal: int) -> list[bytes]:
-        """Return the keys whose proposals ``seal`` makes void."""
-        return [key for key, each in self.proposals.items() if ballot_of(each.number) < seal]
+    def valid_proposal(self, key: bytes) -> Proposal | None:
+        """Return the key's proposal, unless it is void. No record may be built on a void one."""
+        proposal = self.proposals.get(key)
+        return None if proposal is None or ballot_of(proposal.number) < self.seal else proposal
 
     def inherit(self, ballot: int, proposals: Iterable[tuple[bytes, Proposal]]) -> AcceptorUpdate:
         """Like `adopt`, but for a bootstrapping replica, which may have to revoke its own promise.
@@ -122,8 +123,6 @@ class Acceptor:
         self.proposals.update(update.proposals)
         if update.seal:
             self.seal = update.seal
-            for key in self.void_keys(update.seal):
-                del self.proposals[key]
 
     def chosen(self, key: bytes, number: int) -> Proposal | None:
         """Return the key's proposal if it has the chosen ``number``, and otherwise None."""
@@ -149,7 +148,6 @@ class Acceptor:
     def _check(self, copy_number: CopyNumber) -> None:
         """``copy_number`` must have no side effects, such as reporting a damaged record."""
         assert self.promise.ballot or not self.promise.node, "ballot 0 is never promised"
-        assert not self.void_keys(self.seal), "void proposals are dropped"
         for key, proposal in self.proposals.items():
             assert proposal.number == number_of(proposal.record), "the numbers agree"
             assert proposal.number > copy_number(key), "a proposal is newer than the regular record"

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-COUNT_BITS: Final = 40
+from dynamo_py.causality.codec import NUMBER_COUNT_BITS
+
+COUNT_BITS: Final = NUMBER_COUNT_BITS
 """Number of bits for the counter in a record's number, and for the node's tag in `Promise.name`."""
 
 

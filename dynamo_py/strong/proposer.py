@@ -71,6 +71,8 @@ class Proposer:
         self.is_over = False
         """Whether the ballot has been given up. This cannot be undone."""
         self._first = self._last = (promise.ballot << COUNT_BITS) + first_count
+        self.purged_at = self._first
+        """The last number that had been issued when this node last removed a record."""
         self._last_max = (promise.ballot << COUNT_BITS) + COUNT_MAX
 
     # --- phase 1 --------------------------------------------------------------------------------
@@ -115,6 +117,11 @@ class Proposer:
         """Whether no node, primary or not, holds an unknown proposal."""
         return self.is_complete and self.is_surveyed
 
+    @property
+    def excludes_hidden(self) -> bool:
+        """Whether every proposal of an earlier ballot is known or void."""
+        return self.is_sealed or self.knows_all
+
     # --- phase 2 --------------------------------------------------------------------------------
 
     def plan(
@@ -122,7 +129,7 @@ class Proposer:
     ) -> PlannedStep:
         """Return the next step for a key whose newest local record has the number ``newest``.
 
-        ``is_undecided`` means that this record is a proposal that is not known to be chosen.
+        ``is_undecided`` means that the key has a proposal that is not known to be chosen.
         ``is_compared`` means that the request has already taken the step `PlannedStep.COMPARE`
         under this ballot.
         """
@@ -135,7 +142,7 @@ class Proposer:
         # A get may simply read if no unknown proposal can win over the record later: either this
         # ballot wrote the record, or all proposals are known or void. Otherwise, the get proposes
         # the current record again, which makes any such proposal obsolete.
-        if is_get and not is_undecided and (is_own or self.is_sealed or self.knows_all):
+        if is_get and not is_undecided and (is_own or self.excludes_hidden):
             return PlannedStep.READ
         return PlannedStep.PROPOSE if is_own or is_compared else PlannedStep.COMPARE
 
@@ -147,6 +154,10 @@ class Proposer:
         """Return a new record number that is higher than all numbers issued before."""
         self._last += 1
         return self._last
+
+    def on_purged(self) -> None:
+        """Record that this node has removed a record of the partition."""
+        self.purged_at = self._last
 
     def read_votes(self) -> Votes:
         """Return a new vote tally for a read that starts now.

@@ -14,6 +14,7 @@ from dynamo_py.errors import NodeUnavailable, StorageError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.strong.ballots import Promise, ballot_of, tag_in, tag_of
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.bitmaps import bitmap_of, encode_bitmap, members_of
@@ -56,8 +57,10 @@ class AcceptorRequests:
         """The time of each coordinator's last request, by the coordinator's tag (`tag_of`)."""
         self._sealing: dict[int, int] = {}
         """For each partition, the last ballot whose sealing has begun since this node's start."""
+        self.on_older_coordinator: Subscribers[[AskPromise, OnReply]] = Subscribers()
+        """Gets the requests whose sender would ignore a seal. It calls `promise` later."""
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
-            AskPromise: self._promise,
+            AskPromise: self._on_asked,
             Chosen: self._choose,
             SealBallot: self._seal,
         }
@@ -66,7 +69,16 @@ class AcceptorRequests:
         """Return the seconds since ``node`` last sent this node a request as a coordinator."""
         return self._monotonic() - self._heard_s.get(tag_of(node), -math.inf)
 
-    def _promise(self, asked: AskPromise, reply: OnReply) -> None:
+    def _on_asked(self, asked: AskPromise, reply: OnReply) -> None:
+        partition, proposals = asked.partition, self.proposals
+        starts_term = asked.ballot and not asked.start and asked.node != NO_COORDINATOR
+        is_seal_ignored = starts_term and not asked.knows_seals and proposals.seal_of(partition)
+        if is_seal_ignored and self._is_voting(partition) and not proposals.is_fenced:
+            self.on_older_coordinator(asked, reply)
+        else:
+            self.promise(asked, reply)
+
+    def promise(self, asked: AskPromise, reply: OnReply) -> None:
         """Promise a ballot, and reply with a page of this node's proposals (Paxos phase 1b)."""
         partition, proposals = asked.partition, self.proposals
         # Read the page before the commit. The page omits the proposals that have become regular

@@ -121,7 +121,9 @@ def test_a_get_overrules_a_proposal_that_was_inherited_from_a_removed_member():
         coordinator, *others = (sim.nodes[k] for k in primaries_of(sim, key))
         # The former primary was up just long enough for one primary, which the get will not read.
         lagging = coordinator.coordinators.strong._context.lagging
-        heir = next(node for node in others if node.view.me in lagging)
+        heir = others[-1]
+        lagging.clear()
+        lagging.add(heir.view.me)
         heir.proposals.undecided = list
         heir.proposals.inherit(partition, 1, proposed, lambda error: None)
         await trio.sleep(12)

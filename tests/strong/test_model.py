@@ -117,7 +117,9 @@ class Node:
             self.acceptor.on_copy(KEY, number_of(record))
 
     def adopt_seal(self, seal: int) -> None:
+        before = self.acceptor.newest_number(KEY)
         self.acceptor.apply(self.acceptor.adopt_seal(seal))
+        assert self.acceptor.newest_number(KEY) == before, "a scan could miss a chosen write"
 
     def end_term(self) -> None:
         if self.term is not None:
@@ -356,7 +358,8 @@ class World:
 
     def advance(self, node: Node, request: Request, proposer: Proposer, *, is_compared: bool):
         undecided = node.acceptor.proposals.get(KEY)
-        newest = node.copy if undecided is None else undecided.record
+        valid = node.acceptor.valid_proposal(KEY)
+        newest = node.copy if valid is None else valid.record
         step = proposer.plan(
             number_of(newest),
             is_get=not (request.is_put or is_compared),
@@ -806,6 +809,7 @@ def test_a_broken_variant_is_caught(broken: tuple, monkeypatch) -> None:
 BROKEN_SEALS = {
     "records are not exchanged": (World, "exchange", lambda self, node, other: None),
     "proposals are not decided": (World, "is_decided", lambda self, node: True),
+    "a void proposal is used": (Acceptor, "valid_proposal", lambda self, k: self.proposals.get(k)),
     "the seal is not stored": (Node, "adopt_seal", lambda self, seal: None),
 }
 

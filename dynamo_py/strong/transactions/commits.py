@@ -38,6 +38,7 @@ from dynamo_py.strong.transactions.plan import (
     CommitPlan,
     abort_step,
     check_commit,
+    checks_of,
     conflict,
     foreseen_conflict,
     plan_commit,
@@ -46,6 +47,7 @@ from dynamo_py.strong.transactions.plan import (
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import repeated
+from dynamo_py.wire.levels import LEVEL_WITH_CHECKS
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.transactions import CommitStatus, GetCommitStatus
 
@@ -127,6 +129,8 @@ class CommitCoordinator:
         # The anchor is a written key if there is any, so this transaction only reads.
         if not plan.decision.writes:
             self._check_id_of_reader(commit)
+            if await self._passes_without_holds(commit, deadline):
+                return Done()
         if not commit.attempt and view.is_primary(partition, view.me):
             # The holds of a commit that is bound to fail would only delay other clients.
             record = self._replica.record_or_none(partition, plan.decision.key)
@@ -143,6 +147,27 @@ class CommitCoordinator:
                 del self._running[commit.write_id]
             self._gate.leave()
         return Done()
+
+    async def _passes_without_holds(self, commit: Commit, deadline: float) -> bool:
+        """Return whether a read-only commit's conditions all held between two rounds of checks.
+
+        A hold would leave a row for each missing key. Raises if a key has changed since its read.
+        """
+        checks = checks_of(commit)
+        if not checks or self._coordinator.view.members_that_may_lack(LEVEL_WITH_CHECKS):
+            return False
+        rounds = []
+        for _ in range(2):
+            found = await self._steps.check_all(checks, deadline)
+            failures = {key: each for key, each in found.items() if isinstance(each, DynamoError)}
+            if failures:
+                cause = _cause(commit, failures)
+                # A hold can queue for a held key, and a retry releases its earlier attempt's holds.
+                if commit.attempt or (isinstance(cause, ConditionFailed) and cause.is_held):
+                    return False
+                raise copy(cause)
+            rounds.append(found)
+        return rounds[0] == rounds[1]
 
     def _check_id_of_reader(self, commit: Commit) -> None:
         """Reject an id that would let a mere reader push the anchor's floor into the future.

@@ -130,6 +130,13 @@ def _step(
     )
 
 
+def checks_of(commit: Commit) -> list[CommitStep]:
+    """Return a check of each key if the commit only reads, and has found a key missing."""
+    if commit.written_keys or all(decode_context(p.context or b"").seen for p in commit.parts):
+        return []
+    return [_step("check", part, commit.write_id, (), b"") for part in commit.parts]
+
+
 def abort_step(anchor: bytes, write_id: bytes) -> CommitStep:
     """Return the step that aborts a transaction, unless it has committed."""
     return _step("abort", CommitPart(anchor, None), write_id, (), b"")

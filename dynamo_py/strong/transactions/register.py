@@ -8,6 +8,7 @@
     apply     other     Store the pending write, and remove the intent.
     drop      other     Remove the intent.
     forget    anchor    Remove the mark.
+    check     any       Report the record's number, if the condition holds and the key is free.
 
 Only the first ``decide`` or ``abort`` of a write id has an effect, and later ones repeat its
 result. No step waits, so there is no deadlock. Every step may be delayed and repeated freely.
@@ -35,7 +36,14 @@ from dynamo_py.coordinator.retries import KeyHeld
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.replica.writes import Write, with_current_expiry
 from dynamo_py.strong.proposer import Proposer
-from dynamo_py.strong.register import Applied, Limits, StrongRegister, context_of, is_conditional
+from dynamo_py.strong.register import (
+    Applied,
+    Limits,
+    StrongRegister,
+    context_of,
+    is_conditional,
+    unchanged_since,
+)
 from dynamo_py.wire.peer.transactions import CommitStep
 
 MARKED_BYTES_MAX = 128 * 1024
@@ -81,6 +89,10 @@ class TransactionRegister(StrongRegister):
                 return ConditionFailed("the key has lost the intent of a committed write")
             case "apply" | "drop":
                 self._release(step)
+            case "check":
+                self._ensure_own_number()
+                conflict = self._conflict(write, context_of(write))
+                return conflict or unchanged_since(self._record.vector.number)
             case "forget":
                 self._forget(step)
         return _DONE

@@ -9,6 +9,7 @@ from dynamo_py.errors import ConditionFailed, DynamoError, WriteExpired, is_sett
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.client.transactions import KEYS_MAX
+from dynamo_py.wire.client.values import Stored
 from dynamo_py.wire.keys import named_key
 from dynamo_py.wire.peer.transactions import CommitStep
 
@@ -59,6 +60,23 @@ class StepRunner:
         elif steps:
             await for_each(steps, run, at_once=KEYS_MAX)
         return errors
+
+    async def check_all(
+        self, checks: Sequence[CommitStep], deadline: float
+    ) -> dict[bytes, bytes | DynamoError]:
+        """Run ``checks`` concurrently, and return the context or the error of each key."""
+        found: dict[bytes, bytes | DynamoError] = {}
+
+        async def run(step: CommitStep) -> None:
+            try:
+                reply = await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
+                assert isinstance(reply, Stored)
+                found[step.key] = reply.context
+            except DynamoError as error:
+                found[step.key] = without_frames(error)
+
+        await for_each(checks, run, at_once=KEYS_MAX)
+        return found
 
     async def decide(self, step: CommitStep, deadline: float) -> DynamoError | None:
         """Run ``decide`` or ``abort``. Return None if the transaction has committed.

@@ -67,7 +67,7 @@ class Promised(Message, frozen=True):
     """The ballot below which all proposals of the partition are void (see `SealBallot`), or 0."""
 
 
-@node_request(120, changes_state=only_if("ballot"), since=2, fields_before=(5, 5, 5))
+@node_request(120, changes_state=only_if("ballot"), since=2, fields_before=(5, 5, 5, 6, 6))
 class AskPromise(Request[Promised], frozen=True):
     """Ask a primary to reject all lower ballots in a partition's strong buckets (Paxos prepare).
 
@@ -89,6 +89,9 @@ class AskPromise(Request[Promised], frozen=True):
     is_established: bool = False
     """Whether a majority has already promised this ballot. If so, the node rejects it only if it
     knows a higher ballot, and promises it even if its replica is not in sync."""
+    knows_seals: bool = False
+    """Whether the sender honours seals (see `SealBallot`). Otherwise, a node with a seal replaces
+    the sender's void proposals and its own before it promises."""
 
 
 @message(124, since=2, fields_before=(1, 1, 1))

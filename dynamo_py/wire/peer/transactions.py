@@ -12,7 +12,7 @@ from typing import Literal
 from dynamo_py.wire.client.values import Put
 from dynamo_py.wire.messages import Message, NodeId, Request, message, node_request
 
-StepKind = Literal["hold", "decide", "abort", "apply", "drop", "forget"]
+StepKind = Literal["hold", "decide", "abort", "apply", "drop", "forget", "check"]
 
 
 @node_request(231, changes_state=True, since=4)
@@ -29,6 +29,8 @@ class CommitStep(Put, frozen=True):
     - ``apply`` makes a key's intent its new value, and ``drop`` discards the intent. Both unlock
       the key.
     - ``forget`` removes the record of the decision from the anchor, once all keys are unlocked.
+    - ``check`` (level 5) tests a key like ``hold``, but does not lock it. If two checks reply with
+      the same context, the key has not changed between them.
 
     An ``apply`` fails with `ConditionFailed` only if the intent has been lost. That happens if the
     home region, or a majority of the key's replicas, has been lost.

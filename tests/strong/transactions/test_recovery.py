@@ -236,7 +236,9 @@ def test_a_deleted_anchor_is_collected_only_after_the_release():
     Simulation(nodes=1, partitions=4, forget_after_s=1).run(main)
 
 
-def test_keys_that_were_only_held_are_collected():
+def test_keys_that_were_only_held_are_collected(monkeypatch):
+    monkeypatch.setattr("dynamo_py.strong.transactions.commits.checks_of", lambda commit: [])
+
     async def main(sim):
         await sim.store.transaction(
             lambda tx: tx.read_many(sim.store.bucket("strong/b"), list(KEYS))
