@@ -8,13 +8,14 @@ receives a message that its release could not read, the sender has a bug, and th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from dynamo_py.causality import HybridClock, timestamp_at
+from dynamo_py.cluster.state import ClusterState
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import ProtocolError
 from dynamo_py.node.node import Node
@@ -27,7 +28,13 @@ from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_frame
-from dynamo_py.wire.levels import LEVEL_WITH_CHANGES, LEVEL_WITH_STRONG, release_of, terms_at
+from dynamo_py.wire.levels import (
+    LEVEL_WITH_CHANGES,
+    LEVEL_WITH_HISTORIES,
+    LEVEL_WITH_STRONG,
+    release_of,
+    terms_at,
+)
 from dynamo_py.wire.messages import DECLARED, Hello, Welcome
 
 _PROMISE = b"ballot"  # These names are stored on disk, so they never change.
@@ -106,6 +113,22 @@ class OlderNode(Node):
         transport = OlderTransport(environment.transport, level)
         super().__init__(config, msgspec.structs.replace(environment, transport=transport), storage)
         self.ports.level = level
+
+    async def _assemble(self, state: ClusterState) -> None:
+        await super()._assemble(state)
+        if self.ports.level < LEVEL_WITH_HISTORIES:
+            vars(self.background.displaced)["share"] = _share_nothing
+
+
+def _share_nothing(
+    node: bytes, told: Collection[int], *, wait_s: float = 0.0
+) -> Callable[[], Awaitable[Collection[int]]]:
+    """Stand in for `DisplacedPrimaries.share`, whose request an earlier release cannot send."""
+
+    async def finish() -> Collection[int]:
+        return told
+
+    return finish
 
 
 class _Older:
