@@ -138,14 +138,15 @@ def _assert_replaceable(evidence: Evidence, partition: int, keys: Collection[byt
 
 def _missing_elsewhere(facts: HolderFacts, partition: int) -> frozenset[bytes] | None:
     """Return the keys that no holder can read, or None if no holder has a usable replica."""
-    in_sync_count = 0
+    units_in_sync = set()
     damaged_sets: list[frozenset[bytes]] = []
     for node in facts.answers.keys() & facts.holders.get(partition, frozenset()):
-        in_sync_count += partition in facts.answers[node].in_sync
+        if partition in facts.answers[node].in_sync:
+            units_in_sync.add(facts.units[node])
         damaged = facts.unreadable.get((node, partition))
         if damaged is not None and partition in facts.answers[node].established:
             damaged_sets.append(frozenset(damaged))
     # So many replicas in sync are assumed to have every record between them.
-    if in_sync_count >= UNREAD_MIN:
+    if len(units_in_sync) >= UNREAD_MIN:
         return frozenset()
     return frozenset.intersection(*damaged_sets) if damaged_sets else None

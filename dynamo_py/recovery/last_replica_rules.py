@@ -5,7 +5,7 @@ replace. It keeps the others, because old values are better than none. A partiti
 its primaries and sources in this region, and its primaries in the regions that can refill it.
 
     the holders' replicas                             the node keeps
-    two are in sync                                   nothing
+    two are in sync, on two machines                  nothing
     some are established, and have been read          the keys that are damaged in all of them
     none is established, or each has unknown losses   the whole partition
 
@@ -16,11 +16,11 @@ have the newest replica. `last_replicas` asks until that is the case, and
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Collection, Hashable, Iterable, Mapping, Set
 from typing import NamedTuple
 
 UNREAD_MIN = 2
-"""Number of holders in sync that need not be read, because damage rarely hits a record twice."""
+"""Number of machines in sync that need not be read, because damage rarely hits a record twice."""
 
 
 class HeldReplicas(NamedTuple):
@@ -54,9 +54,11 @@ class HolderFacts(NamedTuple):
     unreadable: Mapping[tuple[bytes, int], Set[bytes] | None]
     """The damaged keys of each replica that has been read, by holder and partition. None means that
     the replica may have lost other records too."""
+    units: Mapping[bytes, Hashable]
+    """The unit of failure of each holder that has answered (`dynamo_py.cluster.failure_units`)."""
 
 
-NO_HOLDERS = HolderFacts(holders={}, local=(), answers={}, unreadable={})
+NO_HOLDERS = HolderFacts(holders={}, local=(), answers={}, unreadable={}, units={})
 """The facts of a node that has nothing to keep, and so asks no other node."""
 
 
@@ -79,7 +81,7 @@ def established_holders(facts: HolderFacts, partition: int) -> list[bytes]:
 def needed_keys(facts: HolderFacts, partition: int) -> Set[bytes] | None:
     """Return the keys that no holder is known to have, or None for all keys of the partition."""
     established = established_holders(facts, partition)
-    in_sync = [node for node in established if partition in facts.answers[node].in_sync]
+    in_sync = {facts.units[n] for n in established if partition in facts.answers[n].in_sync}
     if len(in_sync) >= UNREAD_MIN:
         return frozenset()
     needed: Set[bytes] | None = None

@@ -14,7 +14,8 @@ def evidence(partitions=range(4)):
     """Return the evidence of a node that is too old. Two holders have ``partitions`` in sync."""
     in_sync = frozenset(partitions)
     answers = dict.fromkeys([b"a", b"b"], HeldReplicas(frozenset(), in_sync, in_sync))
-    holders = HolderFacts(dict.fromkeys(partitions, answers.keys()), answers, answers, {})
+    units = {node: node for node in answers}
+    holders = HolderFacts(dict.fromkeys(partitions, answers.keys()), answers, answers, {}, units)
     return Evidence(
         opened=0, watermark=1, is_serving=False, established=set(), stored=set(), holders=holders
     )

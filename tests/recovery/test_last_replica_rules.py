@@ -26,6 +26,10 @@ kept     in_sync=bX holders=bcX                          -
 kept     in_sync=bd                                      all
 kept     in_sync=b established=c                         all
 
+# Two nodes of one machine share a disk, so they are read.
+kept     in_sync=bc sisters=bc read=b:12,c:2             2
+kept     in_sync=bc sisters=bc read=b:                   -
+
 # Otherwise, the node keeps the keys that are damaged in all established replicas.
 kept     in_sync=b new=c read=b:                         -
 kept     established=b new=c read=b:                     -
@@ -73,6 +77,7 @@ def facts_in(row):
         holders={PARTITION: set(row.nodes("holders", "bc"))},
         local=[b"a", b"b", b"c", b"d"],
         answers=answers,
+        units={node: node in row.nodes("sisters") or node for node in answers},
         unreadable={
             (node.encode(), PARTITION): None if keys == "?" else {key.encode() for key in keys}
             for node, keys in read.items()

@@ -18,7 +18,7 @@ from dynamo_py.diagnosis.words import (
 )
 from dynamo_py.wire.client.cluster import LostMajority, NodeStatus
 from dynamo_py.wire.client.regions import Region
-from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
+from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES, LEVEL_WITH_VITALS, is_release_known_to_lack
 
 BRIEF_OUTAGE_MS = 60_000
 """A node that has been down, or starting, for less than this time may just be restarting."""
@@ -180,23 +180,36 @@ def _removal(
     return f", or run {command('cluster', 'remove', *option, name, *flags)} {when}"
 
 
+def _needs_force(
+    down: Sequence[NodeStatus], running: Sequence[NodeStatus], found: Situation
+) -> bool:
+    """Return whether a bootstrap waits for ``down``, in a partition without a majority in sync.
+
+    This follows `dynamo_py.server.admin.removal_risks`, which cannot ask older releases.
+    """
+    names = {node.name for node in down}
+    # The status lists a bootstrap as a job of the kind "refill".
+    waiting = {
+        node.name
+        for node in running
+        for job in node.jobs
+        if job.kind == "refill" and names.intersection(job.waits_for)
+    }
+    if any(is_release_known_to_lack(node.release, LEVEL_WITH_HISTORIES) for node in running):
+        return bool(waiting)
+    lost = found.lost_majority(down)
+    return lost is not None and not waiting.isdisjoint(lost.out_of_sync)
+
+
 def removal_advice(down: Sequence[NodeStatus], found: Situation) -> str:
     """Return the end of a remedy that begins with starting ``down``: how to remove them instead.
 
     The advice has to pass the checks in `dynamo_py.cluster.changes.staging.refuse_unsafe`.
     """
-    names = {node.name for node in down}
     regions = {node.region for node in down}
     members = [node for node in found.nodes if node.region in regions]
     running = [node for node in members if not found.is_down(node)]
-    # A bootstrap that waits for a lost node never ends, and blocks every removal without --force.
-    # The status lists a bootstrap as a job of the kind "refill".
-    is_awaited = any(
-        names.intersection(job.waits_for)
-        for node in running
-        for job in node.jobs
-        if job.kind == "refill"
-    )
+    is_awaited = _needs_force(down, running, found)
     units = [found.units_in(region) for region in regions]
     are_several_down = sum(each.count(found.down) for each in units) > 1
     # A removal must leave enough machines for the replicas. A live machine stays in any case.
