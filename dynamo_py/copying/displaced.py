@@ -166,9 +166,8 @@ class DisplacedPrimaries:
         `DynamoError`. A node of another region or an older release is not asked.
         """
         view = self._view()
-        seen = view.nodes.get(node)
         reply = None
-        is_older = seen is not None and seen.is_known_to_lack(LEVEL_WITH_HISTORIES)
+        is_older = view.name_of(node) in view.members_last_seen_below(LEVEL_WITH_HISTORIES)
         if not is_older and not is_remote(view, node):
             asked = [DisplacedFrom(at, view.placement.digest(at), sorted(told[at])) for at in told]
             reply = send(self._context.peers, view, node, ShareDisplaced(asked), wait_s=wait_s)

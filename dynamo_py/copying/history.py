@@ -1,8 +1,8 @@
 """Remembers the recent placements of this node's replicas, and whether each replica was in sync.
 
 If a node fails while tokens move, these *histories* tell a new primary whether the remaining nodes
-have every write (`dynamo_py.recovery.witness_rules`). A history is only in memory, so no rollback
-can make it wrong. It begins again whenever the node loses or deletes records of the partition.
+have every write (`dynamo_py.recovery.witness_rules`). A history outlasts a restart
+(`stored_histories`), but begins again whenever the node loses or deletes records of the partition.
 Beginning again is always safe, because a shorter history proves less.
 """
 
@@ -19,8 +19,10 @@ from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.copying.stored_histories import StoredHistories, StoredHistory
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES
@@ -45,7 +47,9 @@ PRIMARIES_MIN = 3
 class PlacementHistory:
     """The histories of the partitions of which this node is, or has recently been, a primary."""
 
-    def __init__(self, context: BackgroundContext, in_sync_replicas: InSyncReplicas) -> None:
+    def __init__(
+        self, context: BackgroundContext, in_sync_replicas: InSyncReplicas, store: RowStore
+    ) -> None:
         self._context = context
         self._view = context.view
         self._replicas = in_sync_replicas
@@ -59,6 +63,23 @@ class PlacementHistory:
         self._unreleased: set[int] = set()
         """The partitions that this node has lost, and for which it may be needed as a witness."""
         self._is_recovering = True
+        """Whether this node may have lost data, and has yet to bootstrap. It has no history."""
+        self._stored = StoredHistories(store)
+        self._resume(self._stored.load(self._first))
+
+    def _resume(self, stored: Mapping[int, StoredHistory]) -> None:
+        """Continue the histories of the previous process, unless the store has lost data."""
+        replicas, own = self._replicas, self._first.partitions_of(self._view().me)
+        # A salvaged store marks all partitions as incomplete, including those of other nodes.
+        has_loss = not all(map(replicas.has_kept_writes, own.union(replicas.incomplete())))
+        if has_loss or not (own or stored):
+            return
+        self._is_recovering = False
+        self._unreleased = stored.keys() - own
+        for partition, history in stored.items():
+            self._since[partition] = history.since
+            self._past[partition] = dict(history.past)
+            self._before_resize[partition] = history.before_resize
 
     # --- recording ------------------------------------------------------------------------------
 
@@ -73,16 +94,25 @@ class PlacementHistory:
             return
         owned = before.partitions_of(view.me)
         has_other_domains = _domains_of(before) != _domains_of(after)
+        changed = []
         # For a gained partition, the ended placement names the nodes to ask for their histories.
         for partition in owned | after.partitions_of(view.me) | self._past.keys():
             ended, begun = _past(before, partition), _past(after, partition)
             if ended != begun:
-                self._add(partition, ended, has_counted=self._replicas.is_voting(partition))
+                changed.append(partition)
+                self._add(partition, ended, has_counted=self._is_in_sync(partition))
                 if ended.entries == begun.entries:
                     self.on_loss(partition)  # `since` could not tell these placements apart.
                 elif has_other_domains or all(map(eq, ended.entries, begun.entries)):
                     self._on_resize(partition, ended)
         self._unreleased = (self._unreleased | owned) - after.partitions_of(view.me)
+        self._save(changed)
+
+    def _is_in_sync(self, partition: int) -> bool:
+        replicas = self._replicas
+        if replicas.is_suspended:  # The stored status holds, unless `on_rollback` follows.
+            return replicas.has_kept_writes(partition) and not replicas.sources(partition)
+        return replicas.is_voting(partition)
 
     def _on_resize(self, partition: int, ended: PastPlacement) -> None:
         """Keep a base from outliving two changes of the failure domains.
@@ -99,9 +129,16 @@ class PlacementHistory:
         """Record that successors may count under ``after``, which this node itself may skip."""
         for partition in partitions:
             self._add(partition, _past(after, partition), has_counted=False)
+        self._save(partitions)
+
+    def on_rollback(self) -> None:
+        """Drop all histories, because the data directory is out of date."""
+        self._is_recovering = True
+        self._clear()
 
     def on_loss(self, partition: int) -> None:
         """Begin a history again, because the replica may lack writes that it has acknowledged."""
+        self._stored.erase([partition])
         self._since[partition] = _past(self._view().placement, partition).entries
         if partition in self._past:
             self._past[partition] = dict.fromkeys(self._past[partition], False)
@@ -111,6 +148,8 @@ class PlacementHistory:
         if partition in self._unreleased:
             self._unreleased.remove(partition)
             self.on_loss(partition)
+        else:
+            self._stored.erase([partition])
 
     def _add(self, partition: int, past: PastPlacement, *, has_counted: bool) -> None:
         if len(self._past.get(partition, ())) >= PLACEMENTS_MAX:
@@ -118,7 +157,23 @@ class PlacementHistory:
             self._since[partition] = _past(self._view().placement, partition).entries
         self._past.setdefault(partition, {})[past] = has_counted
 
+    def _save(self, partitions: Collection[int]) -> None:
+        view = self._view()
+        held = self._unreleased | view.placement.partitions_of(view.me)
+        histories = {
+            at: StoredHistory(
+                self._since_of(at), list(self._past[at].items()), self._before_resize.get(at, [])
+            )
+            for at in sorted(held.intersection(partitions))
+        }
+        if not self._is_recovering:
+            self._stored.save(view.placement, histories)
+
+    def _since_of(self, partition: int) -> tuple[TableEntry, ...]:
+        return self._since.get(partition) or _past(self._first, partition).entries
+
     def _clear(self) -> None:
+        self._stored.erase(self._stored.partitions)
         self._first = self._view().placement
         self._past, self._since, self._before_resize, self._unreleased = {}, {}, {}, set()
 
@@ -130,6 +185,7 @@ class PlacementHistory:
 
     async def expire(self) -> None:
         """Free the histories whenever the ring has long been unchanged, until cancelled."""
+        self._stored.erase(self._stored.partitions.keys() - self._past.keys())
         while True:
             digest = self._view().placement.table.digest
             await trio.sleep(KEEP_S)
@@ -148,15 +204,14 @@ class PlacementHistory:
         placement, replicas = self._view().placement, self._replicas
         if partition >= placement.partitions or placement.digest(partition) != digest:
             return None
-        past = dict(self._past.get(partition, {}))
+        past = {} if replicas.is_suspended else dict(self._past.get(partition, {}))
         past.pop(_past(placement, partition), None)
-        since = self._since.get(partition) or _past(self._first, partition).entries
         return ReplicaHistory(
-            since=() if self._is_recovering else since,
+            since=() if self._is_recovering or replicas.is_suspended else self._since_of(partition),
             counted=[each for each, has_counted in past.items() if has_counted],
             seen=[each for each, has_counted in past.items() if not has_counted],
             is_in_sync=replicas.is_voting(partition),
-            awaited=replicas.sources(partition) if replicas.is_intact(partition) else (),
+            awaited=replicas.sources(partition) if replicas.has_kept_writes(partition) else (),
         )
 
     # --- releasing former replicas --------------------------------------------------------------
@@ -168,7 +223,7 @@ class PlacementHistory:
         """
         view = self._view()
         asked = self._unreleased if partitions is None else self._unreleased & set(partitions)
-        if not asked or view.members_known_to_lack(LEVEL_WITH_HISTORIES):
+        if not asked or view.members_last_seen_below(LEVEL_WITH_HISTORIES):
             return False
         primaries = {partition: view.preference_list(partition).primaries for partition in asked}
         inquiry = HistoryInquiry(self._context.peers, view)

@@ -129,7 +129,7 @@ class Background:
             context, self.anti_entropy, copies.store, handover, logs, self.displaced
         )
         self.receiver = TransferReceiver(context, self._copier, copies.trees)
-        self.history = PlacementHistory(context, in_sync_replicas)
+        self.history = PlacementHistory(context, in_sync_replicas, copies.store)
         self._membership.state.on_deciding.subscribe(self._on_deciding)
         self.cleanup = Cleanup(
             context,
@@ -324,6 +324,7 @@ class Background:
         has_source = len(self._view().route(0).primaries) > 1
         self._copies.change_log.clock.skip_lost_promises(has_source=has_source)
         self.bootstrap.restart_all()
+        self.history.on_rollback()
 
     def _is_empty(self) -> bool:
         return self._copies.is_empty() and self._handover.is_empty()

@@ -237,7 +237,7 @@ class Bootstrap:
     def _follow(self, partition: int, plan: SourcePlan) -> None:
         """Replace the replica's sources. Exchanges that are already running no longer count."""
         self._added_by_step.pop(partition, None)
-        self._in_sync_replicas.hold(partition, plan.sources)
+        self._in_sync_replicas.hold(partition, plan.sources, has_loss=plan.has_loss)
         self._forget_damage_if_done(partition)
         if plan.is_depleted:
             self._in_sync_replicas.mark_depleted(partition)
@@ -270,7 +270,7 @@ class Bootstrap:
 
     def _is_new(self, partition: int) -> bool:
         replicas = self._in_sync_replicas
-        is_intact = replicas.is_intact(partition) and partition not in replicas.quarantined
+        is_intact = replicas.has_kept_writes(partition) and partition not in replicas.quarantined
         return is_intact and rules.may_skip_sources(self._facts(partition))
 
     async def skip_sources(self, partition: int, placement: Placement) -> None:

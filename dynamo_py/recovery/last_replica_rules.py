@@ -55,7 +55,7 @@ class HolderFacts(NamedTuple):
     """The damaged keys of each replica that has been read, by holder and partition. None means that
     the replica may have lost other records too."""
     units: Mapping[bytes, Hashable]
-    """The unit of failure of each holder that has answered (`dynamo_py.cluster.failure_units`)."""
+    """The unit of failure of each member (`dynamo_py.cluster.failure_units`)."""
 
 
 NO_HOLDERS = HolderFacts(holders={}, local=(), answers={}, unreadable={}, units={})

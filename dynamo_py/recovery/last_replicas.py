@@ -14,7 +14,7 @@ that has found its directory too old says so immediately.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
 from contextlib import suppress
 
 import trio
@@ -146,10 +146,11 @@ class _Round:
         self._view = view
         self._answers: dict[bytes, HeldReplicas] = {}
         self._unreadable: dict[tuple[bytes, int], Set[bytes] | None] = {}
-        self._units: dict[bytes, Hashable] = {}
-        self.facts = HolderFacts(
-            holders, view.local_nodes, self._answers, self._unreadable, self._units
-        )
+        units = {
+            node: (seen.region, view.units_in(seen.region).unit_of(node))
+            for node, seen in view.nodes.items()
+        }
+        self.facts = HolderFacts(holders, view.local_nodes, self._answers, self._unreadable, units)
         """The answers so far. The two methods add to them."""
 
     async def ask_states(self, last_answers: dict[bytes, HeldReplicas]) -> None:
@@ -161,8 +162,6 @@ class _Round:
                 if node in last_answers:
                     held = held.including_former(last_answers[node])
                 self._answers[node] = last_answers[node] = held
-                region = self._view.nodes[node].region
-                self._units[node] = region, self._view.units_in(region).unit_of(node)
 
         # The local holders come first, because their answers may make the others unnecessary.
         for up in (self._view.local_up, self._view.up - self._view.local_up):

@@ -59,6 +59,8 @@ class SourcePlan(NamedTuple):
     sources: frozenset[bytes]
     is_depleted: bool = False
     """Whether the replica, or a node that it would have copied, has lost records."""
+    has_loss: bool = False
+    """Whether the replica itself has lost records."""
 
 
 def after_change(
@@ -113,7 +115,7 @@ def after_step(facts: ReplicaFacts, holders: Nodes, *, is_skipped: bool) -> Sour
 def after_damage(facts: ReplicaFacts) -> SourcePlan:
     """Plan after the loss of a record, which may have come from a source that has finished."""
     plan = _wait_for(facts, (*facts.primaries, *facts.sources, *facts.remote))
-    return SourcePlan(plan.sources, is_depleted=True)
+    return SourcePlan(plan.sources, is_depleted=True, has_loss=True)
 
 
 def after_removal(facts: ReplicaFacts) -> SourcePlan | None:
@@ -130,7 +132,7 @@ def after_removal(facts: ReplicaFacts) -> SourcePlan | None:
 def after_reset(facts: ReplicaFacts) -> SourcePlan:
     """Plan for a replica whose store was rolled back, or has no trace of the partition."""
     plan = _wait_for(facts, (*facts.primaries, *facts.sources))
-    return SourcePlan(plan.sources, is_depleted=True)
+    return SourcePlan(plan.sources, is_depleted=True, has_loss=True)
 
 
 def for_refill(facts: ReplicaFacts) -> SourcePlan | None:

@@ -70,7 +70,7 @@ class WitnessedBootstrap:
             while not self._bootstrap.new_replicas():
                 await self._work.wait()
             await trio.sleep(CHECK_S)
-            if not self._view().members_known_to_lack(LEVEL_WITH_HISTORIES):
+            if not self._view().members_last_seen_below(LEVEL_WITH_HISTORIES):
                 await self._rescue(self._bootstrap.new_replicas())
 
     async def _rescue(self, sources: Mapping[int, Nodes]) -> None:

@@ -199,6 +199,9 @@ async def test_a_removed_member_is_no_source_and_an_unknown_node_is(start, node_
     found.home.see(1, 2, 3, removed=1)
     found.bootstrap.on_placement(before)
     assert found.in_sync_replicas.sources(0) == (node_id(2), node_id(3))
+    assert 0 in found.bootstrap.new_replicas(), "witnesses can replace a removed source too"
+    found.bootstrap.on_damage(0)
+    assert 0 not in found.bootstrap.new_replicas()
     found = start([1, 2, 1, 2])
     before = found.home.give([0, 3, 2, 1], version=2)
     found.home.see(1, 2, unknown=3)

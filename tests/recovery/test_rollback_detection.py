@@ -91,6 +91,7 @@ class Members:
         self.view.name_of = lambda node: f"n{self.ids.index(node)}"
         self.view.members = {}
         self.view.units = FailureUnits(dict.fromkeys(self.ids, ""), 3)
+        self.view.units_in = lambda region: self.view.units
         self.view.preference_list = lambda partition: SimpleNamespace(primaries=())
         self.view.placement = SimpleNamespace(partitions_of=lambda node: frozenset(range(4)))
         self.view.placement_of = lambda node: SimpleNamespace(digest=lambda partition: 1)

@@ -78,7 +78,13 @@ def test_a_report_is_void_after_the_witness_has_lost_data():
 
 # --- the model ----------------------------------------------------------------------------------
 
-MACHINES = {f"{machine}{k}".encode(): machine for machine in "abcd" for k in (1, 2)}
+
+def id_of(name: str) -> bytes:
+    return name.encode().ljust(16)
+
+
+A1, A2, B1, B2, C1, C2, D1, D2 = (id_of(machine + k) for machine in "abcd" for k in "12")
+MACHINES = {id_of(f"{machine}{k}"): machine for machine in "abcd" for k in (1, 2)}
 ZONES = {node: "xyxz"["abcd".index(machine)] for node, machine in MACHINES.items()}
 
 
@@ -108,13 +114,13 @@ class Node:
         self.me, self.placement = me, placement
         self.is_in_sync = me in self.primaries
         self.confirmed = 0
-        self.row = None
+        self.rows: dict[bytes, bytes | None] = {}
         self.writes: set[int] = set()
         self.restart()
 
     def restart(self) -> None:
         context: Any = SimpleNamespace(view=lambda: self)
-        self.history = PlacementHistory(context, cast(Any, self))
+        self.history = PlacementHistory(context, cast(Any, self), cast(Any, self))
         self.displaced = DisplacedPrimaries(context, cast(Any, self))
         self.history._end_recovery_if_done()
 
@@ -125,8 +131,11 @@ class Node:
     def is_voting(self, partition):
         return self.is_in_sync
 
-    def is_intact(self, partition):
-        return False
+    def has_kept_writes(self, partition):
+        return True
+
+    def sources(self, partition):
+        return ()
 
     def incomplete(self):
         return []
@@ -145,10 +154,14 @@ class Node:
             self.displaced.on_placement(before)
 
     def get(self, space, partition, key):
-        return self.row
+        return self.rows.get(key)
 
-    def submit(self, changes, on_commit, durable):
-        self.row = changes[0].value
+    def occupied(self, space, among):
+        return [0]
+
+    def submit(self, changes, on_commit, durable=False):
+        self.rows.update((each.key, each.value) for each in changes)
+        on_commit(None)
 
     def inherit(self, other: Node) -> None:
         self.displaced.add({0: other.displaced.of(0)})
@@ -168,10 +181,10 @@ class World:
 
     def __init__(self, seed: int, layout: Layout = STEADY) -> None:
         self.rng = random.Random(seed)
-        tokens = layout.tokens.encode().split()
-        self.moving = [at for at, owner in enumerate(tokens) if owner == b"."]
+        tokens = layout.tokens.split()
+        self.moving = [at for at, owner in enumerate(tokens) if owner == "."]
         self.majority = layout.replicas // 2 + 1
-        owners = [self.rng.choices(list(MACHINES))[0] if n == b"." else n for n in tokens]
+        owners = [self.rng.choices(list(MACHINES))[0] if n == "." else id_of(n) for n in tokens]
         table = OwnershipTable([TableEntry(at, 0, 1, n) for at, n in enumerate(owners)])
         first = placed(table, Ring(table.owners, layout.replicas, layout.zones, MACHINES))
         self.nodes = {name: Node(name, first) for name in MACHINES}
@@ -247,7 +260,9 @@ class World:
 
     def forget(self, node: Node) -> None:
         """Restart a node, or let a former primary delete its replica much too early."""
-        if self.rng.random() < 0.3:
+        if (chance := self.rng.random()) < 0.3:
+            if chance < 0.1:
+                node.history._stored.erase([0])
             node.restart()
         elif node.me not in node.primaries:
             node.history.before_deleting(0)
@@ -298,9 +313,9 @@ def test_a_write_is_lost_unless_the_return_of_a_primary_is_noticed(layout, seed,
 
 def test_a_primary_that_misses_the_arrival_and_the_departure_of_a_zone_has_no_quorum():
     nodes = World(0, Layout("a1 b1 c1 c2", 3, ZONES)).nodes
-    aware, unaware = nodes[b"a1"], nodes[b"c1"]
-    aware.learn([TableEntry(3, 0, 2, b"d1")])
-    aware.learn([TableEntry(3, 0, 3, b"c2")])
+    aware, unaware = nodes[A1], nodes[C1]
+    aware.learn([TableEntry(3, 0, 2, D1)])
+    aware.learn([TableEntry(3, 0, 3, C2)])
     assert aware.placement.digest(0) == unaware.placement.digest(0)
     assert not aware.is_in_sync
 
@@ -314,17 +329,35 @@ def history_of(node):
 def test_the_first_or_last_token_of_a_domain_leaves_a_base(giver, receiver, replicas, zones):
     world = World(0, Layout(f"a1 b1 c1 a2 b2 a1 {giver} b1", replicas, zones))
     reached = [node for node in world.nodes.values() if MACHINES[node.me] != "b"]
-    for entry in (TableEntry(6, 0, 2, receiver.encode()), TableEntry(0, 0, 2, b"a2")):
+    for entry in (TableEntry(6, 0, 2, id_of(receiver)), TableEntry(0, 0, 2, A2)):
         for node in reached:
             node.learn([entry])
         assert rules.have_every_write({node.me: history_of(node) for node in reached})
 
 
 def test_a_base_does_not_outlive_two_changes_of_the_domains():
-    node = World(0, Layout("a1 b1 c1 c2", 3, ZONES)).nodes[b"a1"]
-    node.learn([TableEntry(3, 0, 2, b"d1")])
-    node.learn([TableEntry(3, 0, 3, b"c2"), TableEntry(1, 0, 2, b"b2")])
-    assert [each.primaries for each in history_of(node).counted] == [(b"a1", b"b1", b"d1")]
+    node = World(0, Layout("a1 b1 c1 c2", 3, ZONES)).nodes[A1]
+    node.learn([TableEntry(3, 0, 2, D1)])
+    node.learn([TableEntry(3, 0, 3, C2), TableEntry(1, 0, 2, B2)])
+    assert [each.primaries for each in history_of(node).counted] == [(A1, B1, D1)]
+
+
+EVENTS = {
+    "nothing": (lambda node: None, 1),
+    "damage": (lambda node: node.history.on_loss(0), 0),
+    "the deletion of the replica": (lambda node: node.history.before_deleting(0), 0),
+    "a rollback": (lambda node: node.history.on_rollback(), 0),
+    "another ring": (lambda node: setattr(node, "placement", World(1).nodes[A1].placement), 0),
+}
+
+
+@pytest.mark.parametrize(("event", "bases"), EVENTS.values(), ids=EVENTS)
+def test_a_history_outlasts_a_restart_unless_it_is_out_of_date(event, bases):
+    node = World(0, Layout("a1 b1 c1 d1", 3, {})).nodes[A1]
+    node.learn([TableEntry(0, 0, 2, A2)])
+    event(node)
+    node.restart()
+    assert len(history_of(node).counted) == bases
 
 
 def test_a_new_primary_remembers_the_former_primaries():

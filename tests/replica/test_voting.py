@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_py.errors import DiskFull, StorageError
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.replica.voting import InSyncReplicas, status_row
 from dynamo_py.storage.engine import Space
 
 A, B = b"a" * 16, b"b" * 16
@@ -79,6 +79,18 @@ def test_a_replica_stays_established_until_it_is_dropped_or_disowned(node):
     assert [reopened.sources(each) for each in (2, 3, 4)] == [(A,), (A, B), (A, B)]
     reopened.disown_established()
     assert reopened.established == InSyncReplicas(node.store, 8).established == {1}
+
+
+def test_a_restart_remembers_which_bootstrapping_replicas_have_lost_records(node):
+    replicas = InSyncReplicas(node.store, 8)
+    replicas.hold(1, (A, B))
+    done(replicas, 1, A)
+    replicas.hold(2, (A,), has_loss=True)
+    replicas.hold(2, (A, B))
+    node.store.submit([status_row(3, (A,))], lambda error: None)  # As an earlier release does.
+    reopened = InSyncReplicas(node.store, 8)
+    assert list(filter(reopened.has_kept_writes, range(8))) == [1]
+    assert reopened.sources(1) == (B,)
 
 
 def test_a_copy_whose_row_is_damaged_has_no_vote(node):

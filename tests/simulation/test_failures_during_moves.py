@@ -118,19 +118,24 @@ def test_partitions_keep_a_majority_while_the_third_zone_joins():
     Simulation(machines=sizes, zones=list("xyxz"), partitions=32, is_formed=True).run(main)
 
 
-def replace_during(change, victim, *, processes=1, partitions=16, second=""):
+def replace_during(change, victim, *, processes=1, partitions=16, second="", restarted=""):
     """Replace a machine that has died during a move. Return whether a replica was waiting for it.
 
-    The machine ``second`` loses its disk as well.
+    The machine ``second`` loses its disk as well. The machines ``restarted`` crash with the victim.
     """
 
     async def main(sim):
         stock = sim.store.bucket(BUCKETS[0])
         await stock.overwrite_many({f"k{each}": b"v" for each in range(32)})
+        if restarted:  # With transactions, restarted nodes assume a lower level for the victim.
+            await sim.nodes[1].membership.state.decide(has_transactions=True)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(start_change, sim, change, processes)
             assert await wait_for_moment(sim, "bootstrap", 1), "the moment never came"
             sim.power_off(victim)
+            for machine in restarted:
+                sim.power_off(machine)
+                sim.power_on(machine)
         sim.add_machine("e", processes, is_staged=True)
         await trio.sleep(RECOVERY_S)
         if second:
@@ -150,6 +155,10 @@ def replace_during(change, victim, *, processes=1, partitions=16, second=""):
 
 def test_a_dead_source_is_replaced_without_force():
     assert replace_during("join", "b"), "no replica was waiting for the dead machine"
+
+
+def test_a_dead_source_is_replaced_without_force_after_all_other_machines_have_restarted():
+    replace_during("join", "b", processes=2, partitions=32, restarted="acd")
 
 
 def test_a_dead_source_is_not_replaced_after_a_second_lost_disk():
