@@ -45,7 +45,6 @@ from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import DynamoError, QuorumNotMet, StorageError, only_replica_damaged
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write, Written
-from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.wire.client.values import Hinted, Quorum, Stored
@@ -203,8 +202,6 @@ class PutGroup(Group):
         self._route = route
         self._stand_ins = {self._view.me: self._primaries[own_slot]}
         """This node and each fallback that was asked, with the primary for which it counts."""
-        self._slots_with_spare: tuple[int, ...] = ()
-        """The slots for which `_leave_spare_hint` has sent a hint."""
         self._own_slot = own_slot
         self._is_voting = is_voting
         self._answer = answer
@@ -403,22 +400,10 @@ class PutGroup(Group):
         route, primary = self._route, self._primaries[slot]
         fallback = route.machines.next_stand_in(route.fallbacks_up, primary, self._stand_ins)
         if fallback is None:
-            self._leave_spare_hint(slot)
             return False
         self._stand_ins[fallback] = primary
         self._ask(slot, fallback)
         return True
-
-    def _leave_spare_hint(self, slot: int) -> None:
-        """Send a hint to a machine that counts for another slot, and do not wait for the reply.
-
-        The hint adds no safety, but it updates a returning primary sooner than anti-entropy does.
-        """
-        unused = [node for node in self._route.fallbacks_up if node not in self._stand_ins]
-        if unused and slot not in self._slots_with_spare:
-            self._slots_with_spare += (slot,)
-            hints = [replace(put, hinted_for=self._primaries[slot]) for put in self._puts]
-            self._batch.ask(unused[0], ReplicaPuts(hints), ignore)
 
     def _ask_primaries_for_pw(self) -> None:
         """Also ask primaries that are believed down if PW needs them. Hints do not count for PW."""

@@ -24,6 +24,15 @@ def has_started(node):
     return node.background.rollback_detection.confirmed.is_set()
 
 
+def machines_with_a_copy(sim, name):
+    key = b"orders\0" + name.encode()
+    return {
+        sim.host(k).server
+        for k, node in sim.nodes.items()
+        if node.replica.read(node.view.partition_of(key), key)[0]
+    }
+
+
 def machines_of(sim, names):
     return {host.server for host in sim.hosts if host.name in names}
 
@@ -41,7 +50,7 @@ def test_a_machine_that_is_cut_off_neither_acknowledges_nor_answers_alone(sizes)
     cluster(*sizes).run(main)
 
 
-def test_a_dead_machine_gets_hints_that_do_not_count():
+def test_one_of_three_machines_catches_up_without_hints():
     async def main(sim):
         bucket = sim.store.bucket("orders")
         sim.power_off("c")
@@ -49,7 +58,7 @@ def test_a_dead_machine_gets_hints_that_do_not_count():
         for key in KEYS:
             stored = await bucket.put(key, b"paid")
             assert (machines_of(sim, stored.acked), stored.degraded) == ({"a", "b"}, False)
-        await until(lambda: len(sim.nodes[1].view.hinted) == 2)
+        assert not any(node.replica.hints.size_bytes for node in sim.nodes.values())
         with pytest.raises(QuorumNotMet, match=r"of the 3 replicas.* is down"):
             await bucket.put("more", b"paid", w=3)
 
@@ -57,15 +66,15 @@ def test_a_dead_machine_gets_hints_that_do_not_count():
         for key in KEYS:
             assert machines_of(sim, (await bucket.put(f"new {key}", b"paid")).acked) == {"a", "b"}
 
+        sim.power_on("c")
+        with trio.fail_after(20):
+            await until(lambda: all("c" in machines_with_a_copy(sim, key) for key in KEYS))
+
     cluster(2, 2, 2).run(main)
 
 
 def test_a_former_primary_keeps_a_write_whose_hint_gossip_has_not_announced(monkeypatch):
     monkeypatch.setattr(Membership, "publish_hint_targets", lambda self, targets: None)
-
-    def machines_with_a_copy(sim, address):
-        nodes = sim.nodes.items()
-        return {sim.host(k).server for k, node in nodes if node.replica.read(*address)[0]}
 
     async def main(sim):
         await trio.sleep(30)  # A node that has just started deletes nothing.
@@ -77,11 +86,9 @@ def test_a_former_primary_keeps_a_write_whose_hint_gossip_has_not_announced(monk
         before = sim.nodes[3].view.placement
         await sim.store.admin.leave_machine("a", force=True)
         await trio.sleep(20)
-        view = sim.nodes[3].view
-        assert view.placement is not before
-        for key in (b"orders\0" + key.encode() for key in keys):
-            address = view.partition_of(key), key
-            assert machines_with_a_copy(sim, address) == {"a", "b", "d"}
+        assert sim.nodes[3].view.placement is not before
+        for key in keys:
+            assert machines_with_a_copy(sim, key) == {"a", "b", "d"}
 
     cluster(2, 2, 2, 2).run(main)
 
