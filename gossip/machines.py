@@ -10,15 +10,18 @@ from collections.abc import Iterable, Mapping
 
 from .members import Member
 
+FEW_MAX = 24
+"""Maximum number of machines at which a suspect's probers are looked up, which visits every member.
+With more, the probers are on enough different machines anyway."""
+
 
 class Machines:
     """The machine of each member. A member without an entry is alone on its machine."""
 
     def __init__(self, by_node: Mapping[bytes, str]) -> None:
         self._by_node = dict(by_node)
-
-    def __bool__(self) -> bool:
-        return bool(self._by_node)
+        self.are_few = 0 < len(set(by_node.values())) <= FEW_MAX
+        """Whether the members that probe a suspect may be on too few machines to confirm it."""
 
     def of(self, node: bytes) -> str | bytes:
         """Return a value that is equal exactly for the members of one machine."""

@@ -408,7 +408,7 @@ class Membership:
         elif (
             before is None or before.state != after.state or before.incarnation != after.incarnation
         ):
-            probers = self._probers_of(after.node) if self.machines else None
+            probers = self._probers_of(after.node) if self.machines.are_few else None
             factor = self.congestion.factor(now)
             self._suspicions[after.node] = Suspicion(now, factor=factor, probers=probers)
 

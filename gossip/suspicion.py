@@ -54,7 +54,7 @@ class Suspicion:
     factor: float = 1.0
     """Multiplies the timeout (see `gossip.congestion`)."""
     probers: set[bytes] | None = None
-    """The members that probe the suspect. It is set only if members share machines."""
+    """The members that probe the suspect. It is set only if members share a few machines."""
 
     def confirm(self, accuser: bytes, accusers_max: int) -> bool:
         """Add an accuser. Return False if it is already listed or the list is full."""

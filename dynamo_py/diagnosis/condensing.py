@@ -107,7 +107,7 @@ def condensed_findings(findings: Iterable[Finding], machines: Machines) -> list[
         for describe in (listed, disks_of)
         for each in machines.shared
     }
-    names = {*machines.of, *(each.title for each in machines.shared)}
+    names = machines.names
 
     def likeness(each: Finding) -> Hashable:
         """Return a key that is equal for findings which differ only in their node and figures."""

@@ -71,6 +71,8 @@ class Machines:
         """The machines with several nodes."""
         self.of = {name: each for each in self.all for name in each.names}
         """The machine of each member, by the member's name."""
+        self.names = {*self.of, *(each.title for each in self.shared)}
+        """The names of all nodes and machines."""
 
     def hosting(self, names: Iterable[str]) -> list[MachineStatus]:
         """Return the machines that run any of these nodes."""

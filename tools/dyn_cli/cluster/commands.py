@@ -119,7 +119,7 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
     is_merged = is_short or (bool(machines.shared) and not lists_all)
     lines = [*job_lines(found, is_summed=is_merged), *_reason_lines(found, machines, lists_all)]
     if is_merged:
-        yield from condensed_lines(lines, machines.of)
+        yield from condensed_lines(lines, machines.names)
     else:
         yield from lines
     # Each entry counts a region's partitions that lack a majority of usable replicas.

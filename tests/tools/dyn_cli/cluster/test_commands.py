@@ -80,6 +80,15 @@ def test_status_gives_a_dead_machine_one_row_and_one_line(admin, capsys):
     assert {each["name"]: each["keys"] for each in machines} == {"a": None, "b": 32, "c": 32}
 
 
+def test_status_merges_a_line_that_many_machines_share(admin, capsys):
+    nodes = [node(f"{machine}{k}") for machine in "abcdefghij" for k in range(2)]
+    nodes = [msgspec.structs.replace(each, machine=each.name[0]) for each in nodes]
+    waits = [sentences.other("is starting", each.name) for each in nodes]
+    admin.answers["status"] = [msgspec.structs.replace(status(*nodes), wait_reasons=waits)]
+    assert run(["cluster", "status"]) == 0
+    assert capsys.readouterr().out.endswith("machine a is starting (and 9 similar lines)\n")
+
+
 def test_status_json_has_every_figure_and_null_for_unknown_ones(admin, capsys):
     found = status(node("n1"), node("n2", state="down", keys=-1), waits=("n2 is down",))
     admin.answers["status"] = [found]
