@@ -16,6 +16,9 @@ The target is normally 32 MiB, the size at which a checkpoint starts. If a burst
 the checkpoint, the target rises with the log. It then falls only as fast as later writes arrive,
 because moving the whole backlog without pauses would slow down all requests for many seconds.
 
+If the disk has little free space, commits wait for a checkpoint at a smaller size
+(`Engine.log_bytes_max`). Writes then slow down instead of being rejected.
+
 Each step syncs twice. If those syncs alone take longer than 8 ms, steps that are sized by time
 move hardly any rows. That is why steps that fall behind grow, however long they take.
 
@@ -150,11 +153,12 @@ class Checkpoints:
     @property
     def is_below_limit(self) -> bool:
         """Whether the log is below its size limit, so that a commit may append to it."""
-        return self._engine.log_bytes < LOG_BYTES_MAX
+        log_bytes = self._engine.log_bytes
+        return log_bytes < LOG_BYTES_MAX and log_bytes < self._engine.log_bytes_max
 
     async def wait_step(self) -> None:
         """Skip the current pause, and wait until the next step has finished or failed."""
-        self.on_commit()
+        self.start_now()
         self._resume.set()
         await self._stepped.wait()
 

@@ -198,6 +198,14 @@ class Engine(Protocol):
         """The number of bytes in the write-ahead log that are waiting for a checkpoint."""
         ...
 
+    @property
+    def log_bytes_max(self) -> float:
+        """The log size from which commits should wait for a checkpoint, to save disk space.
+
+        It follows from the last call of `disk_space`, and may be infinite.
+        """
+        ...
+
     def disk_space(self, more_bytes: int = 0) -> DiskSpace:
         """Return the kinds of writes that fit on the disk if ``more_bytes`` must also stay free.
 

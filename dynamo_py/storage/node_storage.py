@@ -224,6 +224,8 @@ def open_storage(
                 raise _with_advice(f"{error.message}. Nothing was changed", config) from error
             _set_store_aside(directory, error, environment.clock.wall_ms())
             engine = open_store()
+        if isinstance(engine, LoggedEngine):
+            engine.stores_on_disk = config.processes
         try:
             with closing(engine), environment.syncing() as sync_file:
                 yield DirectoryStorage(directory, engine, sync_file)

@@ -34,7 +34,7 @@ class SteppedEngine(MemoryEngine):
 
     def __init__(self, log_bytes: int = 0, steps: int = 3) -> None:
         super().__init__()
-        self.log_bytes = log_bytes
+        self.log_bytes, self.log_bytes_max = log_bytes, float("inf")
         self.steps = self.left = steps
         self.done_s: list[float] = []
         self.rows: list[int] = []

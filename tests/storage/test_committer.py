@@ -373,6 +373,17 @@ async def test_with_a_full_log_a_commit_waits_for_a_checkpoint(durability: Durab
         assert outcomes.all == [("a", None)]
 
 
+async def test_a_commit_waits_for_a_checkpoint_of_a_small_log_if_the_disk_is_tight(autojump_clock):
+    engine = RecordingEngine("commit")
+    committer = build_committer(engine, Gate())
+    async with running(committer):
+        engine.log_bytes = engine.log_bytes_max = 1000
+        committer.submit([put(b"a")], Outcomes().of("a"))
+        with trio.fail_after(1):
+            await committer.drain()
+        assert engine.calls[:2] == ["checkpoint", "apply 1"]
+
+
 async def test_a_commit_fails_if_the_checkpoint_it_waits_for_fails(
     autojump_clock: trio.testing.MockClock,
 ):

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -14,7 +15,7 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.errors import StorageError
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.storage.durable_files import SystemFiles
-from dynamo_py.storage.engine import Engine, RowChange, Space
+from dynamo_py.storage.engine import DiskSpace, Engine, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.node_storage import DirectoryStorage, open_storage
 
@@ -28,6 +29,27 @@ def opened(config: NodeConfig, until: ExitStack) -> DirectoryStorage:
 def checkpoint(engine: Engine) -> None:
     while engine.checkpoint():
         pass
+
+
+@pytest.mark.parametrize("in_turns", [False, True])
+def test_the_nodes_of_a_machine_leave_room_for_all_their_checkpoints(
+    tmp_path, monkeypatch, in_turns
+):
+    disk = SimpleNamespace(f_frsize=10_000, f_blocks=160, f_bavail=160)
+    with ExitStack() as until:
+        configs = [NodeConfig(name=n, data_dir=str(tmp_path / n), processes=4) for n in "abcd"]
+        engines = [opened(config, until).engine for config in configs]
+        monkeypatch.setattr(os, "statvfs", lambda path: disk)
+        while writable := [each for each in engines if each.disk_space() is DiskSpace.ALL]:
+            engine = writable[disk.f_bavail % len(writable) if in_turns else 0]
+            engine.apply([RowChange(*ROW, bytes(disk.f_frsize))])
+            disk.f_bavail -= 1
+        disk.f_bavail += 1000
+        assert engines[0].disk_space() is DiskSpace.ALL
+        assert 0 < engines[0].log_bytes_max < disk.f_bavail * disk.f_frsize / 8
+        disk.f_bavail -= 1000
+    logged = disk.f_blocks - disk.f_bavail
+    assert disk.f_blocks // 4 < logged < disk.f_bavail
 
 
 @pytest.mark.parametrize("damage", ["header", "cut", "emptied", "deleted"])

@@ -72,6 +72,9 @@ RESERVE_BYTES_MAX = 64 * 1024 * 1024
 """Disk space reserved for deletes and for moving the log into the tables. On a small disk, the
 reserve is a sixteenth of the disk instead."""
 
+LOG_LIMIT_BYTES_MIN = 512 * 1024
+"""Smallest size to which a shortage of disk space limits the log."""
+
 PREPARING_FREE_BYTES_MIN = 256 * 1024 * 1024
 """Additional free space that is required to preallocate a whole segment. Only later writes release
 that space, so the nodes that share a small disk could otherwise keep each other from writing."""
@@ -92,6 +95,10 @@ class LoggedEngine:
     ) -> None:
         self._durability = durability
         self._directory = Path(path).parent
+        self.stores_on_disk = 1
+        """The number of nodes whose checkpoints need the free space of this disk."""
+        self.log_bytes_max = math.inf
+        """See `Engine.log_bytes_max`."""
         # Held by each commit, and while a checkpoint switches the segment and the memtable.
         self._write_lock = threading.Lock()
         # Held while rows move between memtables and tables, and by reads of several rows.
@@ -180,9 +187,16 @@ class LoggedEngine:
             return DiskSpace.ALL  # The next commit will hit the same error, and report it.
         free_bytes = disk.f_bavail * disk.f_frsize
         reserve_bytes = min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 16)
-        more_bytes += self._tables.spare_bytes
+        usable_bytes = free_bytes - reserve_bytes - self._tables.spare_bytes
         # The log's rows need the same space again in the tables, and so does the next segment.
-        if free_bytes >= reserve_bytes + 2 * self._log.size_bytes + more_bytes:
+        # Each store may claim only its share. Otherwise, all their checkpoints could fail halfway,
+        # and none would ever release its log.
+        factor = 2 * self.stores_on_disk
+        # Limit the log to half of the size at which writes would be rejected. On a full disk, a
+        # checkpoint may fail, so deletes must not wait for one.
+        limit_bytes = usable_bytes // factor // 2
+        self.log_bytes_max = limit_bytes if limit_bytes >= LOG_LIMIT_BYTES_MIN else math.inf
+        if usable_bytes >= factor * self._log.size_bytes + more_bytes:
             return DiskSpace.ALL
         # Deletes may use three quarters of the reserve.
         return DiskSpace.DELETES if free_bytes >= reserve_bytes // 4 else DiskSpace.NOTHING
@@ -512,7 +526,8 @@ class LoggedEngine:
     def checkpoint(self, rows: int = STEP_ROWS) -> bool:
         """See `Engine.checkpoint`. After the rows have been moved, steps may compact the file."""
         with self._checkpoint_lock:
-            if self._is_compacting and self._log.size_bytes < COMPACTING_LOG_BYTES_MAX:
+            log_bytes_max = min(COMPACTING_LOG_BYTES_MAX, self.log_bytes_max)
+            if self._is_compacting and self._log.size_bytes < log_bytes_max:
                 self._compact(rows)
                 return self._is_compacting
             # An empty full memtable means that no checkpoint is under way, so start one if needed.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Sequence
 from itertools import islice
@@ -28,6 +29,7 @@ from dynamo_py.storage.engine import (
 class MemoryEngine:
     """An engine that keeps rows in memory, in one sorted dictionary per space."""
 
+    log_bytes_max = math.inf
     log_bytes = 0
     """Always 0, because this engine has no log."""
 

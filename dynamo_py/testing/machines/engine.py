@@ -10,6 +10,7 @@ After its process has ended, an engine still serves reads from memory, and ignor
 from __future__ import annotations
 
 import errno
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -41,6 +42,7 @@ class SimulatedEngine:
     That includes `DiskFull`, because opening the engine writes to the disk.
     """
 
+    log_bytes_max = math.inf
     log_bytes = 0
     """Always 0, because this engine has no log."""
 
