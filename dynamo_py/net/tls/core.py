@@ -86,7 +86,7 @@ class TlsSession:
         if not self._has_received and data:
             self._has_received = True
             if data[0] not in _FIRST_BYTES:
-                raise self._no_tls()
+                raise self._no_tls("does not speak TLS:")
         self._incoming.write(data)
         if not self.has_advanced:
             self._object = self._new_object()
@@ -114,9 +114,9 @@ class TlsSession:
         """Return the handshake bytes that are ready to be sent."""
         return self._outgoing.read()
 
-    def _no_tls(self) -> NoTls:
+    def _no_tls(self, finding: str) -> NoTls:
         return NoTls(
-            f"{self._remote} does not speak TLS: connect without it, or give the node a directory"
+            f"{self._remote} {finding} connect without it, or give the node a directory"
             " with certificates (--security)"
         )
 
@@ -124,7 +124,10 @@ class TlsSession:
         """Return the error to raise if the other side closes the connection during the
         handshake."""
         if not self._has_received:
-            return self._no_tls()
+            return self._no_tls(
+                "closed the connection without a reply, and may be stopping."
+                " If it does not speak TLS,"
+            )
         return NodeUnavailable(f"{self._remote} closed the connection during the TLS handshake")
 
     @property

@@ -94,6 +94,12 @@ def test_plain_text_in_place_of_tls_is_recognized_by_its_first_byte(connecting):
         client.advance(b"\0\0\0\x10")
 
 
+def test_a_close_without_a_reply_is_not_blamed_on_missing_tls_alone(connecting):
+    error = connecting().closed_early()
+    assert isinstance(error, NoTls)
+    assert "may be stopping" in error.message
+
+
 def test_the_error_for_an_untrusted_certificate_says_why_and_what_to_do(
     authority, node, tmp_path, connecting, accepting
 ):
