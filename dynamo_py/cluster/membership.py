@@ -101,6 +101,8 @@ class Addresses(msgspec.Struct, frozen=True, array_like=True):
     """The node's protocol level, which says which messages and formats it supports."""
     drained: bool = False
     """Whether clients should use other nodes until this node is restarted."""
+    processes: int = 1
+    """The number of nodes that are started together with this one, including itself."""
 
 
 class StateDigest(msgspec.Struct, frozen=True, array_like=True):
@@ -857,6 +859,7 @@ class Membership:
                 self._level_of(addresses),
                 machines.get(entry.node, ""),
                 entry.region,
+                addresses.processes,
             )
         return nodes
 

@@ -75,6 +75,8 @@ class NodeView(msgspec.Struct, frozen=True):
     """The machine that the member runs on. Empty if no member has configured a machine name."""
     region: str = FIRST
     """The id of the member's region."""
+    processes: int = 1
+    """The member's ``processes`` setting, or 1 if it has not reported one."""
 
     def is_known_to_support(self, level: int) -> bool:
         """Return whether the member has at least ``level``. False if its level is unknown."""

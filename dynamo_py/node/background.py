@@ -420,6 +420,7 @@ class Background:
             left=[(name, to_give)] if to_give else [],
             cleaning=[(name, self.cleanup.partitions_left)] if self.cleanup.partitions_left else [],
             silent=[],
+            planning=[name] if self.sender.is_planning else [],
         )
 
     def blocked_transfers(self) -> list[Reason]:

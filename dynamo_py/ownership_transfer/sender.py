@@ -169,6 +169,8 @@ class TransferSender:
         """The receivers that were down or have not answered in this round, with the reasons."""
         self.tokens_left = 0
         """Number of tokens that this node still has to give away."""
+        self.is_planning = False
+        """Whether this node is waiting for a new target, so that `tokens_left` may be outdated."""
         self._checked_state: tuple[int, int] | None = None
         """Digests of the ownership table and the members when the target was last checked."""
 
@@ -201,8 +203,10 @@ class TransferSender:
     async def run_round(self) -> None:
         """Try once to transfer every token of this node that another member should own."""
         digests = self._state_digests()
+        self.is_planning = True
         target = await self._target_ring.owners()
         # The target is None if the cluster has changed while it was being computed.
+        self.is_planning = target is None
         self._checked_state = None if target is None else digests
         tokens = [] if target is None else self._tokens_to_transfer(target)
         self.tokens_left = len(tokens)

@@ -5,7 +5,8 @@ same ring and members compute the same target. A node keeps its target while tok
 claim that starts halfway through a change can give a different result, and some tokens would then
 move twice. The target is recomputed only in these cases:
 
-- The region's members or its number of replicas have changed.
+- The region's members or its number of replicas have changed. If members name their machines, a
+  staged change does not count, and neither does the end of a leave.
 - The last member has been upgraded to a release with a different claim.
 - A token has moved to a node other than its target owner, unless a `Schedule` relays it.
 - No token has moved for a while, and this node has no tokens to give away. The other nodes may then
@@ -20,6 +21,7 @@ the current owner of each token.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from itertools import compress, starmap
@@ -30,9 +32,10 @@ import trio
 
 from dynamo_py.cluster.changes.planning import ClaimRules
 from dynamo_py.cluster.changes.staging import claimants
-from dynamo_py.cluster.maps.members import MemberMap
+from dynamo_py.cluster.maps.members import MEMBER, MemberMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.ownership_transfer.joint_moves import Schedule, schedule_for
 from dynamo_py.runtime.environment import Offload
 
@@ -46,11 +49,13 @@ RELAY_S = 600.0
 GATHER_S = 2.0
 """If members name their machines, transfers start this long after the latest join or leave. The
 nodes of a machine start together but join one by one, and each join changes the target."""
+EXPECT_S = 30.0
+"""Replaces `GATHER_S` after a join, while a machine has fewer members than ``processes``."""
 
 
 class _Target(NamedTuple):
-    members: int
-    """The digest of the member list for which this target was computed."""
+    members: MemberMap
+    """The latest members for which this target was valid."""
     start: tuple[bytes, ...]
     """The token owners at the time this target was computed."""
     owners: tuple[bytes, ...]
@@ -82,12 +87,13 @@ class TargetRing:
         """The actual token owners at the last call of `owners`."""
         self._unchanged_since_s = 0.0
         self._gathers_until_s = -math.inf
+        self._expects_until_s = -math.inf
         self._claimants: frozenset[bytes] = frozenset()
 
     @property
     def is_provisional(self) -> bool:
         """Whether transfers should wait, because more nodes may be about to join or leave."""
-        return self._monotonic() < self._gathers_until_s
+        return self._provisional_s() > 0
 
     @property
     def is_spare(self) -> bool:
@@ -143,7 +149,7 @@ class TargetRing:
                 # The target has been reached. Keep it with this ring as its start, because another
                 # claim would change nothing.
                 self._target = self._target._replace(start=present, owners=present, schedule=None)
-        if self._target is None or not self._is_valid(self._target, present, members.digest):
+        if self._target is None or not self._is_valid(self._target, present):
             wanting = frozenset(
                 node for node, claimant in claimants(members).items() if claimant.weight
             )
@@ -155,15 +161,16 @@ class TargetRing:
             owners = await self._offload(claim) if wanting else present
             # An earlier release would take a relayed token as a reason for a new target.
             schedule = schedule_for(view.ring, owners) if rules.balances_machines else None
-            target = _Target(members.digest, present, owners, wanting, schedule)
+            target = _Target(members, present, owners, wanting, schedule)
             self._unchanged_since_s = self._monotonic()
             # Tokens may already have moved towards this target, if other nodes computed it sooner.
             # The target is still valid then.
-            digest = state.members.in_region(state.region).digest
             is_same_rule = rules == self._rules
-            if not is_same_rule or not self._is_valid(target, state.table.owners, digest):
+            if not is_same_rule or not self._is_valid(target, state.table.owners):
                 return None
             self._target = target
+        else:
+            self._target = self._target._replace(members=members)
         return self._target.owners
 
     async def _gather(self, wanting: frozenset[bytes], members: MemberMap) -> bool:
@@ -175,20 +182,38 @@ class TargetRing:
         self._claimants = wanting
         if wanting != earlier and members.machines:
             self._gathers_until_s = self._monotonic() + GATHER_S
+        if earlier and wanting != earlier:
+            self._expects_until_s = self._monotonic() + (EXPECT_S if wanting > earlier else 0)
         # Neither this node's start nor a takeover should be delayed.
-        if earlier and self.is_provisional and has_only_members(state):
-            with trio.move_on_after(max(0, self._gathers_until_s - self._monotonic())):
-                while state.members.in_region(state.region).digest == members.digest:
-                    await self._membership.changed.wait()
+        while earlier and self.is_provisional and has_only_members(state):
+            with trio.move_on_after(max(0, self._provisional_s())) as waiting:
+                await self._membership.changed.wait()
+            if state.members.in_region(state.region).digest != members.digest:
                 return False
+            if waiting.cancelled_caught:
+                break
         return True
 
-    def _is_valid(self, target: _Target, present: tuple[bytes, ...], members: int) -> bool:
-        """Return whether the cluster is still moving from ``target.start`` to ``target.owners``.
+    def _provisional_s(self) -> float:
+        """Return the time for which further joins and leaves are still awaited, if positive."""
+        now_s, until_s = self._monotonic(), self._gathers_until_s
+        if now_s < self._expects_until_s and _has_incomplete_machine(self._membership.view):
+            until_s = max(until_s, self._expects_until_s)
+        return until_s - now_s
 
-        ``members`` is the digest of the region's current members.
-        """
-        if target.members != members:
+    def _is_same_claim(self, earlier: MemberMap) -> bool:
+        """Return whether a target for the ``earlier`` members suits the current members."""
+        region = self._state.region
+        members = self._state.members.in_region(region)
+        if members.digest == earlier.digest:
+            return True
+        # All nodes should claim at the same moments, and earlier releases do so after any change.
+        may_keep = bool(members.machines and self._rules and self._rules.balances_machines)
+        return may_keep and _claim_inputs(members, region) == _claim_inputs(earlier, region)
+
+    def _is_valid(self, target: _Target, present: tuple[bytes, ...]) -> bool:
+        """Return whether the cluster is still moving from ``target.start`` to its owners."""
+        if not self._is_same_claim(target.members):
             return False
         unchanged_s = self._monotonic() - self._unchanged_since_s
         if unchanged_s >= ORPHANED_S and not has_only_members(self._state):
@@ -202,6 +227,19 @@ class TargetRing:
             return False  # A token has moved to a node other than its target owner.
         # A node that still has tokens to give away keeps its target even if the moves stall.
         return self._me in givers.values() or unchanged_s < STALLED_S
+
+
+def _claim_inputs(members: MemberMap, region: str) -> object:
+    """Return the facts about ``members`` on which a claim depends."""
+    successors = {entry.node: entry.successor for entry in members.entries if entry.successor}
+    return claimants(members), successors, members.regions[region].target.replicas
+
+
+def _has_incomplete_machine(view: ClusterView) -> bool:
+    """Return whether a member has been started with nodes that are not members yet."""
+    sizes = Counter(seen.machine or seen.name for seen in view.local_nodes.values())
+    staying = (seen for seen in view.local_nodes.values() if seen.membership == MEMBER)
+    return any(sizes[seen.machine or seen.name] < seen.processes for seen in staying)
 
 
 def has_only_members(state: ClusterState) -> bool:

@@ -193,3 +193,16 @@ async def test_the_joins_of_one_machine_share_one_claim(start, member, autojump_
             await trio.sleep(GATHER_S / 2)
     assert found.claims == 2
     assert len(set(found.target_ring.latest())) == 5
+
+
+async def test_the_end_of_one_leave_keeps_the_target_of_a_retiring_machine(start, member, node_id):
+    found = start([0, 1, 2, 3] * (Q // 4))
+    leavers = [member(k, state=LEAVING, version=2)._replace(machine="c") for k in (2, 3)]
+    found.state.merge([], leavers)
+    target = await found.target_ring.owners()
+    found.state.merge_entries([TableEntry(at, 0, 3, target[at]) for at in range(2, Q, 4)])
+    found.state.merge([], [leavers[0]._replace(state=REMOVED, version=3)])
+    assert await found.target_ring.owners() is target
+    found.state.merge([], [leavers[1]._replace(state=REMOVED, version=3, successor=node_id(0))])
+    await found.target_ring.owners()
+    assert found.claims == 2, "a successor changes the claim"

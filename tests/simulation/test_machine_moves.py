@@ -6,10 +6,13 @@ from collections import Counter
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from dyn_cli.cluster.transfers import pending_changes
 from dynamo_py.cluster.changes.planning import ClaimRules
 from dynamo_py.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.ownership_transfer.sender import TransferSender
+from dynamo_py.ownership_transfer.target_ring import EXPECT_S, GATHER_S
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.engine import SimulatedEngine
@@ -93,6 +96,39 @@ def test_empty_machines_form_a_cluster_without_transfers(calls, pause_s, changes
         assert 0 < calls["_store"] <= changes_max
 
     Simulation(machines={"a": 1}, partitions=128).run(main)
+
+
+@pytest.mark.parametrize("processes", [3, 4])
+def test_tokens_wait_a_limited_time_for_all_processes_of_a_machine(calls, monkeypatch, processes):
+    async def main(sim: Simulation) -> None:
+        config_of = sim._next_config
+        monkeypatch.setattr(
+            sim, "_next_config", lambda *given: replace(config_of(*given), processes=processes)
+        )
+        for _ in range(3):
+            await trio.sleep(2 * GATHER_S)
+            sim.add_machine("b", 1)
+        joined_s = trio.current_time()
+        await until_placed(sim, 4)
+        assert calls["_store"] == 1
+        assert (trio.current_time() - joined_s >= EXPECT_S) == (processes > 3)
+
+    Simulation(machines={"a": 1}, partitions=16).run(main)
+
+
+def test_waiting_for_transfers_covers_the_time_before_the_claim():
+    async def main(sim: Simulation) -> None:
+        # The plan now describes the staged change, and says nothing about the committed join.
+        await sim.store.admin.leave("n2", staged=True, force=True)
+        sim.add_machine("c", 1)
+        await until(lambda: len(sim.nodes[1].view.up) == 3)
+        assert len(sim.nodes[1].view.ring.nodes) == 2
+        pending = await pending_changes(sim.store, await sim.store.admin.status())
+        assert pending == ["the nodes have yet to decide which tokens move"]
+        await until_placed(sim, 3)
+        assert not (await sim.store.admin.transfers()).planning
+
+    Simulation(machines={"a": 1, "b": 1}, partitions=16).run(main)
 
 
 def test_the_third_machine_joins_and_leaves_in_few_changes_of_the_ring(calls):

@@ -37,6 +37,7 @@ class Ports:
         self.is_drained = False
         """Whether clients should use other nodes until this node is restarted."""
         self._name = ""
+        self._processes = 1
         self._advertised: dict[str, str | None] = {}
         self._host = ""
         """The host that another node used to reach this node. Empty until that happens."""
@@ -55,6 +56,7 @@ class Ports:
         After an error, the ports that were already bound stay bound until `aclose` is called.
         """
         self._name = config.name
+        self._processes = config.processes
         self._advertised = {
             "client": config.advertise,
             "peer": config.peer_advertise,
@@ -164,7 +166,7 @@ class Ports:
         # Gossip requires a non-empty address, so a node without a peer port publishes "NAME:0".
         peer = found.get("peer") or self.addresses.get("peer", f"{self._name}:0")
         client, http = found.get("client", ""), found.get("http", "")
-        return Addresses(peer, client, http, self.level, self.is_drained)
+        return Addresses(peer, client, http, self.level, self.is_drained, self._processes)
 
     def _reachable(self, bound: str) -> str:
         host, _, port = bound.rpartition(":")

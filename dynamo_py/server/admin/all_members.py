@@ -65,11 +65,12 @@ def silent_among(view: ClusterView, found: Collection[bytes]) -> list[str]:
 def joined(kind: type[M], reports: Sequence[M], silent: list[str]) -> M:
     """Merge several reports into one, by summing numbers and by concatenating and sorting lists.
 
-    Every such report ends with a field for the members that did not reply. It is set to ``silent``.
+    Every such report has the field ``silent``, for the members that did not reply.
     """
     values = []
     for name in kind.__struct_fields__:
         found = [getattr(report, name) for report in reports]
         is_number = bool(found) and isinstance(found[0], int)
         values.append(sum(found) if is_number else sorted(chain.from_iterable(found)))
-    return kind(*values[:-1], silent)
+    values[kind.__struct_fields__.index("silent")] = silent
+    return kind(*values)

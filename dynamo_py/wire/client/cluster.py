@@ -440,7 +440,7 @@ class TransferFigures(NamedTuple):
     """``copying``, ``copied``, or the reason why the transfer is waiting."""
 
 
-@message(83)
+@message(83, fields_before=(4, 4, 4, 4, 4))
 class Transfers(Message, frozen=True):
     """The reply to `GetTransfers`."""
 
@@ -453,6 +453,8 @@ class Transfers(Message, frozen=True):
     longer one of their primaries."""
     silent: list[str]
     """The names of the members that did not reply."""
+    planning: list[str] = []
+    """The names of the nodes that do not know yet which tokens they have to hand over."""
 
 
 @request(82, changes_state=False, needs=READ_ALL, nodes_ask=True)

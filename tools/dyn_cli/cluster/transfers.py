@@ -147,7 +147,8 @@ def _other_pending(found: Transfers) -> list[str]:
         f"{name} has {counted(count, 'old partition')} to delete" for name, count in found.cleaning
     ]
     silent = [f"{name} does not answer: its transfers are not known" for name in found.silent]
-    return tokens + cleaning + silent
+    planning = ["the nodes have yet to decide which tokens move"] if found.planning else []
+    return planning + tokens + cleaning + silent
 
 
 async def pending_changes(store: Store, status: Status, ignored: Collection[str] = ()) -> list[str]:
