@@ -30,8 +30,9 @@ TIDY_PERCENT: Final = 20
 ARCS_PER_NODE_MAX: Final = 3
 """If the ring has more arcs per node than this, all arcs are cut anew."""
 WALK_FACTOR_MAX: Final = 2
-"""A token is free to move if its preference list walks more than this many tokens per replica."""
-HOLDERS_MAX: Final = 64
+"""A token is free to move if its preference list walks more than this many tokens per replica,
+and more than half as many tokens as there are holders."""
+HOLDERS_MAX: Final = 256
 """Maximum number of holders, because the time of a sweep grows with their number."""
 
 
@@ -154,9 +155,11 @@ class MachineClaim:
         """Return the holder of each token."""
         size, replicas = self._ring.partitions, self._ring.replicas
         present = [self._holder_of.get(owner) for owner in layout.owners]
+        # Among many holders, shortening the walks would copy more than a join itself does.
+        walk_max = max(WALK_FACTOR_MAX * replicas, len(self._holders) // 2)
         for at, tokens in enumerate(layout.primaries):
             # One token of a long walk brings so many partitions that no division would be even.
-            is_long = (tokens[-1] - at) % size >= WALK_FACTOR_MAX * replicas
+            is_long = (tokens[-1] - at) % size >= walk_max
             if is_long or len(tokens) < replicas or layout.is_scattered:
                 present[at] = None
         holders = [holder for holder in present if holder is not None]

@@ -114,6 +114,7 @@ class _Search:
         self._groups = groups
         self._replicas = replicas
         self._growing = growing
+        self._uses_each_group_once = len(set(groups)) == replicas
         # With N holders, each has every partition, so looking ahead gains nothing.
         self._beam = BEAM if len(groups) > replicas else 1
         self._steps: dict[tuple[_Primaries, int, frozenset[int]], tuple[_Primaries, int]] = {}
@@ -129,6 +130,10 @@ class _Search:
             squares = sum(map(mul, leads, leads))
             behind = sorted(range(len(leads)), key=lead_of)
             takers = behind[: self._replicas + TAKERS]
+            if owner is None and self._uses_each_group_once:
+                # The groups should alternate, but `takers` may lack the group that is due.
+                group = self._groups[primaries[-1]]
+                takers.append(next(each for each in behind if self._groups[each] == group))
             for taker in takers if owner is None else (owner, *takers[:TAKERS]):
                 key = primaries, taker, holders
                 after, price = self._steps.get(key) or self._step(*key)

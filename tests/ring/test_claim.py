@@ -536,7 +536,8 @@ def test_a_join_among_many_nodes_takes_its_tokens_from_its_own_zone(zones: int) 
 def test_the_slack_of_a_machine_leaves_each_of_its_nodes_the_minimum_of_tokens() -> None:
     claimants = {node(at): Claimant(1, str(at // 4 % 3), f"m{at // 4}") for at in range(68 * 4)}
     before = dict(list(claimants.items())[: 66 * 4])
-    owners = claim(claim((list(before)[::4] * 63)[:4096], before, 3), claimants, 3)
+    owners = claim((list(before)[::4] * 63)[:4096], before, 3, balances_machines=False)
+    owners = claim(owners, claimants, 3, balances_machines=False)
     assert min(Counter(owners).values()) >= ring.tokens_min(4096, 1, 272, nodes=272)
 
 

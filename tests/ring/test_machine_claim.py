@@ -52,6 +52,30 @@ def test_each_change_copies_little_and_leaves_the_nodes_balanced(shape):
         assert cluster.target() == cluster.owners, name
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("processes", "is_upgraded"), [(4, False), (2, True)])
+def test_a_join_among_ninety_machines_in_three_zones_copies_little(processes, is_upgraded):
+    cluster = ModelCluster(RingShape((processes,) * 3, 4096, zones=3), is_earlier=is_upgraded)
+    cluster.change([dict.fromkeys(range(90), processes)])
+    cluster.is_earlier = False
+    cluster.change([{}])
+    cost = cluster.change([{90: processes}])
+    assert cost.copied <= 1.5
+    assert cost.fullest <= 1.2
+
+
+@pytest.mark.slow
+def test_the_ring_does_not_decay_in_sixty_changes():
+    rng, cluster = random.Random(1), grown(RingShape((4,) * 5, 256))
+    machines, first = [0, 1, 2, 3, 4], cluster.change([{4: 4}])
+    for new in range(5, 35):
+        cost = cluster.change([{machines.pop(rng.randrange(5)): 0}, {new: 4}])
+        machines.append(new)
+        assert cost.copied <= 1.5
+        assert cost.fullest <= 1.2
+        assert cost.sets <= 1.25 * first.sets
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_claim_halfway_through_a_join_finishes_the_join(seed):
     rng, cluster = random.Random(seed), grown(FOUR_BY_FOUR, seed=seed)
