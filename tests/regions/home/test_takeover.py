@@ -319,6 +319,7 @@ async def test_a_replica_that_has_missed_two_moves_does_not_vote(sim, eu, us):
 async def test_a_write_that_a_read_has_shown_absent_never_appears(sim, eu, us, is_lost):
     key = b"strong/b\0k"
     k = primaries_of(sim, "eu", key)[0]
+    await eu.bucket("strong/b").put("k", b"early")  # The key needs a record of this ballot.
     await eu.bucket("strong/b").delete("k")
     sim.split([k], set(sim.nodes) - {k})
     put = Put(key, b"late", b"", bytes(16), 0, Quorum(), 0)
