@@ -172,7 +172,7 @@ def test_machines_with_many_nodes_break_no_promise():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [7])
+@pytest.mark.parametrize("seed", [20, 22])
 def test_all_keys_stay_available_if_one_machine_fails(seed):
     assert faults_of(StandardRun(seed, duration_s=1.0, faults="machine-loss"))
 

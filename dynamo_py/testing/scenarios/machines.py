@@ -24,7 +24,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.machine_faults import add_machine, cut_off
-from dynamo_py.testing.machines.hosts import Host
+from dynamo_py.testing.machines.hosts import RESTART_DELAY_S, Host
 from dynamo_py.testing.scenarios.testbed import Testbed, concurrently
 from dynamo_py.testing.topology import MACHINES_MIN
 from dynamo_py.testing.workloads import Client
@@ -195,6 +195,10 @@ class _MachineLoss:
         heal = cut_off(self._sim, inside, outside)
         self._testbed.note(f"failure: {machine} is cut off")
         yield
+        if self._random.choice((False, True)):
+            # Any write that the machine has acknowledged by itself is now lost.
+            async with self.wipe(machine):
+                await trio.sleep(RESTART_DELAY_S)
         heal()
 
     @asynccontextmanager
