@@ -95,7 +95,7 @@ class Takeover:
         orphans = [entry for entry in state.table.entries if entry.owner not in present]
         if all(target[entry.token] != me for entry in orphans):
             return
-        takers = {me, *self._membership.view.up} if state.members.machines else {me}
+        takers = {me} | self._other_takers({entry.owner for entry in orphans})
         # The higher term beats any entry of the removed owner, so the version starts again at 1.
         entries = [
             TableEntry(entry.token, term=entry.term + 1, version=1, owner=target[entry.token])
@@ -104,6 +104,16 @@ class Takeover:
         ]
         await state.decide(entries)
         log.info("tokens of removed members taken over", count=len(entries))
+
+    def _other_takers(self, removed: set[bytes]) -> set[bytes]:
+        """Return the members whose entries this node writes together with its own.
+
+        A successor's machine has only just started, so its nodes need not be known to be up.
+        """
+        members, up = self._membership.state.members, self._membership.view.up
+        machines = members.machines
+        new = {machines.get(each.successor) for each in members.entries if each.node in removed}
+        return {node for node, machine in machines.items() if node in up or machine in new}
 
     def _presumed_joiners(self) -> set[bytes]:
         """Return the token owners without a member entry that keep their tokens for now.

@@ -89,6 +89,18 @@ async def test_with_machines_one_change_gives_all_live_members_their_tokens(
     assert (node_id(1) in found.state.table.owners) == is_down
 
 
+async def test_a_successor_gets_its_tokens_before_it_is_seen_up(start, member, node_id):
+    found = start([0, 1, 2, 1, 0, 1, 2, 1])
+    found.state.merge([], [member(k, version=2)._replace(machine="a") for k in (0, 2)])
+    found.state.merge([], [member(1, state=REMOVED, version=2)._replace(successor=node_id(0))])
+    found.membership.see(node_id(2))
+    target = tuple(map(node_id, [0, 0, 2, 2, 0, 0, 2, 2]))
+    await found.target_ring.owners()
+    found.target_ring._target = found.target_ring._target._replace(owners=target)
+    await found.takeover.take_over()
+    assert found.state.table.owners == target
+
+
 @pytest.mark.parametrize("state", [None, LEAVING])
 async def test_nothing_is_taken_over_or_computed_while_all_owners_are_members(start, member, state):
     found = start()
