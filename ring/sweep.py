@@ -1,6 +1,6 @@
 """Chooses each token's machine, so that every machine holds its share of the *replicas*.
 
-The primaries of a partition follow from those of the next partition: the owner of its token moves
+A partition's primaries follow from the next partition's primaries: the owner of its token moves
 to the front of the list, and if it is new there, one other entry drops out. One sweep against the
 direction of the ring therefore sees the exact effect of each choice:
 

@@ -238,7 +238,7 @@ class TransferSender:
         return is_free and not self._in_sync_replicas.incomplete()
 
     async def _move(self, moves: dict[int, bytes]) -> None:
-        """Make those of ``moves`` that need not wait. A move is a token and its new owner."""
+        """Make the ``moves`` that need not wait. A move is a token and its new owner."""
         scheduled = self._target_ring.scheduled_moves()
         if scheduled is not None:
             await self._move_jointly(scheduled, [scheduled] if scheduled else [])
