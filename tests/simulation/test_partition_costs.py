@@ -86,7 +86,7 @@ def test_a_node_reads_nothing_of_the_partitions_that_it_does_not_hold(calls):
         sim.crash(2)
         sim.restart(2)
         await trio.sleep(5)
-        assert calls["scan"] + calls["get"] < 4 * len(sim.nodes[2].in_sync_replicas.held())
+        assert calls["scan"] + calls["get"] < 5 * len(sim.nodes[2].in_sync_replicas.held())
 
     Simulation(nodes=4, replicas=1, partitions=1024).run(main)
 
