@@ -39,7 +39,10 @@ class FailureUnits(Generic[Node]):
     (1, True)
     """
 
-    def __init__(self, machines: Mapping[Node, str], replicas: int) -> None:
+    def __init__(
+        self, machines: Mapping[Node, str], replicas: int, *, staged: Collection[Node] = ()
+    ) -> None:
+        """``staged`` are the members that still wait to join."""
         alone: dict[Node, Hashable] = {node: (node,) for node in machines}
         by_machine = {node: machine or alone[node] for node, machine in machines.items()}
         machine_count = len(set(by_machine.values()))
@@ -48,6 +51,10 @@ class FailureUnits(Generic[Node]):
         self.total = len(set(self._units.values()))
         """Number of units in the region."""
         voters = self._units if machine_count >= VOTING_MACHINES_MIN else alone
+        # A spare machine that is switched off must not cost the machines with data their majority.
+        admitted = {node: unit for node, unit in by_machine.items() if node not in staged}
+        if len(set(admitted.values())) >= VOTING_MACHINES_MIN:
+            voters = admitted
         self._votes = dict(zip(voters, vote_shares(list(voters.values())), strict=True))
         self._all_votes = sum(self._votes.values())
 

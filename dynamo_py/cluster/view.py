@@ -20,7 +20,7 @@ import msgspec
 from dynamo_py.cluster.failure_units import FailureUnits, ReplicaMachines
 from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
-from dynamo_py.cluster.maps.members import MemberMap, find_by_name_or_id
+from dynamo_py.cluster.maps.members import JOINING, MemberMap, find_by_name_or_id
 from dynamo_py.cluster.maps.ownership import OwnershipTable, digest_of
 from dynamo_py.cluster.maps.regions import FILLING, FIRST, RegionMap
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
@@ -369,9 +369,11 @@ class ClusterView:
     def units_in(self, region: str) -> FailureUnits[bytes]:
         """Return the members of the region with this id, grouped into units of failure."""
         if region not in self._units:
-            machines = {node: seen.machine for node, seen in self.nodes_in(region).items()}
+            nodes = self.nodes_in(region)
+            machines = {node: seen.machine for node, seen in nodes.items()}
+            staged = {node for node, seen in nodes.items() if seen.membership == JOINING}
             replicas = self.remote.get(region, self.placement).ring.replicas
-            self._units[region] = FailureUnits(machines, replicas)
+            self._units[region] = FailureUnits(machines, replicas, staged=staged)
         return self._units[region]
 
     @property

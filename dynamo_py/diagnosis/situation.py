@@ -97,9 +97,12 @@ class Situation:
         machines: defaultdict[str, dict[NodeStatus, str]] = defaultdict(dict)
         for node in self.nodes:
             machines[node.region][node] = node.machine
+        staged = {node for node in self.nodes if node.membership == "joining"}
         replicas = {region.name: region.replicas for region in self.regions}
         return {
-            region: FailureUnits(members, replicas.get(region) or self.status.replicas)
+            region: FailureUnits(
+                members, replicas.get(region) or self.status.replicas, staged=staged
+            )
             for region, members in machines.items()
         }
 
