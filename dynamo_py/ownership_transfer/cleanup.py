@@ -276,10 +276,9 @@ class Cleanup:
         """Ask all nodes on the successor's machine, because gossip omits the most recent hints."""
         if successor not in view.local_nodes:
             return True
+        older = view.members_last_seen_below(LEVEL_WITH_HINT_CHECKS)
         holders = {
-            node
-            for node in view.units.together_with(successor)
-            if not view.nodes[node].is_known_to_lack(LEVEL_WITH_HINT_CHECKS)
+            node for node in view.units.together_with(successor) if view.name_of(node) not in older
         }
         asked = AskHintsHeld(partition, view.placement.digest(partition))
 

@@ -420,7 +420,8 @@ class Bootstrap:
         view = self._view()
         depleted = [p for p in partitions if not self._in_sync_replicas.is_intact(p)]
         seen = view.local_nodes.get(source)
-        if not depleted or seen is None or seen.is_known_to_lack(LEVEL_WITH_HISTORIES):
+        older = view.members_last_seen_below(LEVEL_WITH_HISTORIES)
+        if not depleted or seen is None or seen.name in older:
             return []
         inquiry = HistoryInquiry(self._peers, view)
         await inquiry.ask_node(source, depleted, wait_s=ANSWER_S)

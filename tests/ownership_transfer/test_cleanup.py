@@ -10,7 +10,6 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
-from msgspec.structs import replace
 
 from builders import NO_ERASER, build_context
 from dynamo_py.background.throttle import Throttle
@@ -29,7 +28,6 @@ from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
-from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.replicas import AskHintsHeld, HintsHeld
 from planted_bugs import with_planted_bugs
 from proposals import NO_HISTORY, NO_PROPOSALS
@@ -124,10 +122,7 @@ class Holder:
     async def be_replaced(self) -> None:
         """Another node has taken this node's place in partition P, and everything held of it."""
         await self.tree_builder.wait_built(P)
-        view = self.home.view
-        nodes = {node: replace(seen, level=LEVEL) for node, seen in view.nodes.items()}
-        self.home.view = dataclasses.replace(view, nodes=nodes)
-        self.cleanup.on_replaced(P, view.route(P).primaries[0])
+        self.cleanup.on_replaced(P, self.home.view.route(P).primaries[0])
 
     def held(self, partition=P) -> int:
         page = self.home.replica.scan(partition, b"", 10_000)

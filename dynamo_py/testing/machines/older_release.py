@@ -118,6 +118,12 @@ class OlderNode(Node):
         await super()._assemble(state)
         if self.ports.level < LEVEL_WITH_HISTORIES:
             vars(self.background.displaced)["share"] = _share_nothing
+            vars(self.background.bootstrap)["_postponed"] = _postpone_nothing
+
+
+async def _postpone_nothing(source: bytes, partitions: Collection[int]) -> list[int]:
+    """Stand in for a check of `Bootstrap` whose request an earlier release cannot send."""
+    return []
 
 
 def _share_nothing(
