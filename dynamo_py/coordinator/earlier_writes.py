@@ -6,7 +6,7 @@ from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline, d
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import only_outcome
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
-from dynamo_py.coordinator.replicas.quorum import retry_read_quorum
+from dynamo_py.coordinator.replicas.quorum import because_of, retry_read_quorum
 from dynamo_py.errors import Damaged, NodeUnavailable, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
@@ -94,13 +94,23 @@ class EarlierWrites:
         A change must never be applied twice. If ``put`` is a retry and no earlier attempt is found,
         this raises an error with the outcome `unknown`, because the node that applied the change
         may be cut off. If a first attempt finds no quorum, this returns None, and the change is
-        applied to this node's record.
+        applied to this node's record, unless too many nodes are down for the write as well.
         """
         try:
             found = await self.find(view, partition, put, deadline)
-        except QuorumNotMet:
+        except QuorumNotMet as error:
             if put.attempt:
                 raise
+            # This node may be the one that is cut off. Once it has applied the change, no other
+            # node may repeat it.
+            if error.down:
+                raise QuorumNotMet(
+                    f"the change needs {error.required} replicas, and was not made"
+                    f"{because_of(error.down)}",
+                    required=error.required,
+                    down=error.down,
+                    outcome="not_applied",
+                ) from error
             found = None
         if self._replica.records.knows_all_attempts(put.age_ms):
             # No other node can have applied it, and the replica itself recognizes a repeated write.

@@ -46,8 +46,26 @@ def test_a_machine_that_is_cut_off_neither_acknowledges_nor_answers_alone(sizes)
         for key in KEYS:
             assert len(machines_of(sim, (await bucket.put(key, b"paid")).acked)) >= 2
             assert (await bucket.get(key)).values == (b"paid",)
+        for name in "wxyz":  # Each client has its own order of nodes.
+            async with sim.client(name) as store:
+                await store.bucket("many").overwrite_many(dict.fromkeys(KEYS, b"paid"))
+                for key in KEYS[:4]:
+                    await store.bucket("views").counter(key).add(1)
+        assert await sim.store.bucket("views").counter(KEYS[0]).value() == 4
 
     cluster(*sizes).run(main)
+
+
+def test_a_staged_machine_that_is_switched_off_costs_no_majority():
+    async def main(sim):
+        sim.add_machine("spare", 1, is_staged=True)
+        await until(lambda: all(len(node.view.up) == 7 for node in sim.nodes.values()))
+        await trio.sleep(1)
+        sim.power_off("spare", "a", "b")
+        sim.power_on("b")
+        await until(lambda: len(sim.nodes) == 4 and all(map(has_started, sim.nodes.values())))
+
+    cluster(2, 2, 2).run(main)
 
 
 def test_one_of_three_machines_catches_up_without_hints():

@@ -79,6 +79,7 @@ class Routing:
         )
         zones = {n.node: n.zone for n in ring.nodes if n.zone}
         machines = {n.node: n.machine for n in ring.nodes if n.machine}
+        self._machines = {n.client_address: n.machine for n in ring.nodes if n.machine}
         # The sort key of each address, which gives this client its own order of nodes.
         self._rank = {
             address: address.encode() if salt is None else _salted(address, salt)
@@ -142,9 +143,27 @@ class Routing:
             in_my_order = sorted(primaries, key=self._rank.__getitem__)
             candidates = chain(in_my_order, self._fallbacks(partition))
             order = sorted(candidates, key=self._down.__contains__)  # The nodes that are down last.
+            if self._machines and self._down:
+                order = self._sisters_last(order, in_my_order)
             order += self._given
             self._orders[partition] = order
         return order
+
+    def _sisters_last(self, order: list[str], primaries: list[str]) -> list[str]:
+        """Move each fallback to the end if another node of its machine comes before it.
+
+        A ring from a machine that is cut off marks the healthy primaries as down. Trying all nodes
+        of that machine first could use up the timeout.
+        """
+        first, last, tried = [], [], set()
+        for address in order:
+            machine = self._machines.get(address, address)
+            if address in primaries or machine not in tried:
+                first.append(address)
+            else:
+                last.append(address)
+            tried.add(machine)
+        return first + last
 
     def primaries_up(self, partition: int) -> list[str]:
         """Return the primaries that are not marked as down. They are the start of `order`."""

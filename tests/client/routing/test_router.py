@@ -336,3 +336,9 @@ def test_a_busy_node_sends_gets_to_coordinators_for_a_while():
     router.prefer_coordinators(1.0)
     assert router.copies(0, 1.0 + BUSY_S / 2) == []
     assert len(router.copies(0, 1.0 + BUSY_S * 2)) == 2
+
+
+def test_the_primaries_come_before_the_other_nodes_of_a_machine_that_may_be_cut_off():
+    ring = told(nodes=5, down=(1, 2))
+    nodes = [n._replace(machine=m) for n, m in zip(ring.nodes, "abcaa", strict=True)]
+    assert Routing(msgspec.structs.replace(ring, nodes=nodes)).order(0) == [*map(address, range(5))]
