@@ -4,8 +4,10 @@ A node stays in sync if it is a primary both before and after the changes that i
 was unreachable while the partition had other primaries, it may lack their writes, and cannot tell.
 The other nodes therefore keep track of it:
 
-1. A node that sees a primary lose its place records that primary on disk as *displaced*.
-2. A node that copies a partition shares these records with its source (`ShareDisplaced`).
+1. A node that sees a primary lose its place records that primary on disk as *displaced*. A giver
+   does so for its successor too, because all other nodes may have skipped that placement.
+2. A node that copies a partition shares these records with its source (`ShareDisplaced`). Before
+   it ends a bootstrap, it also shares them with the other primaries.
 3. A record ends when the displaced node confirms the current placement, or is removed. That
    normally takes one round trip.
 4. If the displaced node becomes a primary again before that, the replicas with the record bootstrap
@@ -43,6 +45,7 @@ RETRY_S = 0.02
 RETRY_S_MAX = 1.0
 
 _KEY = b"displaced-1"
+_SUCCESSORS_KEY = b"successors-1"
 _decoder = msgspec.msgpack.Decoder(dict[int, frozenset[bytes]])
 
 
@@ -54,8 +57,16 @@ class DisplacedPrimaries:
         self._view = context.view
         self._store = store
         self._nodes = self._load()
-        self._stored = dict(self._nodes)
+        self._successors: dict[int, frozenset[bytes]] = load_state(
+            store, _SUCCESSORS_KEY, _decoder.decode, missing={}, damaged={}
+        )
+        """The nodes that have replaced this node, until they confirm their own displacement."""
+        self._stored = self._rows()
         self._work = Signal()
+        # This node may have stored a change of the table, and crashed before it acted on it.
+        for partition, nodes in self._successors.items():
+            if displaced := self._displaced_among(partition, nodes):
+                self._nodes[partition] = self.of(partition) | displaced
 
     def of(self, partition: int) -> frozenset[bytes]:
         """Return the displaced primaries of ``partition``."""
@@ -76,8 +87,21 @@ class DisplacedPrimaries:
             was = before.preference_list(partition)
             if was is not view.placement.preference_list(partition):
                 self._add(partition, was.primaries)
+        for partition, nodes in self._successors.items():
+            is_displaced = not nodes <= self._primaries(partition)
+            # A change of other partitions may arrive before the handover takes effect.
+            if is_displaced and before.digest(partition) != view.placement.digest(partition):
+                self._add(partition, nodes)
         self._save()
         self._work.set()
+
+    def on_handover(self, after: Placement, partitions: Collection[int]) -> None:
+        """Remember the successors that may count under ``after``, before it is stored."""
+        for partition in partitions:
+            new = frozenset(after.preference_list(partition).primaries) - self._primaries(partition)
+            earlier = filter(self._may_vote, self._successors.get(partition, ()))
+            self._successors[partition] = new.union(earlier)
+        self._save()
 
     def add(self, former: Mapping[int, Iterable[bytes]]) -> None:
         """Record these nodes of each partition as displaced, except for its current primaries."""
@@ -117,15 +141,19 @@ class DisplacedPrimaries:
         own = view.placement.partitions_of(view.me)
         return {partition: self._displaced_among(partition, view.local_nodes) for partition in own}
 
+    def _rows(self) -> dict[bytes, dict[int, frozenset[bytes]]]:
+        return {_KEY: dict(self._nodes), _SUCCESSORS_KEY: dict(self._successors)}
+
     def _save(self, on_durable: OnCommit | None = None) -> None:
         """Store any change. Like the ownership table, it applies even if the store rejects it."""
-        if self._nodes == self._stored and on_durable is None:
+        rows = self._rows()
+        if rows == self._stored and on_durable is None:
             return
-        listed = {partition: sorted(nodes) for partition, nodes in self._nodes.items()}
-        change = RowChange(Space.META, 0, _KEY, msgspec.msgpack.encode(listed) if listed else None)
+        keys = [key for key in rows if key == _KEY or rows[key] != self._stored[key]]
+        changes = [RowChange(Space.META, 0, key, _encode(rows[key])) for key in keys]
         try:
-            self._store.submit((change,), on_durable or ignore, durable=on_durable is not None)
-            self._stored = dict(self._nodes)
+            self._store.submit(changes, on_durable or ignore, durable=on_durable is not None)
+            self._stored = rows
         except DynamoError:
             (on_durable or ignore)(None)
 
@@ -182,6 +210,23 @@ class DisplacedPrimaries:
 
         return finish
 
+    async def tell_primaries(self, partitions: Iterable[int]) -> set[int]:
+        """Share any records with the other primaries. Return the partitions where that failed."""
+        view = self._view()
+        untold: dict[bytes, set[int]] = {}
+        for partition in filter(self.of, partitions):
+            for node in filter(self._may_vote, self._primaries(partition) - {view.me}):
+                untold.setdefault(node, set()).add(partition)
+
+        async def tell(node: bytes) -> None:
+            with suppress(DynamoError):
+                told = {partition: self.of(partition) for partition in sorted(untold[node])}
+                untold[node].difference_update(await self.share(node, told)())
+
+        if untold:
+            await for_each(sorted(untold.keys() & view.up), tell, at_once=ASKED_NODES_MAX)
+        return set().union(*untold.values())
+
     # --- ending records -------------------------------------------------------------------------
 
     async def run(self) -> None:
@@ -210,4 +255,15 @@ class DisplacedPrimaries:
         for partition, aware in confirmed.items():
             if self._view().placement.digest(partition) == view.placement.digest(partition):
                 self._set(partition, self.of(partition) - aware)
+                self._forget_successors(partition, aware)
         self._save()
+
+    def _forget_successors(self, partition: int, aware: set[bytes]) -> None:
+        if self._context.replica.mirror.is_replaced(partition):
+            return  # One of these nodes may be about to replace this node again.
+        if left := self._successors.pop(partition, frozenset()) - aware:
+            self._successors[partition] = left
+
+
+def _encode(nodes: Mapping[int, frozenset[bytes]]) -> bytes | None:
+    return msgspec.msgpack.encode({at: sorted(nodes[at]) for at in nodes}) if nodes else None

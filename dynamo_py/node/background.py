@@ -349,7 +349,9 @@ class Background:
         """Record the placement that a transfer is about to store, if it has any successors."""
         mirror = self._copies.replica.mirror
         if replaced := list(filter(mirror.is_replaced, mirror.partitions)):
-            self.history.on_handover(self._membership.state.placement_with(entries), replaced)
+            after = self._membership.state.placement_with(entries)
+            self.history.on_handover(after, replaced)
+            self.displaced.on_handover(after, replaced)
 
     def _on_replaced(self, partition: int, successor: bytes) -> None:
         self.former_logs.on_replaced(partition)

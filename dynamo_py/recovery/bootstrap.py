@@ -402,7 +402,11 @@ class Bootstrap:
 
         async def record(partitions: list[int]) -> None:
             await self._refill.check_source(source)  # It may have just detected a rollback.
-            await self._record_exchanged(source, {p: wanted[p] for p in partitions if p in counted})
+            # A source may have named displaced nodes after the primaries were copied.
+            ending = [p for p in partitions if wanted[p] == (source,)]
+            untold = await self._displaced.tell_primaries(ending)
+            exchanged = {p: wanted[p] for p in partitions if p in counted and p not in untold}
+            await self._record_exchanged(source, exchanged)
 
         await self._copier.catch_up(source, wanted, record)
         # Ask again, because the source may have lost its disk during the exchanges.

@@ -26,6 +26,7 @@ NO_DISPLACED = cast(
         of=lambda partition: frozenset(),
         returned=lambda partition: frozenset(),
         share=lambda node, told: lambda: _take_over(node, told),
+        tell_primaries=lambda partitions: _take_over(b"", ()),
     ),
 )
 NO_HISTORY = cast(

@@ -215,6 +215,7 @@ class World:
             successor.inherit(giver)
             successor.confirmed = after.digest(0)
             giver.history.on_handover(after, [0])
+            giver.displaced.on_handover(after, [0])
             self.hear(giver)  # This happens while it stores the entry.
             giver.is_in_sync = False
         giver.learn(entries)
@@ -318,6 +319,21 @@ def test_a_primary_that_misses_the_arrival_and_the_departure_of_a_zone_has_no_qu
     aware.learn([TableEntry(3, 0, 3, C2)])
     assert aware.placement.digest(0) == unaware.placement.digest(0)
     assert not aware.is_in_sync
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("skips_handover", [False, True])
+def test_a_giver_records_its_successor_only_once_that_is_displaced(skips_handover, restarts):
+    giver = World(0, Layout("a1 b1 b2 c1", 3, {})).nodes[C1]
+    handover, before = [TableEntry(3, 0, 2, D1)], giver.placement
+    giver.displaced.on_handover(placed(before.table.merged(handover), before.ring), [0])
+    if not skips_handover:
+        giver.learn(handover)
+    assert not giver.displaced.of(0)
+    if restarts:
+        giver.restart()
+    giver.learn([*handover, TableEntry(2, 0, 2, C2)])
+    assert giver.displaced.of(0) == {D1}
 
 
 def history_of(node):

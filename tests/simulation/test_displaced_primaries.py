@@ -9,13 +9,14 @@ import trio
 
 from dynamo_py.errors import DynamoError
 from dynamo_py.ownership_transfer.sender import TransferSender
+from dynamo_py.recovery.witnesses import WitnessedBootstrap
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 
 pytestmark = pytest.mark.slow
 
 BUCKET = "strong/stock"
-U, V, W, X, Y = EVERYONE = range(1, 6)
+U, V, W, X, Y, GIVER = EVERYONE = range(1, 7)
 
 
 async def give(sim, owners, told):
@@ -59,18 +60,45 @@ async def wait_in_sync(sim, *numbers):
             await trio.sleep(0.1)
 
 
+async def write_old_value(sim, third, monkeypatch):
+    """Make V, W and ``third`` the primaries of partition 0, and return a key that they store."""
+    monkeypatch.setattr(TransferSender, "run_round", lambda self: trio.Event().wait())
+    view, bucket = sim.nodes[U].view, sim.store.bucket(BUCKET)
+    key = next(k for k in map(str, range(99)) if view.partition_of(routing_key(BUCKET, k)) == 0)
+    await give(sim, dict(enumerate([V, W, W, third, X, Y, third, U])), EVERYONE)
+    await wait_in_sync(sim, third, V, W)
+    await bucket.overwrite(key, b"old")
+    await trio.sleep(2)
+    assert not any(node.background.displaced.of(0) for node in sim.nodes.values())
+    return key
+
+
+async def check_return_of_u(sim, key, reconnect_u):
+    """Write to X and Y, make U a primary again, and read from U and V."""
+    heal = cut_off(sim, U, V)
+    await trio.sleep(10)
+    async with bucket_on(sim, X) as near_x:
+        await near_x.overwrite(key, b"new")
+
+    await give(sim, {2: X}, [V, W, X, Y])
+    sim.nodes[U].membership.state.merge_entries(sim.nodes[X].view.table.entries)
+    reconnect_u()
+    await trio.sleep(15)
+    assert sim.nodes[U].in_sync_replicas.is_voting(0), "it has noticed its displacement"
+    with suppress(DynamoError):
+        assert await read_on(sim, V, key) == b"new"
+
+    heal()
+    await wait_in_sync(sim, U, V, X)
+    cut_off(sim, U, V)
+    await trio.sleep(10)
+    assert await read_on(sim, V, key) == b"new"
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_quorum_with_a_returned_primary_finds_all_writes(restarts, monkeypatch):
     async def main(sim):
-        monkeypatch.setattr(TransferSender, "run_round", lambda self: trio.Event().wait())
-        view, bucket = sim.nodes[U].view, sim.store.bucket(BUCKET)
-        key = next(k for k in map(str, range(99)) if view.partition_of(routing_key(BUCKET, k)) == 0)
-        await give(sim, dict(enumerate([V, W, W, U, X, Y, W, U])), EVERYONE)
-        await wait_in_sync(sim, U, V, W)
-        await bucket.overwrite(key, b"old")
-        await trio.sleep(2)
-        assert not any(node.background.displaced.of(0) for node in sim.nodes.values())
-
+        key = await write_old_value(sim, U, monkeypatch)
         reconnect_u = cut_off(sim, U)
         await give(sim, {1: X, 2: Y}, [V, W, X, Y])
         await wait_in_sync(sim, V, X, Y)
@@ -78,23 +106,31 @@ def test_a_quorum_with_a_returned_primary_finds_all_writes(restarts, monkeypatch
             sim.crash(V)
             sim.restart(V)
             await wait_in_sync(sim, V)
-        heal = cut_off(sim, U, V)
+        await check_return_of_u(sim, key, reconnect_u)
+
+    Simulation(nodes=6, partitions=8, is_formed=True).run(main)
+
+
+def test_a_quorum_with_a_successor_that_only_its_giver_has_seen_finds_all_writes(monkeypatch):
+    async def main(sim):
+        key = await write_old_value(sim, GIVER, monkeypatch)
+        reconnect_giver = cut_off(sim, U, GIVER)
+        sender = sim.nodes[GIVER].background.sender
+        await sender._copy_token(3, sim.nodes[U].view.me)
+        await sender._transfer_copied()
+        await wait_in_sync(sim, U)
+        reconnect_u = cut_off(sim, U)
+
+        # X and Y copy the giver last, and V cannot ask it.
         await trio.sleep(10)
-        async with bucket_on(sim, X) as near_x:
-            await near_x.overwrite(key, b"new")
+        await give(sim, {1: X, 2: Y}, [V, W, X, Y])
+        await trio.sleep(2)
+        pair = sim.host(V).machine, sim.host(GIVER).machine
+        sim.network.block([pair, pair[::-1]])
+        reconnect_giver()
+        await wait_in_sync(sim, V, X, Y)
+        await trio.sleep(5)
+        await check_return_of_u(sim, key, reconnect_u)
 
-        await give(sim, {2: X}, [V, W, X, Y])
-        sim.nodes[U].membership.state.merge_entries(sim.nodes[X].view.table.entries)
-        reconnect_u()
-        await trio.sleep(15)
-        assert sim.nodes[U].in_sync_replicas.is_voting(0), "it has noticed its displacement"
-        with suppress(DynamoError):
-            assert await read_on(sim, V, key) == b"new"
-
-        heal()
-        await wait_in_sync(sim, U, V, X)
-        cut_off(sim, U, V)
-        await trio.sleep(10)
-        assert await read_on(sim, V, key) == b"new"
-
-    Simulation(nodes=5, partitions=8, is_formed=True).run(main)
+    monkeypatch.setattr(WitnessedBootstrap, "run", lambda self: trio.Event().wait())
+    Simulation(nodes=6, partitions=8, is_formed=True).run(main)
