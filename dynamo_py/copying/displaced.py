@@ -43,6 +43,8 @@ from dynamo_py.wire.peer.transfers import Displaced, DisplacedFrom, ShareDisplac
 RETRY_S = 0.02
 """First pause before displaced nodes are asked again. It doubles up to `RETRY_S_MAX`."""
 RETRY_S_MAX = 1.0
+PROMPT_S = 0.25
+"""Timeout for a confirmation while a partition has no majority. A slower node is only recorded."""
 
 _KEY = b"displaced-1"
 _SUCCESSORS_KEY = b"successors-1"
@@ -238,20 +240,34 @@ class DisplacedPrimaries:
                 await self._work.wait()
             pause_s = min(2 * pause_s, RETRY_S_MAX) if pause.cancelled_caught else RETRY_S
 
-    async def _ask_all(self) -> None:
+    async def unaware_members(self, partitions: Collection[int]) -> dict[int, set[bytes]]:
+        """Return each partition's non-primaries that do not confirm its placement promptly."""
         view = self._view()
+        asked = {at: self._displaced_among(at, view.local_nodes) for at in partitions}
+        confirmed = await self._confirming(asked, PROMPT_S)
+        return {at: set(asked[at] - confirmed[at]) for at in partitions}
+
+    async def _confirming(
+        self, asked: Mapping[int, frozenset[bytes]], wait_s: float
+    ) -> dict[int, set[bytes]]:
+        """Return each partition's ``asked`` nodes that confirm its current placement."""
         wanted: dict[bytes, dict[int, list[bytes]]] = {}
-        for partition, nodes in sorted(self._nodes.items()):
-            for node in nodes & view.up:
+        for partition, nodes in sorted(asked.items()):
+            for node in nodes & self._view().up:
                 wanted.setdefault(node, {})[partition] = [node]
-        confirmed: dict[int, set[bytes]] = {partition: set() for partition in self._nodes}
+        confirmed: dict[int, set[bytes]] = {partition: set() for partition in asked}
 
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
-                for partition in await self.share(node, wanted[node], wait_s=SILENT_S)():
+                for partition in await self.share(node, wanted[node], wait_s=wait_s)():
                     confirmed[partition].add(node)
 
         await for_each(sorted(wanted), ask_node, at_once=ASKED_NODES_MAX)
+        return confirmed
+
+    async def _ask_all(self) -> None:
+        view = self._view()
+        confirmed = await self._confirming(self._nodes, SILENT_S)
         for partition, aware in confirmed.items():
             if self._view().placement.digest(partition) == view.placement.digest(partition):
                 self._set(partition, self.of(partition) - aware)

@@ -86,6 +86,10 @@ class WitnessedBootstrap:
             pass
         provable = {p: witnesses[p] for p in stalled if rules.have_every_write(witnesses[p])}
         self._displaced.add({p: rules.passed_over(witnesses[p]) for p in provable})
+        # A node that is passed over may have handed its replica to a successor that no witness has
+        # heard of, which could be any member.
+        if incomplete := [p for p in provable if rules.passed_over(witnesses[p])]:
+            self._displaced.add(await self._displaced.unaware_members(incomplete))
         copied = await self._copy(provable)
         again = HistoryInquiry(self._peers, view)
         await again.ask({p: witnesses[p] for p in copied})

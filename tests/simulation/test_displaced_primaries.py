@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 
+from dynamo_py.copying.history import HistoryInquiry
 from dynamo_py.errors import DynamoError
 from dynamo_py.ownership_transfer.sender import TransferSender
 from dynamo_py.recovery.witnesses import WitnessedBootstrap
@@ -73,13 +74,15 @@ async def write_old_value(sim, third, monkeypatch):
     return key
 
 
-async def check_return_of_u(sim, key, reconnect_u):
+async def check_return_of_u(sim, key, reconnect_u, *, tells_v=False):
     """Write to X and Y, make U a primary again, and read from U and V."""
     heal = cut_off(sim, U, V)
     await trio.sleep(10)
     async with bucket_on(sim, X) as near_x:
         await near_x.overwrite(key, b"new")
 
+    if tells_v:
+        sim.nodes[V].membership.state.merge_entries(sim.nodes[U].view.table.entries)
     await give(sim, {2: X}, [V, W, X, Y])
     sim.nodes[U].membership.state.merge_entries(sim.nodes[X].view.table.entries)
     reconnect_u()
@@ -133,4 +136,29 @@ def test_a_quorum_with_a_successor_that_only_its_giver_has_seen_finds_all_writes
         await check_return_of_u(sim, key, reconnect_u)
 
     monkeypatch.setattr(WitnessedBootstrap, "run", lambda self: trio.Event().wait())
+    Simulation(nodes=6, partitions=8, is_formed=True).run(main)
+
+
+def test_a_quorum_with_the_successor_of_a_silent_giver_finds_all_writes(monkeypatch):
+    async def main(sim):
+        key = await write_old_value(sim, GIVER, monkeypatch)
+        for node in sim.nodes.values():
+            node.background.history._clear()  # The moves so far may have mentioned U.
+        reconnect_both = cut_off(sim, U, GIVER)
+        sender = sim.nodes[GIVER].background.sender
+        await sender._copy_token(3, sim.nodes[U].view.me)
+        await sender._transfer_copied()
+        await wait_in_sync(sim, U)
+        reconnect_u = cut_off(sim, U)
+        cut_off(sim, GIVER)
+        reconnect_both()
+
+        await trio.sleep(10)
+        await give(sim, {1: X, 2: Y}, [V, W, X, Y])
+        await wait_in_sync(sim, V, X, Y)
+        await trio.sleep(5)
+        await check_return_of_u(sim, key, reconnect_u, tells_v=True)
+
+    # Let both new primaries use the witnesses, as if they had asked at the same moment.
+    monkeypatch.setattr(HistoryInquiry, "has_majority_in_sync", lambda self, partition: False)
     Simulation(nodes=6, partitions=8, is_formed=True).run(main)

@@ -31,7 +31,8 @@ async def replicas_at_risk(
     removed: Collection[bytes],
 ) -> dict[bytes, int]:
     """Return each node's number of ``incomplete`` replicas that no remaining majority covers."""
-    if any(view.nodes[node].is_known_to_lack(LEVEL_WITH_HISTORIES) for node in incomplete):
+    older = view.members_last_seen_below(LEVEL_WITH_HISTORIES)
+    if older and any(view.name_of(node) in older for node in incomplete):
         return dict(incomplete)
     wanted = {p for node in incomplete if incomplete[node] for p in placement.partitions_of(node)}
     reports: Reports = {node: {} for node in sorted(incomplete) if node not in removed}

@@ -80,6 +80,7 @@ async def ask_founder(state, *, join=JOIN, addresses=None, up=(A, B), is_serving
         me=A,
         cluster="c",
         members_that_may_lack=lambda need: [e.name for e in state.members.present if level < need],
+        nodes={entry.node: entry for entry in state.members.present},
         address_of=lambda node: known.get(node, ""),
         is_up=lambda node: node in up,
         name_of=lambda node: state.members.get(node).name,
