@@ -127,7 +127,7 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
     """Whether any node may stand in for any primary, because one machine has at least half of the
     primaries. Without that machine, the partition could otherwise reach no quorum."""
     has_sister_primaries: bool = False
-    """Whether two copies can be on one machine, so that a write has to check `is_one_machine`."""
+    """Whether two copies can be on one machine, so that a write has to check `is_one_disk`."""
 
     @classmethod
     def of(cls, primaries: tuple[bytes, ...], machines: Mapping[bytes, str]) -> ReplicaMachines:
@@ -142,6 +142,10 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
     def is_one_machine(self, nodes: Iterable[bytes]) -> bool:
         """Return whether all of ``nodes`` are on the same machine."""
         return len(set(map(self._machine_of, nodes))) == 1
+
+    def is_one_disk(self, nodes: Iterable[bytes]) -> bool:
+        """Return whether ``nodes`` are sisters, who must not acknowledge a write by themselves."""
+        return self.has_sister_primaries and self.is_one_machine(nodes)
 
     def count(self, nodes: Collection[bytes]) -> int:
         """Return the number of replicas for which ``nodes`` count together."""

@@ -93,25 +93,22 @@ class EarlierWrites:
 
         A change must never be applied twice. If ``put`` is a retry and no earlier attempt is found,
         this raises an error with the outcome `unknown`, because the node that applied the change
-        may be cut off. If a first attempt finds no quorum, this returns None, and the change is
-        applied to this node's record, unless too many nodes are down for the write as well.
+        may be cut off. If a first attempt finds no quorum, the outcome is `not_applied`.
         """
         try:
             found = await self.find(view, partition, put, deadline)
         except QuorumNotMet as error:
             if put.attempt:
                 raise
-            # This node may be the one that is cut off. Once it has applied the change, no other
-            # node may repeat it.
-            if error.down:
-                raise QuorumNotMet(
-                    f"the change needs {error.required} replicas, and was not made"
-                    f"{because_of(error.down)}",
-                    required=error.required,
-                    down=error.down,
-                    outcome="not_applied",
-                ) from error
-            found = None
+            # This node may be cut off, even if it sees no node as down yet. If it applied the
+            # change, the write would miss its quorum too, and no other node could repeat it.
+            raise QuorumNotMet(
+                f"the change needs {error.required} replicas, and was not made"
+                f"{because_of(error.down)}",
+                required=error.required,
+                down=error.down,
+                outcome="not_applied",
+            ) from error
         if self._replica.records.knows_all_attempts(put.age_ms):
             # No other node can have applied it, and the replica itself recognizes a repeated write.
             return found

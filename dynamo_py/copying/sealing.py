@@ -78,7 +78,8 @@ class BallotSealer:
         view, refusals = self._view(), proposer.refusals
         voters = sorted(proposer.promised_by & view.up)
         others = [node for node in voters if node != view.me]
-        if view.me not in voters or len(voters) < proposer.needed:
+        is_one_disk = view.route(partition).machines.is_one_disk(voters)
+        if view.me not in voters or len(voters) < proposer.needed or is_one_disk:
             raise NodeUnavailable("too few primaries have promised")
 
         async def take_step(step: int, nodes: Collection[bytes]) -> None:

@@ -236,7 +236,11 @@ class DataDirectory:
 
     def _set_format(self, number: int) -> None:
         upgraded = msgspec.structs.replace(self._identity, format=number)
-        write_identity(self.path, upgraded, self._files)
+        try:
+            write_identity(self.path, upgraded, self._files)
+        except StorageError as error:
+            # The record that needs the format is not stored, so another node may apply its write.
+            raise type(error)(error.message, outcome="not_applied") from error
         self._identity = upgraded
 
     @property

@@ -16,9 +16,10 @@ Only replicas that are in sync may vote. The caller must not report replies from
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from enum import Enum, auto
 
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.strong.ballots import COUNT_BITS, Promise, ballot_of
 
@@ -167,9 +168,13 @@ class Proposer:
         """
         return Votes(self.promised_by, self.needed)
 
-    def accept_votes(self) -> Votes:
-        """Return a new vote tally for a proposal, in which every primary may vote."""
-        return Votes(self.primaries, self.needed)
+    def accept_votes(self, machines: ReplicaMachines) -> Votes:
+        """Return a new vote tally for a proposal, in which every primary may vote.
+
+        One machine may have a majority of the primaries, but its disk alone must not hold a write.
+        """
+        is_one_disk = machines.is_one_disk if machines.has_sister_primaries else None
+        return Votes(self.primaries, self.needed, is_one_disk)
 
     def _check(self) -> None:
         assert 2 * self.needed > len(self.primaries), "any two majorities overlap"
@@ -183,8 +188,15 @@ class Proposer:
 class Votes:
     """Counts the votes for one read or one proposal."""
 
-    def __init__(self, voters: Iterable[bytes], needed: int) -> None:
+    def __init__(
+        self,
+        voters: Iterable[bytes],
+        needed: int,
+        is_one_disk: Callable[[Iterable[bytes]], bool] | None = None,
+    ) -> None:
+        """Votes for which ``is_one_disk`` returns True count as a single vote."""
         self.needed = needed
+        self._is_one_disk = is_one_disk
         self.open = set(voters)
         """The voters that may still agree."""
         self.agreed: list[bytes] = []
@@ -200,13 +212,20 @@ class Votes:
         self.open.discard(node)
 
     @property
+    def count(self) -> int:
+        """The number of votes that count so far."""
+        return 1 if self._is_one_disk and self._is_one_disk(self.agreed) else len(self.agreed)
+
+    @property
     def is_won(self) -> bool:
         """Whether a majority has agreed."""
-        return len(self.agreed) >= self.needed
+        return len(self.agreed) >= self.needed and self.count >= self.needed
 
     @property
     def is_lost(self) -> bool:
         """Whether too few voters are left for a majority."""
+        if self._is_one_disk and self._is_one_disk((*self.agreed, *self.open)):
+            return True
         return len(self.agreed) + len(self.open) < self.needed
 
     def _check(self) -> None:

@@ -143,7 +143,7 @@ class VotingRound(Group):
             advice = "a write may still be applied, so read the key before you write again"
         return QuorumNotMet(
             f"{needed} of this key's {len(self.route.primaries)} replicas are needed, but only"
-            f" {len(self.votes.agreed)} answered{because_of(down)}: {advice}",
+            f" {self.votes.count} answered{because_of(down)}: {advice}",
             required=needed,
             acked=tuple(self.agreed),
             down=down,

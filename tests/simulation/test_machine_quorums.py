@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.errors import QuorumNotMet
+from dynamo_py.errors import DynamoError, QuorumNotMet
 from dynamo_py.testing import Simulation
 from simulated_feeds import until
 
@@ -54,6 +54,53 @@ def test_a_machine_that_is_cut_off_neither_acknowledges_nor_answers_alone(sizes)
         assert await sim.store.bucket("views").counter(KEYS[0]).value() == 4
 
     cluster(*sizes).run(main)
+
+
+def test_a_machine_that_has_yet_to_notice_that_it_is_cut_off_leaves_counters_to_the_others():
+    async def main(sim):
+        alone = sim.numbers_on("a")
+        sim.split(alone, [k for k in sim.nodes if k not in alone])
+        sim.network.block(("near", host.machine) for host in sim.hosts if host.server != "a")
+        async with sim.client("near") as store:
+            with pytest.raises(DynamoError):
+                await store.bucket("views").counter("k").add(1, timeout=1)
+        assert all(len(sim.nodes[k].view.up) == 6 for k in alone)
+        key = b"views\0k"
+        assert not any(n.replica.read(n.view.partition_of(key), key)[0] for n in sim.nodes.values())
+
+    cluster(2, 2, 2).run(main)
+
+
+def test_a_machine_with_a_full_disk_leaves_the_first_counters_to_the_others():
+    async def main(sim):
+        for k in sim.numbers_on("a"):
+            sim.host(k).disk.fill(reserve_bytes=0)
+        for name in "wxyz":
+            async with sim.client(name) as store:
+                for key in KEYS[:6]:
+                    await store.bucket("views").counter(key).add(1)
+        assert await sim.store.bucket("views").counter(KEYS[0]).value() == 4
+
+    cluster(2, 2, 2).run(main)
+
+
+def test_a_machine_with_most_primaries_acknowledges_no_strong_write_alone():
+    async def main(sim):
+        bucket, alone = sim.store.bucket("strong/orders"), sim.numbers_on("a")
+        for key in KEYS[:4]:
+            assert len(machines_of(sim, (await bucket.put(key, b"paid")).acked)) >= 2
+        sim.split(alone, [k for k in sim.nodes if k not in alone])
+        await until(lambda: all(len(sim.nodes[k].view.up) == len(alone) for k in alone))
+        with pytest.raises(DynamoError):
+            await bucket.put("new", b"paid")
+        sim.wipe("a")
+        sim.heal()
+        sim.power_on("a")
+        await sim.wait_converged()
+        for key in KEYS[:4]:
+            assert (await bucket.get(key)).values == (b"paid",)
+
+    cluster(4, 1, 1, replicas=5).run(main)
 
 
 def test_a_staged_machine_that_is_switched_off_costs_no_majority():

@@ -22,6 +22,7 @@ import pytest
 from dynamo_py.causality import HybridClock, decode_record
 from dynamo_py.causality.codec import number_of
 from dynamo_py.cluster.changes import majorities
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.replica.writes import Write
 from dynamo_py.strong.acceptor import Acceptor, AcceptorUpdate
 from dynamo_py.strong.ballots import Promise, Proposal
@@ -372,7 +373,8 @@ class World:
             return
         if step is PlannedStep.PROPOSE:
             proposal = self.proposal(request, proposer, newest)
-            round_ = Round(request, proposer, step, proposer.accept_votes(), proposal.record)
+            votes = proposer.accept_votes(ReplicaMachines((), {}))
+            round_ = Round(request, proposer, step, votes, proposal.record)
             node.acceptor.apply(node.acceptor.accept([(KEY, proposal)]))
             vote = "failed" if node.sources else "agreed"
             node.after_commit.append(Message("on_vote", node.name, node.name, about, (vote, None)))
