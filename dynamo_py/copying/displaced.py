@@ -59,11 +59,13 @@ class DisplacedPrimaries:
         self._view = context.view
         self._store = store
         self._nodes = self._load()
-        self._successors: dict[int, frozenset[bytes]] = load_state(
-            store, _SUCCESSORS_KEY, _decoder.decode, missing={}, damaged={}
-        )
+        none: dict[int, frozenset[bytes]] = {}
+        successors = load_state(store, _SUCCESSORS_KEY, _decoder.decode, missing=none, damaged=None)
+        self._successors = successors or {}
         """The nodes that have replaced this node, until they confirm their own displacement."""
         self._stored = self._rows()
+        if successors is None:  # Make the next `_save` replace the damaged row.
+            del self._stored[_SUCCESSORS_KEY]
         self._work = Signal()
         # This node may have stored a change of the table, and crashed before it acted on it.
         for partition, nodes in self._successors.items():
@@ -151,7 +153,7 @@ class DisplacedPrimaries:
         rows = self._rows()
         if rows == self._stored and on_durable is None:
             return
-        keys = [key for key in rows if key == _KEY or rows[key] != self._stored[key]]
+        keys = [key for key in rows if key == _KEY or rows[key] != self._stored.get(key)]
         changes = [RowChange(Space.META, 0, key, _encode(rows[key])) for key in keys]
         try:
             self._store.submit(changes, on_durable or ignore, durable=on_durable is not None)

@@ -11,6 +11,7 @@ from dynamo_py.copying.history import HistoryInquiry
 from dynamo_py.errors import DynamoError
 from dynamo_py.ownership_transfer.sender import TransferSender
 from dynamo_py.recovery.witnesses import WitnessedBootstrap
+from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 
@@ -162,3 +163,18 @@ def test_a_quorum_with_the_successor_of_a_silent_giver_finds_all_writes(monkeypa
     # Let both new primaries use the witnesses, as if they had asked at the same moment.
     monkeypatch.setattr(HistoryInquiry, "has_majority_in_sync", lambda self, partition: False)
     Simulation(nodes=6, partitions=8, is_formed=True).run(main)
+
+
+def test_a_damaged_row_of_successors_is_replaced():
+    async def main(sim):
+        host, address = sim.host(1), (Space.META, 0, b"successors-1")
+        sim.crash(1)
+        await trio.sleep(1)
+        host.rows.synced[address] = b"\x80"
+        host.disk.corrupt_row(host.database, address)
+        sim.restart(1)
+        await sim.wait_converged()
+        await trio.sleep(1)
+        assert address not in host.rows.synced
+
+    Simulation(nodes=3, partitions=8).run(main)
