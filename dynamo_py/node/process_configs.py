@@ -11,15 +11,17 @@ That is also the first node's default machine name.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
 import msgspec
 
 from dynamo_py.config import WILDCARDS, NodeConfig
-from dynamo_py.errors import InvalidRequest
-from dynamo_py.storage.directory import NODE_FILE
+from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.storage.directory import NODE_FILE, read_identity
 
 PORT_STEP = 10
 """The difference between the corresponding ports of consecutive nodes."""
@@ -52,6 +54,22 @@ def missing_nodes(config: NodeConfig) -> Iterator[tuple[str, str]]:
         if not (Path(directory) / NODE_FILE).exists():
             return
         yield _numbered(config.name, number), directory
+
+
+def first_node_of(config: NodeConfig) -> bytes:
+    """Return the id of the machine's first node, or b"" if its directory does not tell."""
+    with suppress(DynamoError):  # The node itself reports what is wrong with its directory.
+        if identity := read_identity(Path(config.data_dir)):
+            return bytes.fromhex(identity.node_id)
+    return b""
+
+
+def directories_on_other_disks(config: NodeConfig) -> list[str]:
+    """Return the additional nodes' directories that miss a disk mounted at the first node's."""
+    if not os.path.ismount(config.data_dir):
+        return []
+    directories = (_directory(config, number) for number in range(2, config.processes + 1))
+    return [each for each in directories if not (os.path.ismount(each) or os.path.islink(each))]
 
 
 def _nth_config(first: NodeConfig, number: int) -> NodeConfig:

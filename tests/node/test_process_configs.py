@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import re
 
 import pytest
 
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.node.process_configs import configs_of, missing_nodes
+from dynamo_py.node.process_configs import (
+    configs_of,
+    directories_on_other_disks,
+    first_node_of,
+    missing_nodes,
+)
+from dynamo_py.storage.directory import NODE_FILE, NodeIdentity, write_identity
 
 
 def config(**fields) -> NodeConfig:
@@ -77,3 +84,19 @@ def test_nodes_that_were_started_with_more_processes_are_found(tmp_path):
         (tmp_path / f"data-{number}" / "node.json").touch()
     now = config(data_dir=str(tmp_path / "data"), processes=1)
     assert [name for name, _ in missing_nodes(now)] == ["n1-2", "n1-3"]
+
+
+def test_the_first_node_is_known_only_from_an_intact_directory(tmp_path):
+    config = NodeConfig(name="n1", data_dir=str(tmp_path), processes=2)
+    assert first_node_of(config) == b""
+    write_identity(tmp_path, NodeIdentity(1, "ab" * 16, None, "dynamo", 0))
+    assert first_node_of(config) == b"\xab" * 16
+    (tmp_path / NODE_FILE).write_text("damaged")
+    assert first_node_of(config) == b""
+
+
+def test_directories_beside_a_mount_point_are_on_another_disk(monkeypatch):
+    monkeypatch.setattr(os.path, "ismount", {"/disk", "/disk-3"}.__contains__)
+    for data_dir, expected in ("/disk", ["/disk-2", "/disk-4"]), ("/disk/node", []):
+        config = NodeConfig(name="n1", data_dir=data_dir, processes=4)
+        assert directories_on_other_disks(config) == expected

@@ -55,6 +55,24 @@ def test_requests_for_missing_keys_store_nothing_while_a_machine_is_down():
     Simulation(machines=dict.fromkeys("abc", 2), partitions=16, is_formed=True).run(main)
 
 
+def test_a_node_that_has_never_seen_the_dead_member_learns_its_level_when_it_joins():
+    async def main(sim):
+        await eventually(lambda: all(len(n.view.last_levels) == 5 for n in sim.nodes.values()))
+        await trio.sleep(1)
+        sim.power_off("a", "b", "c")
+        sim.host(3).disk.wipe()
+        for k in range(1, 6):
+            sim.restart(k)
+        await eventually(lambda: len(sim.nodes) == 5)
+        sim.add_machine("d", 1)
+        await eventually(lambda: [len(n.view.up) for n in sim.nodes.values()] == [6] * 6)
+        await eventually(
+            lambda: not any(n.view.members_that_may_lack(LEVEL) for n in sim.nodes.values())
+        )
+
+    Simulation(machines=dict.fromkeys("abc", 2), partitions=16, is_formed=True).run(main)
+
+
 def placement(sim):
     """Return the partition of `KEY`, followed by the numbers of its primaries."""
     view = next(iter(sim.nodes.values())).view

@@ -63,16 +63,21 @@ class CertifiedAddress:
         if not self._needs_name or trio.current_time() < self._looked_up_s + LOOK_UP_S:
             return
         own = self._usable(self._own_names())
-        others = self._usable([*map(_host, self._seeds.given), *self._security.keys.hosts])
+        seeds = list(map(_host, self._seeds.given))
+        others = self._usable([*seeds, *self._security.keys.hosts])
         found = await self._resolve(dict.fromkeys([*own, *others]))
         self._looked_up_s = trio.current_time()
+        # Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
+        local = [name for name, at in found.items() if at[0].startswith(LOOPBACK)]
+        # That name comes before any other name for this machine, which may be an alias that moves.
+        has_local_name = any(name in own and not name.startswith(LOOPBACK) for name in local)
         names: dict[str, str] = {}
         for name, addresses in found.items():
-            if name in own or len(nodes_at(addresses)) == 1:
+            is_candidate = name in seeds or not has_local_name
+            if name in own or (is_candidate and len(nodes_at(addresses)) == 1):
                 for address in addresses:
                     names.setdefault(_host(address), name)
-        # Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
-        own += [name for name, at in found.items() if at[0].startswith(LOOPBACK)]
+        own += local
         reachable = (name for name in own if name in found and not name.startswith(LOOPBACK))
         self._ports.set_certified_names(names, own=next(reachable, ""))
 

@@ -62,6 +62,8 @@ class FoundingContext(msgspec.Struct, frozen=True):
     seeds: Seeds
     """Resolves the seeds. `initial_cluster_state` sets the seeds to use on this object."""
     address: CertifiedAddress
+    first_node: bytes
+    """See `Environment.first_node`."""
 
 
 async def initial_cluster_state(
@@ -84,7 +86,7 @@ async def initial_cluster_state(
         if seeds:
             # Store the seeds first, because this node could be killed just after a seed admits it.
             await save_row(store, _SEEDS, msgspec.msgpack.encode(seeds))
-            joined = await _join(config, storage, peers, random_)
+            joined = await _join(config, storage, store, peers, random_)
             # `joined` is None if this node was elected to found the cluster.
             table = joined or _found_cluster(config, storage, store, random_)
         elif storage.cluster_id is None:
@@ -184,6 +186,7 @@ def table_of_founder(config: NodeConfig, node_id: bytes, random_: random.Random)
 async def _join(
     config: NodeConfig,
     storage: NodeStorage,
+    store: RowStore,
     peers: FoundingContext,
     random_: random.Random,
 ) -> Table | None:
@@ -236,6 +239,8 @@ async def _join(
     table = admitted.table
     # Store the node id first, because the state is only usable with the id that it lists.
     storage.join_cluster(table.cluster_id, admitted.node)
+    book = AddressBook(store)
+    book.keep_levels(book.levels | admitted.levels)
     log.info("cluster joined", cluster=table.cluster, id=table.cluster_id.hex())
     return table
 
@@ -254,4 +259,5 @@ async def _join_request(config: NodeConfig, storage: NodeStorage, peers: Foundin
         is_staged=config.stage,
         region=config.region,
         machine=config.machine,
+        first_node=peers.first_node,
     )

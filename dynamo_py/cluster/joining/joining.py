@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.cluster.joining.joiner_address import with_resolved_address
 from dynamo_py.cluster.joining.seeds import Seeds
 from dynamo_py.cluster.joining.waiting_nodes import WAITING_MAX, WaitingNodes, region_to_join
 from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED, MemberMap
@@ -38,10 +39,17 @@ from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
+from dynamo_py.runtime.environment import LookUp
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import removed_error
-from dynamo_py.wire.levels import LEVEL_WITH_MACHINES, LEVEL_WITH_REGIONS, common_level, release_of
+from dynamo_py.wire.levels import (
+    LEVEL_WITH_INHERITED_LEVELS,
+    LEVEL_WITH_MACHINES,
+    LEVEL_WITH_REGIONS,
+    common_level,
+    release_of,
+)
 from dynamo_py.wire.messages import Message, Welcome
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Readmission, Table
 from dynamo_py.wire.reasons.kinds import Cause
@@ -63,6 +71,7 @@ class Admissions:
         membership: Membership,
         waiting_nodes: WaitingNodes,
         *,
+        look_up: LookUp,
         is_serving: Callable[[], bool],
         on_admitted: Callable[[Link, Join], None],
         on_unexpected: OnUnexpected,
@@ -73,6 +82,7 @@ class Admissions:
         """
         self._membership = membership
         self._waiting_nodes = waiting_nodes
+        self._look_up = look_up
         self._on_admitted = on_admitted
         self._on_unexpected = on_unexpected
         self._is_serving = is_serving
@@ -83,6 +93,7 @@ class Admissions:
     async def answer(self, link: Link, frame: Frame, join: Join) -> None:
         """Admit the node that sent ``join``, or reply with the reason for rejecting it."""
         try:
+            join = await with_resolved_address(join, self._membership.view, self._look_up)
             # The lock prevents two concurrent requests from being admitted with the same name.
             async with self._lock:
                 state, view = self._membership.state, self._membership.view
@@ -91,10 +102,10 @@ class Admissions:
                     # The node's region does not exist yet. List it as waiting while its link stays
                     # open.
                     self._waiting_nodes.add(join, lambda: link.lost is None)
-                reply: Message = await admit(state, view, join, is_serving=self._is_serving())
+                admitted = await admit(state, view, join, is_serving=self._is_serving())
             # A `Table` admits the node under its own id, whereas a `Readmission` gives it its
             # former id.
-            if isinstance(reply, Table):
+            if isinstance(admitted, Table):
                 # Remember the address now, because the node could lose its disk before gossip has
                 # spread the address.
                 self._membership.remember(join.node, join.peer_address)
@@ -108,6 +119,9 @@ class Admissions:
                 address=join.peer_address,
                 waits_for_commit=join.is_staged,
             )
+            reply: Message = admitted
+            if link.level >= LEVEL_WITH_INHERITED_LEVELS:
+                reply = _with_levels(admitted, join, self._membership.view)
         except DynamoError as error:
             self._log_refusal(join, error)
             reply = to_message(error)
@@ -253,8 +267,19 @@ async def admit(
     return state.message()
 
 
+def _with_levels(admitted: Table | Readmission, join: Join, view: ClusterView) -> Readmission:
+    """Add the levels of the members that are down. An unknown level would turn features off."""
+    reply = Readmission(join.node, admitted) if isinstance(admitted, Table) else admitted
+    down = view.nodes.keys() - view.up - {reply.node}
+    return replace(reply, levels={n: at for n, at in view.last_levels.items() if n in down})
+
+
 def member_entry(members: MemberMap, join: Join, region: str) -> MemberEntry:
     """Return the entry that makes a new node a member of the region with this id."""
+    first = members.get(join.first_node)
+    if first is not None and first.state != REMOVED and first.region == region:
+        # A member keeps its machine and zone, even if its settings or its host name have changed.
+        join = replace(join, machine=first.machine or first.name, zone=first.zone)
     entry = MemberEntry(
         join.node, version=1, state=MEMBER, name=join.name, weight=join.weight, zone=join.zone
     )
@@ -270,8 +295,14 @@ def _check_levels(state: ClusterState, view: ClusterView) -> None:
     name, nodes of older releases are rejected in the handshake, so this check is no longer needed.
     """
     older = view.members_that_may_lack(LEVEL_WITH_MACHINES)
-    if older and not state.members.machines:
+    if not older or state.members.machines:
+        return
+    if view.members_last_seen_below(LEVEL_WITH_MACHINES):
         raise _needs_upgrade(f"{', '.join(older)}, or start it if it is down")
+    raise NodeUnavailable(
+        f"the release of {', '.join(older)} is not known yet: start it if it is down",
+        outcome="not_applied",
+    )
 
 
 def refuse_older_seed(welcome: Welcome) -> None:
@@ -316,7 +347,7 @@ def _advice_for_taken_name(member: NodeView, join: Join) -> str:
         return (
             f"machine {first} names its additional nodes {first}-2, {first}-3 and so on, so it"
             f" clashes with machine {join.name}; give the newer machine another `name` and an"
-            " empty data directory"
+            " empty data directory (the systemd unit takes the name from the host name)"
         )
     return (
         "if that one has lost its directory, start it at this address again; else choose"

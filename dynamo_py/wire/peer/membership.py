@@ -191,7 +191,7 @@ class GetTableDigests(Request[TableDigests], frozen=True):
     """
 
 
-@message(75)
+@message(75, fields_before=(2, 2, 2, 2, 2))
 class Readmission(Message, frozen=True):
     """The reply to a `Join` from an existing member that has lost its data directory.
 
@@ -201,15 +201,19 @@ class Readmission(Message, frozen=True):
 
     If the member still appears to be up, the reply is a retryable `Failure` instead. If the name
     matches but the address differs, the request fails with `WrongState`.
+
+    From level 5 on, a new node gets this reply too, with its own id.
     """
 
     node: NodeId
     """The member's id, which the joining node must use from now on."""
     table: Table
     """The complete cluster state."""
+    levels: dict[NodeId, Counter] = {}
+    """The last known protocol level of each member that is down, which cannot report it."""
 
 
-@node_request(49, changes_state=True, fields_before=(6, 7, 7))
+@node_request(49, changes_state=True, fields_before=(6, 7, 7, 8, 8))
 class Join(Request[Table], frozen=True):
     """Ask to admit the sender to the cluster. The reply arrives once it has been admitted.
 
@@ -236,6 +240,9 @@ class Join(Request[Table], frozen=True):
     member of level 0."""
     region: Address = ""
     """The name of the node's region. It may be empty if the cluster has only one region."""
+    first_node: bytes = b""
+    """The id of the first node on the sender's machine, or empty. If that node is a member, its
+    machine and zone replace ``machine`` and ``zone``."""
 
 
 @node_request(52, changes_state=True)

@@ -70,6 +70,7 @@ async def last_node(hosts, *, seen_at="10.0.0.4", bound="0.0.0.0", mode="require
         (["*.example.com"], {"peer_advertise": "d.example.com:2"}, "d.example.com"),
         (ALL, {"name": "d.example.com", "seen_at": None}, "d.example.com"),
         (["debian.example.com"], {}, "debian.example.com"),
+        ([*ALL, "debian.example.com"], {"name": "debian.example.com"}, "debian.example.com"),
         (["127.0.0.1", "debian.example.com"], {"seen_at": "127.0.0.1"}, "debian.example.com"),
         ([*ALL, "10.0.0.4"], {"name": "d.example.com"}, "10.0.0.4"),
         (ALL, {"mode": "off"}, "10.0.0.4"),

@@ -80,6 +80,7 @@ async def ask_founder(state, *, join=JOIN, addresses=None, up=(A, B), is_serving
         me=A,
         cluster="c",
         members_that_may_lack=lambda need: [e.name for e in state.members.present if level < need],
+        members_last_seen_below=lambda need: ["n1"] if UNKNOWN_LEVEL < level < need else [],
         nodes={entry.node: entry for entry in state.members.present},
         address_of=lambda node: known.get(node, ""),
         is_up=lambda node: node in up,
@@ -99,12 +100,23 @@ async def test_a_new_node_that_is_to_wait_is_staged_to_join(state):
     assert MemberEntry(C, 1, JOINING, "n3", 2, "z", MEMBER) in table.members
 
 
-@pytest.mark.parametrize("level", [0, UNKNOWN_LEVEL])
+@pytest.mark.parametrize("first_node", [B, C])
+async def test_an_additional_node_joins_on_the_machine_of_its_first_node(state, first_node):
+    state.merge([], [MEMBER_B._replace(zone="east")])
+    await ask_founder(state, join=Join(C, "n3", "z", 1, "c", machine="new", first_node=first_node))
+    entry = state.members.get(C)
+    assert (entry.machine, entry.zone) == (("n2", "east") if first_node == B else ("new", "z"))
+
+
+@pytest.mark.parametrize(
+    ("level", "reason"),
+    [(0, r"release 0\.2 on every node.*: upgrade n1, or"), (UNKNOWN_LEVEL, "n1 is not known yet")],
+)
 async def test_a_node_that_names_its_machine_waits_until_every_member_understands_that(
-    state, level
+    state, level, reason
 ):
     join = msgspec.structs.replace(JOIN, machine="n1")
-    with pytest.raises(NodeUnavailable, match=r"release 0\.2 on every node.*: upgrade n1, or"):
+    with pytest.raises(NodeUnavailable, match=reason):
         await ask_founder(state, join=join, level=level)
     await ask_founder(state, join=join)
     assert state.members.get(C).machine == "n1"
@@ -167,16 +179,17 @@ async def test_the_address_of_a_new_node_is_remembered_in_case_it_loses_its_disk
     view = SimpleNamespace(
         me=A,
         cluster="c",
-        nodes=[A],
+        nodes={A: SimpleNamespace(name="n1")},
         address_of=lambda node: addresses.get(node, ""),
         is_up=lambda node: node == A,
     )
     replies: list[Message] = []
-    link = SimpleNamespace(reply=lambda frame, message: replies.append(message))
+    link = SimpleNamespace(level=4, reply=lambda frame, message: replies.append(message))
     membership = SimpleNamespace(state=state, view=view, remember=addresses.__setitem__)
     admissions = Admissions(
         cast(Any, membership),
         WaitingNodes(trio.current_time),
+        look_up=as_given,
         is_serving=lambda: True,
         on_admitted=lambda link, join: None,
         on_unexpected=raise_again,

@@ -52,7 +52,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     config = config_of(config_file, given)
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.node import process
-    from dynamo_py.node.process_configs import configs_of
+    from dynamo_py.node.process_configs import configs_of, first_node_of
     from dynamo_py.node.systemd.notifications import notifier_of
     from dynamo_py.observability.log import log_to_stderr, set_logging
 
@@ -68,7 +68,8 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
             configs = configs_of(config)
         except InvalidRequest as error:
             raise usage_error(error.message) from None
-        return run_nodes(configs, notifier)
+        _warn_of_other_disks(config)
+        return run_nodes(configs, notifier, first_node=first_node_of(config))
     if notifier is not None:
         return _run_supervised(config, notifier)
     process.run(config)
@@ -105,10 +106,25 @@ def _offer_security(config: NodeConfig) -> None:
     )
 
 
-def run_nodes(configs: Sequence[NodeConfig], notifier: Notifier | None = None) -> int:
+def _warn_of_other_disks(config: NodeConfig) -> None:
+    from dynamo_py.node.process_configs import directories_on_other_disks
+    from dynamo_py.observability.log import get_logger
+
+    if directories := directories_on_other_disks(config):
+        get_logger("dynamo_py.node.processes").warning(
+            "additional nodes store their data outside the disk of the first node",
+            directories=" ".join(directories),
+            advice=f"move all data into subdirectories, such as {Path(config.data_dir, 'node')}",
+        )
+
+
+def run_nodes(
+    configs: Sequence[NodeConfig], notifier: Notifier | None = None, *, first_node: bytes = b""
+) -> int:
     """Fork one process per node, run the nodes, and return the exit status.
 
     The function returns both in the parent and in each child. Every log line names its node.
+    New nodes join on the machine of the member with the id ``first_node``.
     """
     from dynamo_py.node.processes import run_each
     from dynamo_py.observability.log import log_to_stderr, set_logging
@@ -119,10 +135,10 @@ def run_nodes(configs: Sequence[NodeConfig], notifier: Notifier | None = None) -
         return child
     log_to_stderr(time.monotonic, child.config.name)
     set_logging(child.config.log_level, child.config.log_format)
-    return _run_supervised(child.config, child.notifier)
+    return _run_supervised(child.config, child.notifier, first_node)
 
 
-def _run_supervised(config: NodeConfig, notifier: Notifier | None) -> int:
+def _run_supervised(config: NodeConfig, notifier: Notifier | None, first_node: bytes = b"") -> int:
     """Run a node for a supervisor: log the error that ends the node, and return the exit status."""
     from dynamo_py.errors import DynamoError
     from dynamo_py.node import process
@@ -134,7 +150,7 @@ def _run_supervised(config: NodeConfig, notifier: Notifier | None) -> int:
         service = NodeService(notifier)
         faulthandler.enable()  # The watchdog's SIGABRT then shows where the node hangs.
     try:
-        process.run(config, service)
+        process.run(config, service, first_node=first_node)
     except DynamoError as error:
         get_logger("dynamo_py.node.process").error("node has to end", reason=error.message)
         final_status = service.final_status(error) if service else None
