@@ -32,7 +32,7 @@ groups:
         expr: >-
           max by (job, region, machine) (up{job="dynamo-py", machine!=""}) == 0
           and count by (job, region, machine) (up{job="dynamo-py"}) > 1
-        for: 5m
+        for: 4m  # Sooner than DynamoNodeDown, which this alert suppresses.
         labels: {severity: ticket}
         annotations:
           summary: "No node of machine {{ $labels.machine }} is responding. Run dyn-cli doctor"
@@ -40,9 +40,8 @@ groups:
 
       - alert: DynamoNodeDown
         expr: >-
-          up{job="dynamo-py"} == 0 unless on (job, region, machine) (
-          max by (job, region, machine) (up{job="dynamo-py", machine!=""}) == 0
-          and count by (job, region, machine) (up{job="dynamo-py"}) > 1)
+          up{job="dynamo-py"} == 0 unless on (job, region, machine)
+          ALERTS{alertname="DynamoMachineDown", alertstate="firing"}
         for: 5m
         labels: {severity: ticket}
         annotations:
