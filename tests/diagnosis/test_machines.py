@@ -213,6 +213,12 @@ def test_a_rejected_certificate_also_explains_the_nodes_that_were_not_probed(hos
     assert advice in diagnose(found)[0].remedy
 
 
+def test_an_older_machine_with_an_uncertified_address_should_be_upgraded():
+    nodes = members(LARGE, {"b": {"release": "0.5"}, "b2": DOWN | {"release": "0.5"}})
+    found = situation(nodes, {"a1": {"rejected": [RejectedPeer("b2", "no name", "10.0.0.2")]}})
+    assert diagnose(found)[0].remedy.startswith("upgrade machine b, which then advertises")
+
+
 @pytest.mark.slow
 def test_a_simulated_machine_is_the_culprit_of_each_of_its_faults():
     async def main(sim):

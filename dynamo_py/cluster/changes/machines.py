@@ -44,10 +44,12 @@ def stage_replacement(members: MemberMap, old: str, new: str) -> list[MemberEntr
     if earlier.isdisjoint(entry.node for entry in new_nodes):
         if not dead:
             raise WrongState(f"machine {old} is removed already, and {new} has not replaced it")
+        if not waiting and all(entry.state == JOINING for entry in dead):
+            raise WrongState(f"machine {old} waits to join: name the dead machine first")
         if not waiting:
             raise WrongState(
-                f"no node of machine {new} waits to join: start a new machine with --stage, or"
-                f" let the members share the data with `dyn-cli cluster remove --machine {old}`"
+                f"no node of machine {new} waits to join: start a new machine with --stage; if"
+                f" {old} is lost, `dyn-cli cluster remove --machine {old}` needs no new machine"
             )
     # If every weight is 0, `stage` explains why the first node cannot be a successor.
     successors = [entry for entry in new_nodes if entry.weight] or new_nodes

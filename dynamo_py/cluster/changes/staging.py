@@ -322,6 +322,13 @@ def refuse_unsafe(
     the change is committed. Enough members must also remain for ``target_replicas``.
     """
     removed = [e for e in before.present if e.state != JOINING and after.is_removed(e.node)]
+    # This comes first, because the operator may have mistyped the name of a dead node.
+    for entry in removed:
+        if entry.node in status and status[entry.node].is_up:
+            raise WrongState(
+                f"{entry.name} is up: let it leave, which saves what it holds; --force removes it"
+                " without that"
+            )
     _refuse_too_few(before, after, max(replicas, target_replicas))
     machines = {e.node: machine_of(e) for e in before.present if e.state != JOINING}
     units = FailureUnits(machines, replicas)
@@ -336,12 +343,6 @@ def refuse_unsafe(
         )
     for entry in after.present:
         _refuse_leaving_while_down(before, entry, status)
-    for entry in removed:
-        if entry.node in status and status[entry.node].is_up:
-            raise WrongState(
-                f"{entry.name} is up: let it leave, which saves what it holds; --force removes it"
-                " without that"
-            )
     # A bootstrap may end before a staged change is committed, so only a commit checks for one.
     if removed and is_commit:
         excused = _in_same_failure(before, units, removed, status, replicas) & status.keys()

@@ -57,6 +57,8 @@ def _rejected_certificates(found: Situation) -> Iterator[Finding]:
                 " certificate, or install a certificate from"
                 f" {command('security', 'renew', 'DIR', *options)}"
             )
+            if older := _older_services(names, found):
+                remedy = f"upgrade {older}, which then advertises its certified name; or {remedy}"
         else:
             remedy = f"make the other nodes trust {owners}; {rejected[names[0]].problem}"
         nodes = [found.status_of[name] for name in names]
@@ -64,6 +66,16 @@ def _rejected_certificates(found: Situation) -> Iterator[Finding]:
         severity = critical_if(is_outage or bool(found.lost_majority(nodes)))
         culprit = found.machines.named(names)
         yield Finding(Code.CERTIFICATE_REJECTED, severity, culprit, evidence, remedy, names)
+
+
+def _older_services(names: Sequence[str], found: Situation) -> str:
+    """Name the machines of these nodes whose release does not look for a certified name."""
+    older = [
+        machine.label
+        for machine in found.machines.hosting(names)
+        if any(is_release_known_to_lack(n.release, LEVEL_WITH_HISTORIES) for n in machine.nodes)
+    ]
+    return listed(older) if older else ""
 
 
 def _has_live_machine(node: NodeStatus, found: Situation) -> bool:

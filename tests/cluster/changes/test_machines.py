@@ -46,6 +46,11 @@ def test_a_name_that_no_machine_has_selects_no_node(name):
         stage_departure(cluster("abc"), name, REMOVED)
 
 
+def test_swapped_machines_do_not_lead_to_the_removal_of_the_new_one():
+    with pytest.raises(WrongState, match="machine d waits to join: name the dead machine first"):
+        stage_replacement(cluster("abc").merged(waiting("d", 2)), "d", "c")
+
+
 def test_a_name_that_two_regions_use_needs_its_region():
     machines = [MachineName("east", "a"), MachineName("west", "a")]
     with pytest.raises(WrongState, match="give east/a or west/a"):

@@ -89,6 +89,8 @@ def remove(settings: Settings, node: str | None, machine: str | None, **options:
     name = chosen_name(node, machine)
 
     async def change(store: Store, timeout_s: float) -> Answer:
+        if not machine:
+            await note_other_nodes_in_ring(store, name)
         call = store.admin.remove_machine if machine else store.admin.remove
         removing = call(name, timeout=timeout_s, **options)
         done = await _with_loss_report(store, removing, node, machine, is_forced=options["force"])
@@ -127,6 +129,8 @@ def replace(
         raise usage_error("give either two nodes as OLD NEW, or two machines as --machine OLD NEW")
 
     async def change(store: Store, timeout_s: float) -> Answer:
+        if not machine:
+            await note_other_nodes_in_ring(store, dead)
         call = store.admin.replace_machine if machine else store.admin.replace
         replacing = call(dead, successor, timeout=timeout_s, **options)
         done = await _with_loss_report(

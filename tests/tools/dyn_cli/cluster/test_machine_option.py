@@ -58,11 +58,11 @@ def test_the_document_of_a_drain_names_the_drained_and_the_dead_nodes(admin, cap
     }
 
 
-@pytest.mark.parametrize("command", ["drain", "leave"])
+@pytest.mark.parametrize("command", ["drain", "leave", "remove", "replace"])
 @pytest.mark.parametrize(("name", "is_noted"), [("c", True), ("c-2", False), ("d", False)])
 def test_a_node_with_the_name_of_its_machine_gets_a_note(admin, capsys, command, name, is_noted):
     nodes = [SimpleNamespace(name=each, machine=each[0]) for each in ("c", "c-2", "d")]
     admin.answers["ring"] = [SimpleNamespace(nodes=nodes)]
-    admin.answers |= {"drain": [Drained(False, 0, [])], "leave": [Changed([], [])]}
-    assert run(["cluster", command, name]) == 0
+    admin.answers[command] = [Drained(False, 0, []) if command == "drain" else Changed([], [])]
+    assert run(["cluster", command, name, *(["e"] if command == "replace" else [])]) == 0
     assert ("--machine" in capsys.readouterr().err) is is_noted

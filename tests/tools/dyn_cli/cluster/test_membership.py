@@ -101,10 +101,10 @@ LOSS = [
 
 def test_a_forced_removal_says_first_what_may_be_lost(admin, capsys):
     admin.answers["loss"] = [Loss(["n2", "n3"], 8, 2, 4, 1)]
-    admin.answers["ring"] = [SimpleNamespace(has_other_regions=True)]
+    admin.answers["ring"] = [SimpleNamespace(has_other_regions=True, nodes=[])]
     admin.answers["remove"] = [Changed(["n2 is removed"], [])]
     assert run(["cluster", "remove", "n2", "--force"]) == 0
-    assert [name for name, *_ in admin.asked] == ["loss", "ring", "remove"]
+    assert [name for name, *_ in admin.asked] == ["ring", "loss", "ring", "remove"]
     *lines, last = capsys.readouterr().err.splitlines()
     assert lines == LOSS
     assert "another region" in last
