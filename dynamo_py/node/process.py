@@ -68,12 +68,14 @@ LAG_SAMPLE_S = 1.0
 """Maximum interval between measurements of the event loop's lag. Every timer measures the lag."""
 
 
-def run(config: NodeConfig, service: NodeService | None = None, *, first_node: bytes = b"") -> None:
+def run(
+    config: NodeConfig, service: NodeService | None = None, *, sisters: tuple[bytes, ...] = ()
+) -> None:
     """Run a node until it receives SIGTERM, SIGINT or SIGHUP, or has left its cluster.
 
     Returns after the requests in flight have finished. Raises a `DynamoError`, such as
     `NodeRemoved`, if the node cannot start or keep running. Pass ``service`` under systemd.
-    See `Environment.first_node` for ``first_node``.
+    See `Environment.sisters` for ``sisters``.
     """
     with StopSignals() as signals:
         # Raise the limit on open files, and let the allocator return large blocks to the system.
@@ -82,7 +84,7 @@ def run(config: NodeConfig, service: NodeService | None = None, *, first_node: b
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # Do this before the commit log is read, which creates very many objects.
         collect_young_objects_only()
-        environment = replace(real_environment(), first_node=first_node)
+        environment = replace(real_environment(), sisters=sisters)
         # Import in the background while the storage is opened, which mostly waits for the disk.
         loading = Thread(target=import_module, args=("dynamo_py.node.node",))
         with suppress(RuntimeError):  # If no thread can be started, the import below does the work.

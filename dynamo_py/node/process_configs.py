@@ -56,12 +56,14 @@ def missing_nodes(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield _numbered(config.name, number), directory
 
 
-def first_node_of(config: NodeConfig) -> bytes:
-    """Return the id of the machine's first node, or b"" if its directory does not tell."""
-    with suppress(DynamoError):  # The node itself reports what is wrong with its directory.
-        if identity := read_identity(Path(config.data_dir)):
-            return bytes.fromhex(identity.node_id)
-    return b""
+def stored_ids(configs: Iterable[NodeConfig]) -> tuple[bytes, ...]:
+    """Return the ids of the nodes that already have a data directory."""
+    ids = []
+    for config in configs:
+        with suppress(DynamoError):  # The node itself reports what is wrong with its directory.
+            if identity := read_identity(Path(config.data_dir)):
+                ids.append(bytes.fromhex(identity.node_id))
+    return tuple(ids)
 
 
 def directories_on_other_disks(config: NodeConfig) -> list[str]:

@@ -306,5 +306,5 @@ class Environment(ClockAndRandom, frozen=True):
     """Creates the `DiskReads` of a node. If it is None, the event loop makes all reads."""
     file_usage: Callable[[], tuple[int, int]] = process_limits.file_usage
     """Returns the number of the process's open file descriptors, and their limit or 0."""
-    first_node: bytes = b""
-    """For an additional node of a machine, the id of its first node, if that has run before."""
+    sisters: tuple[bytes, ...] = ()
+    """The ids of the nodes that are started together with this node, and have run before."""

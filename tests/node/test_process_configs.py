@@ -12,8 +12,8 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.node.process_configs import (
     configs_of,
     directories_on_other_disks,
-    first_node_of,
     missing_nodes,
+    stored_ids,
 )
 from dynamo_py.storage.directory import NODE_FILE, NodeIdentity, write_identity
 
@@ -86,13 +86,13 @@ def test_nodes_that_were_started_with_more_processes_are_found(tmp_path):
     assert [name for name, _ in missing_nodes(now)] == ["n1-2", "n1-3"]
 
 
-def test_the_first_node_is_known_only_from_an_intact_directory(tmp_path):
-    config = NodeConfig(name="n1", data_dir=str(tmp_path), processes=2)
-    assert first_node_of(config) == b""
-    write_identity(tmp_path, NodeIdentity(1, "ab" * 16, None, "dynamo", 0))
-    assert first_node_of(config) == b"\xab" * 16
-    (tmp_path / NODE_FILE).write_text("damaged")
-    assert first_node_of(config) == b""
+def test_only_intact_directories_tell_the_ids_of_a_machines_nodes(tmp_path):
+    configs = [NodeConfig(name=name, data_dir=str(tmp_path / name)) for name in "abc"]
+    for name in "bc":
+        (tmp_path / name).mkdir()
+    (tmp_path / "b" / NODE_FILE).write_text("damaged")
+    write_identity(tmp_path / "c", NodeIdentity(1, "ab" * 16, None, "dynamo", 0))
+    assert stored_ids(configs) == (b"\xab" * 16,)
 
 
 def test_directories_beside_a_mount_point_are_on_another_disk(monkeypatch):

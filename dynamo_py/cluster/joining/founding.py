@@ -62,8 +62,8 @@ class FoundingContext(msgspec.Struct, frozen=True):
     seeds: Seeds
     """Resolves the seeds. `initial_cluster_state` sets the seeds to use on this object."""
     address: CertifiedAddress
-    first_node: bytes
-    """See `Environment.first_node`."""
+    sisters: tuple[bytes, ...]
+    """See `Environment.sisters`."""
 
 
 async def initial_cluster_state(
@@ -259,5 +259,5 @@ async def _join_request(config: NodeConfig, storage: NodeStorage, peers: Foundin
         is_staged=config.stage,
         region=config.region,
         machine=config.machine,
-        first_node=peers.first_node,
+        sisters=peers.sisters,
     )

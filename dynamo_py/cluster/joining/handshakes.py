@@ -19,7 +19,7 @@ from dynamo_py.cluster.joining.removal import Removal
 from dynamo_py.cluster.joining.second_cluster import SecondCluster
 from dynamo_py.cluster.maps.regions import DEFAULT_NAME
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.config import NodeConfig, has_host_name
+from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
@@ -197,9 +197,7 @@ class Handshakes:
         if terms.process == self._process:
             self._ports.reached_itself_at(terms.address)
             raise NodeUnavailable("this node has reached itself")
-        # A machine that has taken over a dead member's IP address is dialled by that member's name.
-        if terms.member in ("", self._own_name) or not has_host_name(terms.address):
-            self._learn_own_address(terms)
+        self._learn_own_address(terms)
         if hello.cluster_id is not None and self._storage.cluster_id is None:
             raise NodeUnavailable("this node has no cluster yet: members have to wait")
         if not self._is_member:
@@ -278,14 +276,6 @@ class Handshakes:
         if known:
             log.info("member has another address", node=name, address=address, before=known)
         self._membership.record_address(node, address)
-
-    @property
-    def _own_name(self) -> str:
-        """This node's name in the cluster, which a later change of its setting does not affect."""
-        if not self._is_member:
-            return self._config.name
-        view = self._membership.view
-        return view.name_of(view.me)
 
     def _learn_own_address(self, terms: Terms) -> None:
         """Republish this node's addresses if the handshake has revealed a new host for this

@@ -276,10 +276,11 @@ def _with_levels(admitted: Table | Readmission, join: Join, view: ClusterView) -
 
 def member_entry(members: MemberMap, join: Join, region: str) -> MemberEntry:
     """Return the entry that makes a new node a member of the region with this id."""
-    first = members.get(join.first_node)
-    if first is not None and first.state != REMOVED and first.region == region:
-        # A member keeps its machine and zone, even if its settings or its host name have changed.
-        join = replace(join, machine=first.machine or first.name, zone=first.zone)
+    # A member keeps its machine and zone, even if its settings or its host name have changed.
+    for sister in filter(None, map(members.get, join.sisters)):
+        if sister.state != REMOVED and sister.region == region:
+            join = replace(join, machine=sister.machine or sister.name, zone=sister.zone)
+            break
     entry = MemberEntry(
         join.node, version=1, state=MEMBER, name=join.name, weight=join.weight, zone=join.zone
     )

@@ -12,7 +12,7 @@ An IP address that the certificate lacks is advertised under a certified name, i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 
 from dynamo_py.cluster.membership import Addresses
@@ -49,6 +49,9 @@ class Ports:
         """The addresses at which this node has connected to itself."""
         self._certified_names: dict[str, str] = {}
         self._own_name = ""
+        self.other_machines: Collection[str] = ()
+        """The names of the cluster's other machines, including removed ones. Such a name leads here
+        if this machine has taken over a dead machine's IP address, but only until DNS changes."""
 
     async def bind(self, config: NodeConfig, transport: Transport) -> None:
         """Bind the addresses in ``config``. Raises `WrongState` if an address is in use.
@@ -171,10 +174,14 @@ class Ports:
     def _reachable(self, bound: str) -> str:
         host, _, port = bound.rpartition(":")
         if host not in WILDCARDS:
-            return f"{self._certified(host)}:{port}"
-        if self._own_name and (not self._host or self._host.startswith(LOOPBACK)):
-            return f"{self._own_name}:{port}"  # No node of another machine has connected so far.
-        return f"{self._certified(self._host)}:{port}" if self._host else ""
+            host = self._certified(host)
+        elif self._own_name and (not self._host or self._host.startswith(LOOPBACK)):
+            host = self._own_name  # No node of another machine has connected so far.
+        elif not (host := self._host and self._certified(self._host)):
+            return ""
+        if self._own_name and host in self.other_machines:
+            host = self._own_name
+        return f"{host}:{port}"
 
     def _certified(self, host: str) -> str:
         """Return ``host``, or its certified name if the certificate lacks ``host`` itself."""

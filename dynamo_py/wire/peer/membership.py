@@ -240,9 +240,9 @@ class Join(Request[Table], frozen=True):
     member of level 0."""
     region: Address = ""
     """The name of the node's region. It may be empty if the cluster has only one region."""
-    first_node: bytes = b""
-    """The id of the first node on the sender's machine, or empty. If that node is a member, its
-    machine and zone replace ``machine`` and ``zone``."""
+    sisters: tuple[NodeId, ...] = ()
+    """The ids of other nodes on the sender's machine. The machine and zone of the first one that is
+    a member replace ``machine`` and ``zone``."""
 
 
 @node_request(52, changes_state=True)

@@ -92,6 +92,15 @@ async def test_a_node_is_rejected_until_its_certificate_names_its_machine(autoju
     assert (ports.published.peer, address.why_rejected) == ("d.example.com:12", "")
 
 
+@pytest.mark.parametrize("name", ["d.example.com", "debian.example.com"])
+async def test_a_machine_at_a_dead_machines_ip_address_gives_up_the_dead_name(name, monkeypatch):
+    monkeypatch.setitem(DNS, "a.example.com", ["10.0.0.4"])
+    ports, _ = await last_node([*ALL, name], name=name)
+    ports.reached_at("a.example.com:2")
+    ports.other_machines = {"a.example.com"}
+    assert ports.published.peer == f"{name}:12"
+
+
 async def test_a_configured_address_is_checked_but_never_replaced():
     ports, address = await last_node(ALL, peer_advertise="10.0.0.4:2")
     assert ports.published.peer == "10.0.0.4:12"

@@ -83,7 +83,7 @@ def start(directory, store, config=CONFIG, links=None):
         on_region_wait=lambda: None,
         seeds=Seeds((), as_given),
         address=cast(Any, SimpleNamespace(refresh=trio.lowlevel.checkpoint, why_rejected="")),
-        first_node=b"",
+        sisters=(),
     )
     return initial_cluster_state(config, directory, store, peers, random.Random(1))
 

@@ -100,12 +100,12 @@ async def test_a_new_node_that_is_to_wait_is_staged_to_join(state):
     assert MemberEntry(C, 1, JOINING, "n3", 2, "z", MEMBER) in table.members
 
 
-@pytest.mark.parametrize("first_node", [B, C])
-async def test_an_additional_node_joins_on_the_machine_of_its_first_node(state, first_node):
+@pytest.mark.parametrize("sisters", [(b"x" * 16, B), (C,)])
+async def test_a_new_node_joins_on_the_machine_of_its_sisters(state, sisters):
     state.merge([], [MEMBER_B._replace(zone="east")])
-    await ask_founder(state, join=Join(C, "n3", "z", 1, "c", machine="new", first_node=first_node))
+    await ask_founder(state, join=Join(C, "n3", "z", 1, "c", machine="new", sisters=sisters))
     entry = state.members.get(C)
-    assert (entry.machine, entry.zone) == (("n2", "east") if first_node == B else ("new", "z"))
+    assert (entry.machine, entry.zone) == (("n2", "east") if B in sisters else ("new", "z"))
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     config = config_of(config_file, given)
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.node import process
-    from dynamo_py.node.process_configs import configs_of, first_node_of
+    from dynamo_py.node.process_configs import configs_of, stored_ids
     from dynamo_py.node.systemd.notifications import notifier_of
     from dynamo_py.observability.log import log_to_stderr, set_logging
 
@@ -69,7 +69,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
         except InvalidRequest as error:
             raise usage_error(error.message) from None
         _warn_of_other_disks(config)
-        return run_nodes(configs, notifier, first_node=first_node_of(config))
+        return run_nodes(configs, notifier, sisters=stored_ids(configs))
     if notifier is not None:
         return _run_supervised(config, notifier)
     process.run(config)
@@ -119,12 +119,12 @@ def _warn_of_other_disks(config: NodeConfig) -> None:
 
 
 def run_nodes(
-    configs: Sequence[NodeConfig], notifier: Notifier | None = None, *, first_node: bytes = b""
+    configs: Sequence[NodeConfig], notifier: Notifier | None = None, sisters: tuple[bytes, ...] = ()
 ) -> int:
     """Fork one process per node, run the nodes, and return the exit status.
 
     The function returns both in the parent and in each child. Every log line names its node.
-    New nodes join on the machine of the member with the id ``first_node``.
+    New nodes join on the machine of the members whose ids are in ``sisters``.
     """
     from dynamo_py.node.processes import run_each
     from dynamo_py.observability.log import log_to_stderr, set_logging
@@ -135,10 +135,12 @@ def run_nodes(
         return child
     log_to_stderr(time.monotonic, child.config.name)
     set_logging(child.config.log_level, child.config.log_format)
-    return _run_supervised(child.config, child.notifier, first_node)
+    return _run_supervised(child.config, child.notifier, sisters)
 
 
-def _run_supervised(config: NodeConfig, notifier: Notifier | None, first_node: bytes = b"") -> int:
+def _run_supervised(
+    config: NodeConfig, notifier: Notifier | None, sisters: tuple[bytes, ...] = ()
+) -> int:
     """Run a node for a supervisor: log the error that ends the node, and return the exit status."""
     from dynamo_py.errors import DynamoError
     from dynamo_py.node import process
@@ -150,7 +152,7 @@ def _run_supervised(config: NodeConfig, notifier: Notifier | None, first_node: b
         service = NodeService(notifier)
         faulthandler.enable()  # The watchdog's SIGABRT then shows where the node hangs.
     try:
-        process.run(config, service, first_node=first_node)
+        process.run(config, service, sisters=sisters)
     except DynamoError as error:
         get_logger("dynamo_py.node.process").error("node has to end", reason=error.message)
         final_status = service.final_status(error) if service else None
