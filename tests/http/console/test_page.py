@@ -172,7 +172,7 @@ def test_a_group_is_paged_in_either_order(page, console):
     page.get_by_role("button", name="Show more").click()
     expect(page.locator(".preview")).to_have_text([f"<i>{n}</i>" for n in reversed(range(60))])
     page.get_by_role("link", name=f"{group}/07").click()
-    expect(page.locator("pre")).to_have_text("<i>7</i>")
+    expect(page.get_by_label("Value", exact=True)).to_have_text("<i>7</i>")
     page.go_back()
     page.get_by_label("Key", exact=True).fill("1")
     expect(page.locator(".preview")).to_have_text([f"<i>{n}</i>" for n in range(19, 9, -1)])
