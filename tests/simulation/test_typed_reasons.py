@@ -12,7 +12,8 @@ from dynamo_py.wire.reasons.kinds import Kind
 
 
 async def check_that_a_leave_waits_for_n4(sim):
-    await sim.store.bucket("b").put("k", b"v")
+    # Without data, n1 would give its tokens away before n4 is known to be down.
+    await sim.store.bucket("b").overwrite_many({f"k{number}": b"v" for number in range(32)})
     await sim.wait_converged()
     await sim.store.admin.leave("n1")
     sim.crash(4)
