@@ -144,7 +144,7 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
         return len(set(map(self._machine_of, nodes))) == 1
 
     def is_one_disk(self, nodes: Iterable[bytes]) -> bool:
-        """Return whether ``nodes`` are sisters, who must not acknowledge a write by themselves."""
+        """Return whether ``nodes`` are sisters, which must not acknowledge a write alone."""
         return self.has_sister_primaries and self.is_one_machine(nodes)
 
     def count(self, nodes: Collection[bytes]) -> int:
