@@ -416,11 +416,11 @@ class Background:
     def transfers(self) -> Transfers:
         """Report the partitions being received, and the tokens and replicas still to give up."""
         name = self._view().name_of(self._view().me)
-        to_give = self.sender.tokens_left
+        to_give, to_delete = self.sender.tokens_left, self.cleanup.partitions_pending
         return Transfers(
             self.receiver.transfers(),
             left=[(name, to_give)] if to_give else [],
-            cleaning=[(name, self.cleanup.partitions_left)] if self.cleanup.partitions_left else [],
+            cleaning=[(name, to_delete)] if to_delete else [],
             silent=[],
             planning=[name] if self.sender.is_planning else [],
         )

@@ -123,6 +123,15 @@ class Cleanup:
         """Number of partitions that this node still stores although it is not their primary."""
         self._kept: set[int] = set()
         """The partitions whose last attempt at deletion has failed."""
+        view = self._view()
+        self._own = view.placement.partitions_of(view.me)
+        self._unchecked: frozenset[int] = frozenset()
+        """The partitions that this node has lost, and that `partitions_left` may not count yet."""
+
+    @property
+    def partitions_pending(self) -> int:
+        """Like `partitions_left`, but nonzero from the moment that this node loses a partition."""
+        return self.partitions_left or len(self._unchecked)
 
     def awaited(self) -> set[bytes]:
         """Return the primaries that are down, and thus keep this node from deleting replicas."""
@@ -139,6 +148,8 @@ class Cleanup:
         for partition in [p for p in self._replaced if view.is_primary(p, view.me)]:
             del self._replaced[partition]
         own = view.placement.partitions_of(view.me)
+        self._unchecked = (self._unchecked | self._own) - own
+        self._own = own
         self._empty -= own
         if self._occupied is not None:
             self._occupied |= own
@@ -159,7 +170,9 @@ class Cleanup:
     async def run(self) -> None:
         """Delete unneeded replicas until cancelled."""
         while True:
+            lost = self._unchecked
             unneeded = await self._unneeded_partitions()
+            self._unchecked -= lost
             self.partitions_left = len(unneeded)
             self._kept.intersection_update(unneeded)
             for partition in unneeded:

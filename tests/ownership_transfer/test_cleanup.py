@@ -162,6 +162,20 @@ async def test_a_copy_whose_place_another_node_took_is_removed_without_a_compari
     assert (holder.held(), holder.primaries.done) == (0, [])
 
 
+async def test_a_lost_partition_is_pending_before_the_cleanup_has_counted_it(holder):
+    holder.home.give([0, 1, 2, 1], version=2)
+    holder.cleanup.on_placement()
+    assert not holder.cleanup.partitions_pending
+    holder.home.give([1, 2, 1, 2], version=3)
+    holder.cleanup.on_placement()
+    assert holder.cleanup.partitions_pending
+    seen, cleanup = [], holder.cleanup
+    holder.throttle.between = lambda: seen.append((holder.held(), cleanup.partitions_pending))
+    await holder.run()
+    assert min(pending for held, pending in seen if held) > 0
+    assert (holder.held(), holder.cleanup.partitions_pending) == (0, 0)
+
+
 @pytest.mark.parametrize("change", ["primary for a while", "record", "all to be checked"])
 async def test_a_replaced_copy_is_compared_all_the_same_if_anything_has_changed(
     holder, change, autojump_clock

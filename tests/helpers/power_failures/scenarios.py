@@ -182,8 +182,6 @@ class Join(Scenario):
         with self.running(1) as store, self.phase("join"), self.node(1):
             self.history.write_some(store, 10)
             self.wait_until_settled(2)
-            # The transfers can seem finished before the first node has begun its cleanup.
-            wait_until(lambda: "copy removed" in LOG.read_text(), "a replica is deleted")
             self.history.write_some(store, 5)
         self._note_runs("bulk copying", disk=1)
         self._note_runs("bulk deletion", disk=0)

@@ -158,9 +158,14 @@ async def pending_changes(store: Store, status: Status, ignored: Collection[str]
     joining = [
         f"{node.name} is waiting to join" for node in status.nodes if node.membership == "joining"
     ]
-    found = await store.admin.transfers()
-    found = replace(found, silent=[name for name in found.silent if name not in ignored])
-    return await _pending_transfers(store, found) + joining
+
+    async def reported() -> Transfers:
+        found = await store.admin.transfers()
+        return replace(found, silent=[name for name in found.silent if name not in ignored])
+
+    pending = await _pending_transfers(store, await reported()) + joining
+    # The last token may have moved after the first report, and left a replica to delete.
+    return pending or _unfinished(await reported())
 
 
 async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
