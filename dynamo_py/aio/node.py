@@ -17,6 +17,7 @@ from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S
 from dynamo_py.client.values.codecs import ValueCodec
+from dynamo_py.embedded.direct.sources import RecordSource
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
@@ -81,12 +82,15 @@ class StoreWithNode(Store):
 class _OneNode(RequestsToOneNode, AsyncioRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
-    def __init__(self, address: str, connect: Connect, node: Node | None) -> None:
+    def __init__(
+        self, address: str, connect: Connect, node: Node | None, source: RecordSource | None
+    ) -> None:
         """``connect`` opens a local socket to the node, so ``address`` is only a label.
 
         That socket needs neither TLS nor a credential (`OPEN`). ``node`` supplies the clock if it
         is an in-memory node, and is None for a shared directory.
         """
+        self._source = source
         AsyncioRequests.__init__(
             self,
             client_environment(node),
@@ -101,7 +105,7 @@ class _OneNode(RequestsToOneNode, AsyncioRequests):
 class _SharedRequests(RequestsToOwner, _OneNode):
     def __init__(self, directory: SharedDirectory) -> None:
         self._directory = directory
-        _OneNode.__init__(self, directory.address, self._connect_to_owner, None)
+        _OneNode.__init__(self, directory.address, self._connect_to_owner, None, directory.source)
 
     async def _connect_to_owner(self, address: str) -> socket.socket:
         until_s = RealClock.monotonic() + CONNECT_S
@@ -151,7 +155,7 @@ def open_node(
 
         try:
             await asyncio.to_thread(node.wait_started)
-            requests = _OneNode("this process", connect, node.node)
+            requests = _OneNode("this process", connect, node.node, node.source)
             return EmbeddedNode(node, await connected(requests, codec))
         except BaseException:
             await asyncio.to_thread(node.close)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -14,13 +14,16 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.values.codecs import ValueCodec
+from dynamo_py.config import NodeConfig
+from dynamo_py.embedded.direct.publishing import own_source
+from dynamo_py.embedded.direct.sources import RecordSource
 from dynamo_py.embedded.memory import (
     MovableClock,
     advance_clock,
     client_environment,
     memory_storage,
 )
-from dynamo_py.embedded.requests import EmbeddedRequests
+from dynamo_py.embedded.requests import DirectEmbeddedRequests
 from dynamo_py.embedded.running import open_directory, running_node
 from dynamo_py.embedded.settings import embedded_config, shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
@@ -70,11 +73,11 @@ class EmbeddedNode:
         advance_clock(self._node if isinstance(self._node, Node) else None, seconds)
 
 
-class _MemoryRequests(EmbeddedRequests):
+class _MemoryRequests(DirectEmbeddedRequests):
     """The requests to an in-memory node, whose clock jumps with `EmbeddedNode.advance_clock`."""
 
-    def __init__(self, node: Node) -> None:
-        super().__init__(node)
+    def __init__(self, node: Node, source: RecordSource | None) -> None:
+        super().__init__(node, source)
         self._clock = client_environment(node).clock
         # Write ids contain the time, so they must follow the clock that jumps.
         self.writes = Writes(self.write_id, self.monotonic)
@@ -116,21 +119,29 @@ async def open_node(
             yield EmbeddedNode(directory, store)  # noqa: ASYNC119 - `for_trio`
         return
     config = embedded_config(data_dir, seeds, fields)
+    async with unshared_node(config) as (node, source):
+        kind = _MemoryRequests if config.data_dir == IN_MEMORY else DirectEmbeddedRequests
+        requests = kind(node, source)
+        try:
+            yield EmbeddedNode(node, Store(requests, codec=codec))  # noqa: ASYNC119 - `for_trio`
+        finally:
+            requests.is_closed = True
+
+
+@asynccontextmanager
+async def unshared_node(config: NodeConfig) -> AsyncIterator[tuple[Node, RecordSource | None]]:
+    """Run a node during the block. Provide it, and the source for its clients' direct reads."""
     environment = real_environment()
     # Leave the program's logging alone, unless the caller has chosen a level.
     if "log_level" in config.given:
         set_logging(config.log_level, config.log_format)
     opened: AbstractContextManager[NodeStorage]
-    is_in_memory = config.data_dir == IN_MEMORY
-    if is_in_memory:
+    if config.data_dir == IN_MEMORY:
         environment = msgspec.structs.replace(environment, clock=MovableClock())
         opened = memory_storage(environment)
     else:
         opened = open_directory(config, environment, in_use_advice=_USE_SHARED)
     with opened as storage:
         async with running_node(config, environment, storage) as node:
-            requests = _MemoryRequests(node) if is_in_memory else EmbeddedRequests(node)
-            try:
-                yield EmbeddedNode(node, Store(requests, codec=codec))  # noqa: ASYNC119 - `for_trio`
-            finally:
-                requests.is_closed = True
+            with own_source(node) as source:
+                yield node, source

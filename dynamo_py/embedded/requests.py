@@ -4,21 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from threading import get_ident
 from typing import NoReturn
 
 import msgspec
 import trio
 
-from dynamo_py.client.backends.on_trio import repeat_in
+from dynamo_py.client.backends.on_trio import is_cancelled, repeat_in
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.routing.many_gets import GetWindow, ManyGets, WantedKey
 from dynamo_py.client.routing.requests import (
-    RemoteRequests,
     Step,
     Task,
     opened_before_fork,
     store_closed,
 )
+from dynamo_py.embedded.direct.requests import (
+    GETS_BETWEEN_YIELDS,
+    DirectRequests,
+    fetch_directly,
+    fetch_many_directly,
+)
+from dynamo_py.embedded.direct.sources import RecordSource
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
@@ -161,7 +168,38 @@ class EmbeddedRequests:
         return await self._node.requests.ask(message, timeout_s=timeout_s)
 
 
-class RequestsToOneNode(RemoteRequests):
+class DirectEmbeddedRequests(EmbeddedRequests):
+    """Like `DirectRequests`, for a node in the same event loop."""
+
+    def __init__(self, node: Node, source: RecordSource | None) -> None:
+        super().__init__(node)
+        self._source = source
+        self._thread = get_ident()
+        self._direct_gets = 0
+
+    @property
+    def _is_usable_here(self) -> bool:
+        return not self.is_closed and self._process == process_id() and self._thread == get_ident()
+
+    async def ask(self, message: Message, *, timeout_s: float) -> Message:
+        """See `EmbeddedRequests.ask`."""
+        if type(message) is Get and self._source and self._is_usable_here:
+            self._direct_gets += 1
+            if is_cancelled() or not self._direct_gets % GETS_BETWEEN_YIELDS:
+                await trio.lowlevel.checkpoint()
+            if (reply := fetch_directly(self._source, message, timeout_s)) is not None:
+                return reply
+        return await super().ask(message, timeout_s=timeout_s)
+
+    async def get_each(self, gets: ManyGets) -> None:
+        """See `Requests.get_each`."""
+        if self._source and self._is_usable_here:
+            ring = self.ring_digest
+            gets = await fetch_many_directly(self._source, gets, ring, trio.lowlevel.checkpoint)
+        await super().get_each(gets)
+
+
+class RequestsToOneNode(DirectRequests):
     """A mixin for a client that uses only its embedded node, even if the ring has addresses."""
 
     def contact(self) -> NoReturn:

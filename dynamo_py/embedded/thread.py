@@ -6,13 +6,17 @@ import atexit
 import math
 import socket
 import threading
+from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 import trio
 
-from dynamo_py.embedded.node import open_node
+from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.embedded.node import unshared_node
+from dynamo_py.embedded.settings import embedded_config
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.real_environment import TcpConnection
 from dynamo_py.node.node import Node
@@ -31,14 +35,18 @@ class NodeThread:
     Clients in the same process talk to it over socket pairs, which `connect` creates.
     """
 
-    def __init__(self, **options: Any) -> None:
-        """Start the node's thread without waiting for the node. ``options`` go to `open_node`."""
+    def __init__(
+        self, *, data_dir: str | Path | None, seeds: Iterable[str] = (), **fields: Any
+    ) -> None:
+        """Start the thread without waiting for the node. The arguments are `open_node`'s."""
         self.addresses: dict[str, str] = {}
         """See `EmbeddedNode.addresses`."""
-        self._options = options
+        self._config = embedded_config(data_dir, seeds, fields)
         self._process = process_id()
         self.node: Node | None = None
         """The node, once it has started."""
+        self.source: RecordSource | None = None
+        """The source for direct reads, once the node has started, unless it may have peers."""
         self._failure: BaseException | None = None
         """The exception that stopped the node, if any."""
         self._started: SimpleQueue[BaseException | None] = SimpleQueue()
@@ -62,7 +70,7 @@ class NodeThread:
         atexit.register(self.close)  # Otherwise the thread would keep running during exit.
 
     def wait_started(self) -> None:
-        """Block until the node is serving. If `open_node` failed, raise its exception."""
+        """Block until the node is serving. If it has failed to start, raise that exception."""
         failure = self._started.get()
         if failure is not None:
             raise failure
@@ -114,10 +122,10 @@ class NodeThread:
         event_loop().delay_idle_trio(TRIO_DELAY_S)
         tokens.put(trio.lowlevel.current_trio_token())
         with self._starting:
-            async with open_node(**self._options) as node, background() as nursery:
-                self.node = node.node
+            async with unshared_node(self._config) as (node, source), background() as nursery:
+                self.node, self.source = node, source
                 self.addresses = node.addresses
-                nursery.start_soon(node.node.serve, _InProcessListener(self._arriving))
+                nursery.start_soon(node.serve, _InProcessListener(self._arriving))
                 self._started.put(None)
                 await self._ending.wait()
 

@@ -46,6 +46,7 @@ from dynamo_py.replica.voting import status_row
 from dynamo_py.storage.directory import (
     DATABASE_FILE,
     FORMAT_WITH_FIELDS,
+    INDEX_FILE,
     KEPT_STORES,
     LOCK_FILE,
     MOVING_STORES,
@@ -84,6 +85,7 @@ _NOT_COPIED = (
     *STORE_NAMES.values(),
     NODE_FILE,
     PEERS_FILE,
+    INDEX_FILE,
     LOCK_FILE,
     OWNER_LOCK_FILE,
     "owner.json",

@@ -14,6 +14,7 @@
     audit.log        with security enabled: records who did what
 
     OWNER, owner.json, node.sock    with ``shared=True``: see `dynamo_py.embedded.sharing`
+    log.index        while an embedded node runs: see `dynamo_py.storage.direct_reads`
 
 Invariants:
 
@@ -64,6 +65,7 @@ NODE_FILE = "node.json"
 PEERS_FILE = "peers.json"
 LOCK_FILE = "LOCK"
 OWNER_LOCK_FILE = "OWNER"
+INDEX_FILE = "log.index"
 DATABASE_FILE = STORE_NAMES["sqlite"]
 _OWN_FILES = (LOCK_FILE, NODE_FILE, *STORE_NAMES.values(), "admin.token", "audit.log")
 """The name prefixes of the files that belong to a node."""

@@ -16,6 +16,7 @@ from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S, RING_S, ClosedLinks
 from dynamo_py.client.values.codecs import ValueCodec
+from dynamo_py.embedded.direct.sources import RecordSource
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
@@ -80,12 +81,15 @@ class StoreWithNode(Store):
 class _OneNode(RequestsToOneNode, ThreadedRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
-    def __init__(self, address: str, connect: Connect, node: Node | None) -> None:
+    def __init__(
+        self, address: str, connect: Connect, node: Node | None, source: RecordSource | None
+    ) -> None:
         """``connect`` opens a local socket to the node, so ``address`` is only a label.
 
         That socket needs neither TLS nor a credential (`OPEN`). ``node`` supplies the clock if it
         is an in-memory node, and is None for a shared directory.
         """
+        self._source = source
         ThreadedRequests.__init__(
             self,
             partial(client_environment, node),
@@ -111,7 +115,7 @@ class _SharedRequests(RequestsToOwner, _OneNode):
 
     def __init__(self, directory: SharedDirectory) -> None:
         self._directory = directory
-        _OneNode.__init__(self, directory.address, directory.connect, None)
+        _OneNode.__init__(self, directory.address, directory.connect, None, directory.source)
 
 
 def _in_another_process() -> WrongState:
@@ -152,7 +156,7 @@ def open_node(
     node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
     try:
         node.wait_started()
-        requests = _OwnNode("this process", node.connect, node.node)
+        requests = _OwnNode("this process", node.connect, node.node, node.source)
         store = AsyncStore(requests, codec=codec)
         return EmbeddedNode(node, Store(store, connected(requests)))
     except BaseException:

@@ -18,6 +18,7 @@ from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests, AsyncioWakeup
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.requests import opened_before_fork, store_closed
+from dynamo_py.embedded.direct.requests import DirectRequests
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.sockets import Endpoint
 from dynamo_py.runtime.loop.real_clock import RealClock
@@ -86,6 +87,25 @@ class _AnyLoopRequests(AsyncioRequests):
             ) from None
 
 
+class _MemoryRequests(DirectRequests, _AnyLoopRequests):
+    """Answers ordinary gets in the caller's loop, and forwards the other requests."""
+
+    def __init__(self, node: MemoryNode) -> None:
+        async def look_up(address: str) -> Sequence[Endpoint]:
+            return [node.endpoint]
+
+        self._source = node.source
+        _AnyLoopRequests.__init__(
+            self,
+            node.client_environment(),
+            (node.endpoint,),
+            cluster=None,
+            access=OPEN,
+            look_up=look_up,
+            connect=node.connect_async,
+        )
+
+
 @contextmanager
 def any_loop_requests(node: MemoryNode) -> Iterator[AsyncioRequests]:
     """Connect to ``node`` for the duration of the block.
@@ -94,18 +114,8 @@ def any_loop_requests(node: MemoryNode) -> Iterator[AsyncioRequests]:
     reverse order: close the connection, stop the loop, join the thread, and close the loop.
     """
 
-    async def look_up(address: str) -> Sequence[Endpoint]:
-        return [node.endpoint]
-
     async def create() -> AsyncioRequests:
-        return _AnyLoopRequests(
-            node.client_environment(),
-            (node.endpoint,),
-            cluster=None,
-            access=OPEN,
-            look_up=look_up,
-            connect=node.connect_async,
-        )
+        return _MemoryRequests(node)
 
     def run(work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, home).result()

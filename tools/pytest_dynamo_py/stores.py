@@ -12,6 +12,7 @@ from dynamo_py.client.backends import asyncio_links, blocking_sockets
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
+from dynamo_py.embedded.direct.requests import DirectRequests
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import WrongState
@@ -38,6 +39,8 @@ class MemoryNode:
         self.address = self._thread.addresses.get("client")
         """The node's ``host:port``, or None if it has no port."""
         self.endpoint = Endpoint(self.address or "this process", HOST)
+        self.source = self._thread.source
+        """The source for its clients' direct reads."""
 
     def client_environment(self) -> ClockAndRandom:
         """Return the clock and a new random generator for a client of this node."""
@@ -99,12 +102,12 @@ class _OfMemoryNode:
         self._node.advance_clock(seconds)
 
 
-class MemoryStore(_OfMemoryNode, sync.Store):
-    """The value of the fixture ``dynamo_store``."""
-
+class _MemoryRequests(DirectRequests, ThreadedRequests):
     def __init__(self, node: MemoryNode) -> None:
         """Connect to ``node`` without a credential or TLS (`OPEN`), and without DNS lookups."""
-        requests = ThreadedRequests(
+        self._source = node.source
+        ThreadedRequests.__init__(
+            self,
             node.client_environment,
             (node.endpoint,),
             cluster=None,
@@ -112,6 +115,13 @@ class MemoryStore(_OfMemoryNode, sync.Store):
             look_up=lambda *_: [node.endpoint],
             connect=node.connect,
         )
+
+
+class MemoryStore(_OfMemoryNode, sync.Store):
+    """The value of the fixture ``dynamo_store``."""
+
+    def __init__(self, node: MemoryNode) -> None:
+        requests = _MemoryRequests(node)
         super().__init__(AsyncStore(requests), sync.connected(requests))
         self._node = node
 

@@ -172,6 +172,13 @@ class AsyncioRequests(RemoteRequests):
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
+    def _must_yield(self) -> bool:
+        self._check_loop()
+        return False
+
+    async def _let_others_run(self) -> None:
+        await asyncio.sleep(0)
+
     def wakeup(self) -> AsyncioWakeup:
         """See `Requests.wakeup`."""
         self._check_loop()

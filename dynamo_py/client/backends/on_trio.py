@@ -149,6 +149,13 @@ class TrioRequests(RemoteRequests):
     async def _sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
 
+    def _must_yield(self) -> bool:
+        self._check_thread()
+        return is_cancelled()
+
+    async def _let_others_run(self) -> None:
+        await trio.lowlevel.checkpoint()
+
     def shield(self) -> trio.CancelScope:
         """See `Requests.shield`."""
         return trio.CancelScope(shield=True)
@@ -170,6 +177,11 @@ class TrioRequests(RemoteRequests):
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
         """See `Requests.repeat`."""
         return repeat_in(self._nursery, step, delay_s)
+
+
+def is_cancelled() -> bool:
+    """Return whether the calling task's next checkpoint raises `trio.Cancelled`."""
+    return trio.current_effective_deadline() == -math.inf
 
 
 def repeat_in(nursery: trio.Nursery, step: Step, delay_s: float) -> Callable[[], None]:

@@ -155,6 +155,10 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         """Return a bucket's properties. Any that it does not set come from its bucket type."""
         return self.properties_of_key(bucket.encode() + SEPARATOR)
 
+    def all_properties(self) -> Iterable[BucketProperties]:
+        """Return the properties of every bucket and bucket type that has any."""
+        return self._properties.values()
+
     def indexed(self) -> dict[tuple[str, str], str]:
         """Return the codec of each field with a secondary index, keyed by (bucket, field)."""
         return {

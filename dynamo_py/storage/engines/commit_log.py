@@ -84,6 +84,8 @@ _LOST_BATCHES_MAX = 1 << 24
 
 _encode = msgpack_encode()
 _decode = msgspec.msgpack.Decoder(list[RowChange]).decode
+decode_row = msgspec.msgpack.Decoder(RowChange).decode
+"""Decodes one of the results of `encoded_rows`."""
 
 RUN_START = RowChange(Space.META, -1, b"run start", None)
 """The first change of a run's batch, from which a restart learns that a receipt is due."""
@@ -96,6 +98,10 @@ proves that they once had it. If either the tables or the log are outdated, the 
 log = get_logger(__name__)
 
 
+LogPosition = tuple[int, int]
+"""The number of a segment, and an offset in its file."""
+
+
 class LoggedBatch(NamedTuple):
     """A batch that was read from the log during recovery."""
 
@@ -103,6 +109,7 @@ class LoggedBatch(NamedTuple):
     changes: list[RowChange]
     follows_damage: bool
     """Whether the batch directly follows a damaged region of its file."""
+    end: LogPosition
 
 
 class _Record(NamedTuple):
@@ -119,6 +126,9 @@ class _Segment:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        suffix = path.suffix[1:]
+        self.number = int(suffix) % 2**32 if suffix.isdecimal() else 0
+        """The number in the file's name. A renamed file only makes direct reads ask the node."""
         self.file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         self.size_bytes = 0
         """The offset at which the next record will be written."""
@@ -201,7 +211,7 @@ class _Segment:
                 return
             last, payload, at = record
             self.size_bytes = at
-            yield LoggedBatch(last, _decode(payload), follows_damage)
+            yield LoggedBatch(last, _decode(payload), follows_damage, (self.number, at))
             record = _record_at(content, at)
             # Batch numbers only increase, so treat any other record as damage.
             if record is not None and record.sequence <= last:
@@ -261,6 +271,11 @@ def _next_record(content: bytes, at: int, after: int) -> _Record | None:
         if record := record_at(found.start()):
             return record
     return None
+
+
+def segment_path(store: Path, number: int | str) -> Path:
+    """Return the path of one segment of a store's log."""
+    return store.with_name(f"{store.name}.log.{number}")
 
 
 def segment_paths(store: Path) -> list[Path]:
@@ -425,7 +440,7 @@ class CommitLog:
         return segment
 
     def _path(self, number: str) -> Path:
-        return self._store.with_name(f"{self._store.name}.log.{number}")
+        return segment_path(self._store, number)
 
     def _needed(self) -> list[_Segment]:
         return [*self._full_segments(), self._segment]
@@ -444,6 +459,11 @@ class CommitLog:
     def full_bytes(self) -> int:
         """The total size of the segments that the current checkpoint is moving into the tables."""
         return sum(segment.size_bytes for segment in self._full_segments())
+
+    @property
+    def end(self) -> LogPosition:
+        """The position after the last appended batch."""
+        return self._segment.number, self._segment.size_bytes
 
     def append(self, sequence: int, changes: Sequence[RowChange]) -> int | None:
         """Append a batch, and return the file descriptor to sync, or None if no sync is required.
@@ -541,6 +561,14 @@ class CommitLog:
         if error.errno == errno.ENOENT:
             return StorageError(f"{log} is gone: check the disk, and restart the node")
         return StorageError(f"{log} could not be read or written ({error.strerror})")
+
+
+def encoded_rows(changes: Sequence[RowChange]) -> list[bytes]:
+    """Return each change as the log stores it. Together, they are the end of their batch.
+
+    If any value is large, all results are empty, so that the value is not copied.
+    """
+    return [b""] * len(changes) if any(map(_is_large, changes)) else list(map(_encode, changes))
 
 
 def _encode_in_parts(changes: Sequence[RowChange]) -> list[bytes]:

@@ -25,14 +25,16 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
 from operator import attrgetter
 from pathlib import Path
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from dynamo_py.errors import StorageError
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import SyncFile
 from dynamo_py.storage.durable_files import sync_data
 from dynamo_py.storage.engine import (
@@ -51,7 +53,13 @@ from dynamo_py.storage.engine import (
     Space,
     last_changes,
 )
-from dynamo_py.storage.engines.commit_log import RUN_RECEIPT, RUN_START, CommitLog
+from dynamo_py.storage.engines.commit_log import (
+    RUN_RECEIPT,
+    RUN_START,
+    CommitLog,
+    LoggedBatch,
+    LogPosition,
+)
 from dynamo_py.storage.engines.memtable import MISSING, Memtable, Missing
 from dynamo_py.storage.engines.opening import open_tables
 from dynamo_py.storage.engines.scrub import StorePart, TableScrub
@@ -79,7 +87,30 @@ PREPARING_FREE_BYTES_MIN = 256 * 1024 * 1024
 """Additional free space that is required to preallocate a whole segment. Only later writes release
 that space, so the nodes that share a small disk could otherwise keep each other from writing."""
 
+REPORTED_ROWS_MAX = 32 * 1024
+"""Maximum number of recovered rows that are reported to a `FileObserver`. More would delay the
+start, so the observer waits for their checkpoint instead."""
+
 _key_of, _space_of = attrgetter("key"), attrgetter("space")
+
+
+class FileObserver(Protocol):
+    """Follows which file has each committed row. Any thread may call it, and it must not raise."""
+
+    def on_logged(self, batch: Sequence[RowChange], end: LogPosition) -> None:
+        """A batch is committed, and is about to be acknowledged."""
+
+    def on_checkpoint_start(self) -> None:
+        """A checkpoint takes all batches so far. This never overlaps with `on_logged`."""
+
+    def on_checkpoint_end(self) -> None:
+        """The tables have those batches, and their segments are about to be emptied."""
+
+    def on_unlisted_rows(self, *, exist: bool) -> None:
+        """Whether rows that `on_logged` has not listed may be uncommitted, or only in the log."""
+
+    def on_main_file(self, is_usable: bool) -> None:
+        """See `SqliteTables.on_main_file`."""
 
 
 class LoggedEngine:
@@ -120,6 +151,9 @@ class LoggedEngine:
         """Whether the next checkpoint steps compact the file instead of moving rows."""
         self._compacted_at = -1
         """The sequence number at the last step of compacting, to detect an idle store."""
+        self._observer: FileObserver | None = None
+        self._recovered: list[LoggedBatch] | None = []
+        """The recovered batches until their checkpoint, or None if they have too many rows."""
         with ExitStack() as opened:
             self._tables, self.scrub = open_tables(
                 Path(path), self._checkpoint_lock, opens_malformed=opens_malformed
@@ -138,7 +172,13 @@ class LoggedEngine:
 
         If the log has lost batches, its ``complete_until`` is the last batch before the first loss.
         """
+        rows_count = 0
         for batch in self._log.recover(self._sequence, self._tables.closed_at):
+            rows_count += len(batch.changes)
+            if rows_count > REPORTED_ROWS_MAX:
+                self._recovered = None
+            elif self._recovered is not None:
+                self._recovered.append(batch)
             self._make_visible(batch.changes, self._hint_growth(batch.changes))
             # If the last of these markers is a start, that run still needs its receipt.
             if batch.changes[:1] in ([RUN_START], [RUN_RECEIPT]):
@@ -170,6 +210,28 @@ class LoggedEngine:
         """Move all batches of the log into the tables."""
         while self.checkpoint() and self._log.size_bytes:
             pass
+
+    @contextmanager
+    def observed_by(self, observer: FileObserver) -> Iterator[None]:
+        """Inform ``observer`` during the block, which must enclose all commits and checkpoints."""
+        assert isinstance(self._tables, SqliteTables)
+        assert not self._recent.batches, "the observer would miss these batches"
+        for batch in self._recovered or ():
+            observer.on_logged(batch.changes, batch.end)
+        observer.on_checkpoint_start()
+        self._observer, self._tables.on_main_file = observer, observer.on_main_file
+        try:
+            self._report_unlisted_rows()
+            with suppress(StorageError):  # If the error lasts, the next checkpoint reports it.
+                self._tables.checkpoint()
+            yield
+        finally:
+            self._observer, self._tables.on_main_file = None, ignore
+
+    def _report_unlisted_rows(self) -> None:
+        """Update the observer. If other threads use the engine, hold the checkpoint lock."""
+        if self._observer is not None:
+            self._observer.on_unlisted_rows(exist=self.lacks_receipt or self._recovered is None)
 
     def allow_large_table(self) -> None:
         """Allow large values to be stored in a separate table, which release 0.1 cannot read."""
@@ -425,6 +487,7 @@ class LoggedEngine:
         """
         self.apply([RUN_START, *logged])
         self.lacks_receipt = True
+        self._report_unlisted_rows()
         self.sync()  # The run must not survive a crash that loses an earlier batch.
 
     def apply_with_receipt(self, batch: Sequence[RowChange]) -> None:
@@ -441,6 +504,9 @@ class LoggedEngine:
         self.apply([RUN_RECEIPT, *batch])
         self.sync()
         self.lacks_receipt = False
+        if self._observer is not None:
+            with self._checkpoint_lock:
+                self._report_unlisted_rows()
 
     def begin_commit(
         self,
@@ -459,6 +525,8 @@ class LoggedEngine:
             failure = None
             if error is None:
                 self._make_visible(batch, hint_growth)
+                if self._observer is not None:
+                    self._observer.on_logged(batch, self._log.end)
             else:
                 failure = self._log.take_back(error)
             self._write_lock.release()
@@ -554,6 +622,8 @@ class LoggedEngine:
         with self._write_lock:
             self._log.begin_segment()
             self._set_full()
+            if self._observer is not None:
+                self._observer.on_checkpoint_start()
 
     def _move_step(self) -> None:
         """Move the rows of `_step` from the full memtable into the tables."""
@@ -574,6 +644,10 @@ class LoggedEngine:
         """Drop the full segments and the full memtable, whose rows are all in the tables."""
         # Store the sequence number last. A restart before this point moves all rows again.
         self._tables.sync(self._full_sequence)
+        self._recovered = []
+        if self._observer is not None:
+            self._observer.on_checkpoint_end()
+            self._report_unlisted_rows()
         self._log.drop_full()
         self._moved_rows = 0
         with self._visibility_lock:

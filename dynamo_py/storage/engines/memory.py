@@ -62,6 +62,10 @@ class MemoryEngine:
         with self._lock:
             return self._rows[space].get((partition, key))
 
+    def peek(self, partition: int, key: bytes) -> bytes | None:
+        """Return a record without taking the lock, which an interrupted thread could keep."""
+        return self._rows[Space.RECORDS].get((partition, key))
+
     def get_records(
         self, addresses: Sequence[KeyAddress], *, is_for_write: bool = False
     ) -> FoundRecords:
@@ -145,10 +149,13 @@ class MemoryEngine:
         """Store or remove one row, and update the size of its space."""
         rows = self._rows[change.space]
         address = (change.partition, change.key)
-        former = rows.pop(address, None)
+        former = rows.get(address)
         if former is not None:
             self._bytes[change.space] -= len(change.key) + len(former)
-        if change.value is not None:
+        # A replaced row must never be missing, because `peek` takes no lock.
+        if change.value is None:
+            rows.pop(address, None)
+        else:
             rows[address] = change.value
             self._bytes[change.space] += len(change.key) + len(change.value)
 

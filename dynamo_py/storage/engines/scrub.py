@@ -27,7 +27,6 @@ from dynamo_py.storage.engines.sqlite import (
     ROW_BYTES,
     ROWS_AFTER,
     SqliteTables,
-    checksum,
     has_flipped_key,
     is_intact_row,
 )
@@ -39,6 +38,7 @@ from dynamo_py.storage.engines.sqlite_file import (
     open_reader,
     translated_in_use,
 )
+from dynamo_py.storage.engines.sqlite_rows import checksum
 from dynamo_py.storage.engines.sums import LOST_BATCHES, NO_SPACE, SUMS_SCHEMA, adding
 from dynamo_py.storage.engines.tables import SortedTables
 

@@ -35,11 +35,12 @@ from functools import cache, reduce
 from itertools import chain, groupby, pairwise
 from operator import attrgetter, itemgetter, lt, xor
 from pathlib import Path
-from typing import Any, NamedTuple, TypeGuard
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import (
     ALL_KEYS,
@@ -71,9 +72,20 @@ from dynamo_py.storage.engines.sqlite_file import (
 )
 from dynamo_py.storage.engines.sqlite_prefetch import ReaderPool
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
+from dynamo_py.storage.engines.sqlite_rows import (
+    NEIGHBOUR_BYTES_MAX,
+    NEIGHBOURS,
+    ROW,
+    SELECT,
+    VALUE,
+    VALUE_BYTES,
+    checksum,
+    for_each_space,
+    is_harmless_neighbour,
+    is_intact,
+)
 from dynamo_py.storage.engines.sqlite_runs import (
     ANY_BETWEEN,
-    CHECKSUM_HEADER,
     apply_range,
     checksums_of,
     erase_range,
@@ -128,8 +140,6 @@ SMALL_PAGE_ROWS_MIN = 600
 RANGE_CHECKED_MIN = 8
 """Minimum number of keys per partition for which a query first checks if their range is empty."""
 
-NEIGHBOUR_BYTES_MAX = 16 * 1024
-"""Maximum size of a value that is read to verify a miss, in a partition without known damage."""
 VERIFIED_MISSES_MAX = 256
 """Maximum number of missing keys that are remembered as verified."""
 PARTITION_BITS = 16
@@ -138,70 +148,40 @@ PARTITION_BITS = 16
 _KEYS_PER_PAGE = 256
 _TOTAL = "SELECT rows, bytes FROM totals WHERE space = ?"
 
-# A row holds either its value or the id of a large value. SQLite can get the length of a value
-# without reading all of it.
-_VALUE, _VALUE_BYTES = (
-    f"""
-    CASE typeof(value) WHEN 'integer' THEN
-        (SELECT {column} FROM {LARGE_TABLE} AS large WHERE large.id = {{table}}.value)
-    ELSE {own} END
-    """
-    for column, own in (("large.value", "value"), ("length(large.value)", "length(value)"))
-)
-
-
-def _for_each_space(statement: str) -> dict[Space, str]:
-    return {space: statement.format(table=table) for space, table in TABLES.items()}
-
-
 _KEY = "coalesce(CAST(key AS BLOB), x'00')"  # Damage can give a key any type.
-_ROW = " FROM {table} WHERE partition = ? AND key = ?"
-_SELECT = _for_each_space("SELECT value, checksum" + _ROW)
-_LENGTH = _for_each_space(f"SELECT coalesce({_VALUE_BYTES}, 0)" + _ROW)
-_CHECKSUM = _for_each_space(f"SELECT coalesce({STORED_CHECKSUM}, 0)" + _ROW)
+_LENGTH = for_each_space(f"SELECT coalesce({VALUE_BYTES}, 0)" + ROW)
+_CHECKSUM = for_each_space(f"SELECT coalesce({STORED_CHECKSUM}, 0)" + ROW)
 # One flipped bit turns a key into text, which lookups miss although its bytes are unchanged.
 _WHOLE_ROWS = (
-    f"SELECT partition, key, CASE typeof(key) WHEN 'blob' THEN {_VALUE} END, checksum,"
+    f"SELECT partition, key, CASE typeof(key) WHEN 'blob' THEN {VALUE} END, checksum,"
     f" coalesce({STORED_CHECKSUM}, 0) FROM {{table}}"
 )
-ROWS_AFTER = _for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDER BY key")
+ROWS_AFTER = for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDER BY key")
 """The queries for a partition's rows after a key, in the form that `is_intact_row` accepts. The
 last column is the row's share of the sum of checksums."""
-# SQLite tests the range again for each row that it visits, and would silently skip a zeroed row.
-_NEIGHBOUR = f"""
-    SELECT * FROM (
-        SELECT partition, key, CASE WHEN {_VALUE_BYTES} > ? THEN 0 ELSE {_VALUE} END, checksum
-        FROM {{table}} WHERE (typeof(partition) = 'integer' AND typeof(key) = 'blob' OR stray())
-        AND (partition, key) %s (?, ?) ORDER BY partition %s, key %s LIMIT 1
-    )
-"""
-_NEIGHBOURS = _for_each_space(
-    _NEIGHBOUR % (">=", "ASC", "ASC") + "UNION ALL" + _NEIGHBOUR % ("<", "DESC", "DESC")
-)
-"""The queries for the rows on both sides of a key. A value above a given size is replaced by 0."""
 _SCAN = {
-    is_reversed: _for_each_space(
-        f"SELECT {_KEY}, {_VALUE}, checksum, coalesce({_VALUE_BYTES}, 0) FROM {{table}}"
+    is_reversed: for_each_space(
+        f"SELECT {_KEY}, {VALUE}, checksum, coalesce({VALUE_BYTES}, 0) FROM {{table}}"
         f" WHERE partition = ? AND key >= ? AND key < ? ORDER BY key {order} LIMIT ?"
     )
     for is_reversed, order in ((False, "ASC"), (True, "DESC"))
 }
-_SCAN_SMALL = _for_each_space(
+_SCAN_SMALL = for_each_space(
     f"SELECT key, CASE WHEN length(value) <= {INLINE_BYTES_MAX} THEN value END, checksum"
     " FROM {table} WHERE partition = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?"
 )
 _TWO_KEYS = {
-    is_reversed: _for_each_space(
+    is_reversed: for_each_space(
         f"SELECT {_KEY} FROM {{table}} WHERE partition = ? AND key >= ? AND key < ?"
         f" ORDER BY key {order} LIMIT 2"
     )
     for is_reversed, order in ((False, "ASC"), (True, "DESC"))
 }
-_COUNT = _for_each_space(
-    f"SELECT count(*), coalesce(sum(length(key) + {_VALUE_BYTES}), 0) FROM {{table}}"
+_COUNT = for_each_space(
+    f"SELECT count(*), coalesce(sum(length(key) + {VALUE_BYTES}), 0) FROM {{table}}"
 )
 
-_ANY_BETWEEN = _for_each_space(ANY_BETWEEN)
+_ANY_BETWEEN = for_each_space(ANY_BETWEEN)
 
 
 @cache
@@ -232,7 +212,7 @@ CREATE TEMP VIEW changes AS
 _TOTALS = f"""
     UPDATE totals SET (rows, bytes) = (
         SELECT totals.rows + {{rows}} - count(*),
-            totals.bytes + {{bytes}} - coalesce(sum(length(key) + {_VALUE_BYTES}), 0)
+            totals.bytes + {{bytes}} - coalesce(sum(length(key) + {VALUE_BYTES}), 0)
         FROM {{table}} WHERE partition = NEW.partition AND key = NEW.key
     ) WHERE space = {{space}};
     DELETE FROM {LARGE_TABLE} WHERE id = (
@@ -332,6 +312,9 @@ class SqliteTables:
         """Recently verified misses. A strong put looks its key up several times."""
         self.is_replaced: Callable[[Address], bool] = lambda address: False
         """Returns whether a commit log has a newer version of a row."""
+        self.on_main_file: Callable[[bool], None] = ignore
+        """Called with False before rows or pages change, and with True once the main file has all
+        rows again, without SQLite's own log."""
         with opening(self._path), ExitStack() as opened:
             self._writer = open_writer(self._path, opens_malformed=opens_malformed)
             opened.callback(self._writer.close)
@@ -381,7 +364,7 @@ class SqliteTables:
         self, space: Space, partition: int, key: bytes, is_for_write: bool = False
     ) -> bytes | None:
         """Return a row's value, or None. See `Engine.get` and `Engine.get_records`."""
-        row = self._reader.row(_SELECT[space], (partition, key), has_value=True)
+        row = self._reader.row(SELECT[space], (partition, key), has_value=True)
         if row is not None:
             return _checked_value(space, partition, key, row)
         # Only misses of records are verified, and not for a write, because every put of a new key
@@ -410,22 +393,20 @@ class SqliteTables:
         # Reading a large neighbour is slow, so do that only in a partition with known damage.
         size_max = math.inf if is_suspect else NEIGHBOUR_BYTES_MAX
         # Early releases of Python 3.12 warn about numbered parameters, so each side gets its own.
-        rows = self._reader.rows(_NEIGHBOURS[space], (size_max, partition, key) * 2)
+        rows = self._reader.rows(NEIGHBOURS[space], (size_max, partition, key) * 2)
         # The query sets this flag if it visits a row whose partition or key has the wrong type.
         if self._reader.met_stray.is_set():
             self._reader.met_stray.clear()
             raise marked_damage(self._path, "a row has no key")
         damaged = []
-        for its_partition, its_key, value, stored_sum in rows:
-            is_too_large_to_check = value == 0
-            if is_too_large_to_check or _is_intact(
-                value, space, its_partition, its_key, stored_sum
-            ):
+        for row in rows:
+            if is_harmless_neighbour(space, row):
                 continue
+            its_partition, its_key, value, stored_sum = row
             # The checksum covers the partition number. If the row is intact under the searched
             # number, or under its own with one bit flipped, only that number is damaged.
             origins = (partition, *(its_partition ^ (1 << bit) for bit in range(PARTITION_BITS)))
-            if any(_is_intact(value, space, each, its_key, stored_sum) for each in origins):
+            if any(is_intact(value, space, each, its_key, stored_sum) for each in origins):
                 raise marked_damage(self._path, "a row is in the wrong partition")
             if its_partition == partition and not self.is_replaced((space, partition, its_key)):
                 damaged.append(its_key)
@@ -462,7 +443,7 @@ class SqliteTables:
             found.update(dict.fromkeys(wanted))
             for index, value, stored_checksum in rows:
                 partition, key = address = wanted[index]
-                if _is_intact(value, space, partition, key, stored_checksum):
+                if is_intact(value, space, partition, key, stored_checksum):
                     found[address] = value
                     size_bytes += len(value)
                 else:
@@ -724,6 +705,7 @@ class SqliteTables:
         Accepts 1 to `CHANGES_PER_STATEMENT_MAX` changes. They are on disk once `sync` returns.
         """
         assert 1 <= len(changes) <= CHANGES_PER_STATEMENT_MAX
+        self.on_main_file(False)
         longest = max([len(change.value) for change in changes if change.value], default=0)
         # The first large value upgrades the file to the format that stores such values separately.
         if self.allows_large_table and not self._has_large_table and longest > INLINE_BYTES_MAX:
@@ -747,6 +729,7 @@ class SqliteTables:
 
     def erase(self, erasure: Erasure) -> None:
         """Remove a range of rows atomically. The change is on disk once `sync` returns."""
+        self.on_main_file(False)
         with self._transaction():
             if not erase_range(self._writer, erasure):
                 raise marked_damage(self._path, "a range of rows is out of order")
@@ -889,6 +872,7 @@ class SqliteTables:
         This takes about as long as storing ``rows`` small records. The progress is stored in the
         same transaction, so the move resumes from there after a restart.
         """
+        self.on_main_file(False)
         with self._transaction():
             cursor = self._writer.execute(f"SELECT partition, key FROM {MOVED_TABLE}").fetchone()
             large: list[tuple[int, bytes]] = []
@@ -973,10 +957,13 @@ class SqliteTables:
 
     def checkpoint(self) -> None:
         """Checkpoint SQLite's own log so that it can be reused, unless another program reads it."""
+        self.on_main_file(False)
         with self._translating(), self._reader.without_snapshot():
             self._pool.wait_for_reads()  # An older snapshot would end the checkpoint early.
             # Any other mode would wait for that program, which could be an hour-long backup.
-            self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+            result = self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        is_busy, logged_pages, moved_pages = result
+        self.on_main_file(not is_busy and moved_pages == logged_pages)
         self._pool.wait_for_reads()  # Later reads ignore the log, so the next write can reset it.
 
     def needs_compacting(self, *, has_room: bool) -> bool:
@@ -1002,6 +989,7 @@ class SqliteTables:
 
     def shrink(self, pages: int) -> None:
         """Return up to ``pages`` free pages to the file system, effective after `checkpoint`."""
+        self.on_main_file(False)
         with self._translating():
             # `execute` would stop after the first page, because the pragma returns no rows.
             self._writer.executescript(f"PRAGMA incremental_vacuum({pages})")
@@ -1062,11 +1050,6 @@ class SqliteTables:
         assert unused == (0,), "a large value that no row refers to"
 
 
-def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
-    """Return the CRC-32 that is stored with a row."""
-    return crc32(value, crc32(CHECKSUM_HEADER.pack(space, partition, len(key)) + key))
-
-
 def _marks(rows: int, columns: int) -> str:
     """Return the placeholders for a VALUES clause."""
     return ",".join([f"({','.join('?' * columns)})"] * rows)
@@ -1096,24 +1079,18 @@ def _checked_page(
     rows: list[tuple[bytes, bytes]] = []
     damaged: list[bytes] = []
     for key, value, stored_checksum, _ in stored:
-        if _is_intact(value, space, partition, key, stored_checksum):
+        if is_intact(value, space, partition, key, stored_checksum):
             rows.append((key, value))
         else:
             damaged.append(key)
     return RowPage(tuple(rows), tuple(damaged), stored[-1][0] if is_cut else None)
 
 
-def _is_intact(
-    value: object, space: Space, partition: int, key: bytes, stored_checksum: object
-) -> TypeGuard[bytes]:
-    return isinstance(value, bytes) and checksum(space, partition, key, value) == stored_checksum
-
-
 def is_intact_row(space: Space, row: Row) -> bool:
     """Return whether a partition, key, value and checksum fit together. They may have any types."""
     partition, key, value, stored_checksum, _ = row
     is_typed = type(partition) is int and type(key) is bytes
-    return is_typed and _is_intact(value, space, partition, key, stored_checksum)
+    return is_typed and is_intact(value, space, partition, key, stored_checksum)
 
 
 def has_flipped_key(space: Space, row: Row) -> bool:
@@ -1136,6 +1113,6 @@ def has_flipped_key(space: Space, row: Row) -> bool:
 
 def _checked_value(space: Space, partition: int, key: bytes, row: Row) -> bytes:
     value, stored_checksum = row
-    if not _is_intact(value, space, partition, key, stored_checksum):
+    if not is_intact(value, space, partition, key, stored_checksum):
         raise Damaged(f"a row of {space.name.lower()} fails its checksum: {key!r:.80}")
     return value

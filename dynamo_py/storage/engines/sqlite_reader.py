@@ -18,14 +18,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, open_reader, translated_in_use
-
-_LARGE = (
-    f"SELECT CASE WHEN length(value) < {LARGE_VALUE_BYTES} THEN value END FROM {LARGE_TABLE}"
-    " WHERE id = ?"
-)
-"""Selects a large value, or NULL if it is so large that it should be read as a blob instead."""
+from dynamo_py.storage.engines.sqlite_rows import LARGE_VALUE
 
 Row: TypeAlias = tuple[Any, ...]
 
@@ -86,7 +80,7 @@ class SnapshotReader:
 
     def _large(self, value_id: int) -> object:
         """Return the large value with this id, or None. Call this only during a read."""
-        found = self._cursor.execute(_LARGE, (value_id,)).fetchone()
+        found = self._cursor.execute(LARGE_VALUE, (value_id,)).fetchone()
         if found is None:
             return None
         # The query returns NULL in place of a very large value.

@@ -12,16 +12,14 @@ import sqlite3
 from collections.abc import Sequence
 from functools import cache
 from operator import lt
-from struct import Struct
 from zlib import crc32
 
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, Erasure, RowChange, Space
 from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, TABLES
 from dynamo_py.storage.engines.sqlite_reader import SnapshotReader
+from dynamo_py.storage.engines.sqlite_rows import CHECKSUM_HEADER
 from dynamo_py.storage.engines.sums import STORED_CHECKSUM, adding
 
-CHECKSUM_HEADER = Struct(">BqI")
-"""The space, the partition and the length of the key, with which a row's checksum starts."""
 INSERTED_ROWS = (1000, 100, 10, 1)
 """The numbers of rows per statement. They are few, because preparing a statement for another number
 costs more than running it."""

@@ -28,8 +28,9 @@ from typing import NamedTuple
 from dynamo_py.storage.durable_files import create_private
 from dynamo_py.storage.engine import RowChange, Space, last_changes
 from dynamo_py.storage.engines.commit_log import CommitLog, segment_paths
-from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX, SqliteTables, checksum
+from dynamo_py.storage.engines.sqlite import CHANGES_PER_STATEMENT_MAX, SqliteTables
 from dynamo_py.storage.engines.sqlite_file import BATCHES
+from dynamo_py.storage.engines.sqlite_rows import checksum
 from dynamo_py.storage.engines.sums import FOREIGN_WRITES, LOST_BATCHES, NO_SPACE
 from dynamo_py.storage.salvage.cells import (
     Cell,

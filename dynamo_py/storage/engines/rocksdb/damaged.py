@@ -20,7 +20,7 @@ from dynamo_py.storage.engine import DamagedStore, KeyRange, RowChange, Space, w
 from dynamo_py.storage.engines.rocksdb import tables
 from dynamo_py.storage.engines.rocksdb.database import RocksDatabase
 from dynamo_py.storage.engines.scrub import StorePart
-from dynamo_py.storage.engines.sqlite import checksum
+from dynamo_py.storage.engines.sqlite_rows import checksum
 
 KEY_BYTES_MAX = 8192
 """Maximum length of the key up to which the end of a gap is searched."""

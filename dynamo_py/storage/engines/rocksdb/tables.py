@@ -47,8 +47,8 @@ from dynamo_py.storage.engine import (
 from dynamo_py.storage.engines.rocksdb.database import SCANS_MAX, RocksDatabase
 from dynamo_py.storage.engines.rocksdb.space import SPARE_BYTES_MAX, SpaceUsage
 from dynamo_py.storage.engines.scrub import WHOLE, StorePart
-from dynamo_py.storage.engines.sqlite import checksum
 from dynamo_py.storage.engines.sqlite_file import damage_marker, marked_damage
+from dynamo_py.storage.engines.sqlite_rows import checksum
 from dynamo_py.storage.engines.tables import estimated_stats
 
 FORMAT_VERSION = 1

@@ -1,0 +1,86 @@
+"""The clients' part in direct reads: which gets may skip the node, and when other tasks run."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from itertools import islice
+
+from dynamo_py.client.routing.many_gets import (
+    GETS_IN_FLIGHT_MAX,
+    KeyReply,
+    ManyGets,
+    WantedKey,
+)
+from dynamo_py.client.routing.requests import ClosedLinks, RemoteRequests
+from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.wire.client.buckets import STRONG_KEYS
+from dynamo_py.wire.client.values import Fetched, Get, Quorum
+from dynamo_py.wire.messages import Message
+
+GETS_BETWEEN_YIELDS = 16
+"""Number of direct gets after which other tasks run. A loop that polls a key would otherwise starve
+them, and yielding after each get would cost several times as much as the get."""
+
+_DEFAULT = Quorum()
+_NUMBERS = (float, int)
+
+
+def fetch_directly(source: RecordSource, get: Get, timeout_s: object) -> Fetched | None:
+    """Return the reply to ``get``, or None if it must be sent to the node."""
+    if (
+        get.quorum == _DEFAULT
+        and get.only is None
+        # A strong key also depends on proposals, intents and leases.
+        and not get.key.startswith(STRONG_KEYS)
+        and isinstance(timeout_s, _NUMBERS)
+        and timeout_s > 0
+    ):
+        return source.fetch(get.key, get.ring)
+    return None
+
+
+async def fetch_many_directly(
+    source: RecordSource,
+    gets: ManyGets,
+    ring_digest: int,
+    let_others_run: Callable[[], Awaitable[None]],
+) -> ManyGets:
+    """Answer as many of ``gets`` as possible, and return the rest."""
+    rest: list[WantedKey] = []
+    while keys := list(islice(gets.keys, GETS_IN_FLIGHT_MAX)):
+        await let_others_run()
+        timeout_s = gets.left()
+        replies: list[KeyReply] = []
+        for key, routing_key in keys:
+            reply = fetch_directly(source, Get(routing_key, gets.quorum, ring_digest), timeout_s)
+            if reply is None:
+                rest.append((key, routing_key))
+            else:
+                replies.append((key, reply))
+        gets.take(replies)
+    return gets._replace(keys=iter(rest))
+
+
+class DirectRequests(RemoteRequests):
+    """A mixin for a client that reads from a `RecordSource` before it asks its node."""
+
+    _source: RecordSource | None
+    _direct_gets = 0
+
+    async def ask(self, message: Message, *, timeout_s: float) -> Message:
+        """See `RemoteRequests.ask`."""
+        if type(message) is Get and self._source and type(self._links) is not ClosedLinks:
+            self._direct_gets += 1
+            if self._must_yield() or not self._direct_gets % GETS_BETWEEN_YIELDS:
+                await self._let_others_run()
+            if (reply := fetch_directly(self._source, message, timeout_s)) is not None:
+                return reply
+        return await super().ask(message, timeout_s=timeout_s)
+
+    async def get_each(self, gets: ManyGets) -> None:
+        """See `Requests.get_each`."""
+        if self._source and not self.is_closed:
+            self._must_yield()
+            ring = self.ring_digest
+            gets = await fetch_many_directly(self._source, gets, ring, self._let_others_run)
+        await super().get_each(gets)
