@@ -26,7 +26,7 @@ from dynamo_py.net.tcp.real_environment import in_thread, real_environment
 from dynamo_py.node.systemd.service import NodeService
 from dynamo_py.observability.log import get_logger, write_repeated_lines
 from dynamo_py.observability.output import finish_output
-from dynamo_py.runtime.environment import Environment
+from dynamo_py.runtime.environment import NO_SISTERS, Environment, Sisters
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import NODE_TRIO_DELAY_S, event_loop, run_alone
 from dynamo_py.runtime.loop.garbage import (
@@ -69,7 +69,7 @@ LAG_SAMPLE_S = 1.0
 
 
 def run(
-    config: NodeConfig, service: NodeService | None = None, *, sisters: tuple[bytes, ...] = ()
+    config: NodeConfig, service: NodeService | None = None, *, sisters: Sisters = NO_SISTERS
 ) -> None:
     """Run a node until it receives SIGTERM, SIGINT or SIGHUP, or has left its cluster.
 

@@ -21,6 +21,7 @@ import msgspec
 
 from dynamo_py.config import WILDCARDS, NodeConfig
 from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.runtime.environment import Sisters
 from dynamo_py.storage.directory import NODE_FILE, read_identity
 
 PORT_STEP = 10
@@ -56,12 +57,19 @@ def missing_nodes(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield _numbered(config.name, number), directory
 
 
-def stored_ids(configs: Iterable[NodeConfig]) -> tuple[bytes, ...]:
-    """Return the ids of the nodes that already have a data directory."""
+def sisters_of(first: NodeConfig) -> Sisters:
+    """Return the nodes of this server, including those left over from a start with more."""
+    directories = [first.data_dir, *(_directory(first, n) for n in range(2, first.processes + 1))]
+    if "processes" in first.given:
+        directories += (directory for _, directory in missing_nodes(first))
+    return Sisters(lambda: _stored_ids(directories), have_default_machine=not first.machine)
+
+
+def _stored_ids(directories: Iterable[str]) -> tuple[bytes, ...]:
     ids = []
-    for config in configs:
+    for directory in directories:
         with suppress(DynamoError):  # The node itself reports what is wrong with its directory.
-            if identity := read_identity(Path(config.data_dir)):
+            if identity := read_identity(Path(directory)):
                 ids.append(bytes.fromhex(identity.node_id))
     return tuple(ids)
 

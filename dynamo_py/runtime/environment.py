@@ -290,6 +290,18 @@ class ClockAndRandom(msgspec.Struct, frozen=True):
     the numbers that one component draws do not affect any other component."""
 
 
+class Sisters(msgspec.Struct, frozen=True):
+    """The nodes that one command starts together on a server."""
+
+    read_ids: Callable[[], tuple[bytes, ...]] = tuple
+    """Returns the ids that are in their data directories now."""
+    have_default_machine: bool = False
+    """Whether their machine is named after the first node, because ``machine`` is not set."""
+
+
+NO_SISTERS = Sisters()
+
+
 class Environment(ClockAndRandom, frozen=True):
     """All of a node's connections to the outside world: clock, randomness, network and threads."""
 
@@ -306,5 +318,5 @@ class Environment(ClockAndRandom, frozen=True):
     """Creates the `DiskReads` of a node. If it is None, the event loop makes all reads."""
     file_usage: Callable[[], tuple[int, int]] = process_limits.file_usage
     """Returns the number of the process's open file descriptors, and their limit or 0."""
-    sisters: tuple[bytes, ...] = ()
-    """The ids of the nodes that are started together with this node, and have run before."""
+    sisters: Sisters = NO_SISTERS
+    """The nodes that are started together with this node."""

@@ -13,7 +13,7 @@ from dynamo_py.node.process_configs import (
     configs_of,
     directories_on_other_disks,
     missing_nodes,
-    stored_ids,
+    sisters_of,
 )
 from dynamo_py.storage.directory import NODE_FILE, NodeIdentity, write_identity
 
@@ -87,12 +87,13 @@ def test_nodes_that_were_started_with_more_processes_are_found(tmp_path):
 
 
 def test_only_intact_directories_tell_the_ids_of_a_machines_nodes(tmp_path):
-    configs = [NodeConfig(name=name, data_dir=str(tmp_path / name)) for name in "abc"]
-    for name in "bc":
+    sisters = sisters_of(NodeConfig(name="a", data_dir=str(tmp_path / "a"), processes=3))
+    assert sisters.read_ids() == ()
+    for name in ("a-2", "a-3"):
         (tmp_path / name).mkdir()
-    (tmp_path / "b" / NODE_FILE).write_text("damaged")
-    write_identity(tmp_path / "c", NodeIdentity(1, "ab" * 16, None, "dynamo", 0))
-    assert stored_ids(configs) == (b"\xab" * 16,)
+    (tmp_path / "a-2" / NODE_FILE).write_text("damaged")
+    write_identity(tmp_path / "a-3", NodeIdentity(1, "ab" * 16, None, "dynamo", 0))
+    assert sisters.read_ids() == (b"\xab" * 16,)
 
 
 def test_directories_beside_a_mount_point_are_on_another_disk(monkeypatch):

@@ -139,9 +139,7 @@ class Discovery:
 
     async def _certify_address(self, membership: Membership) -> None:
         """Publish a name that DNS or a new certificate has provided, or warn that there is none."""
-        before, view = self._ports.published, membership.view
-        machines = {each.node: each.machine or each.name for each in view.members.entries}
-        self._ports.other_machines = set(machines.values()) - {machines.get(view.me)}
+        before = self._ports.published
         await self._address.refresh()
         if self._ports.published != before:
             membership.set_addresses(self._ports.published)

@@ -36,6 +36,7 @@ from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.runtime.environment import Sisters
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Table
@@ -62,8 +63,7 @@ class FoundingContext(msgspec.Struct, frozen=True):
     seeds: Seeds
     """Resolves the seeds. `initial_cluster_state` sets the seeds to use on this object."""
     address: CertifiedAddress
-    sisters: tuple[bytes, ...]
-    """See `Environment.sisters`."""
+    sisters: Sisters
 
 
 async def initial_cluster_state(
@@ -259,5 +259,6 @@ async def _join_request(config: NodeConfig, storage: NodeStorage, peers: Foundin
         is_staged=config.stage,
         region=config.region,
         machine=config.machine,
-        sisters=peers.sisters,
+        sisters=peers.sisters.read_ids(),
+        has_default_machine=peers.sisters.have_default_machine,
     )

@@ -6,6 +6,7 @@
   loss of its disk. It gets its former id back, and its replicas bootstrap from the other nodes
   before they count towards reads.
 - A new node of an unknown region waits until an operator adds that region (`waiting_nodes`).
+- A node whose settings name the wrong machine waits until they are corrected (`machine_check`).
 - A removed node that uses its old id is rejected permanently.
 
 If a lost data directory turns up again, it is treated as an outdated version of that node's
@@ -20,6 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.cluster.joining.joiner_address import with_resolved_address
+from dynamo_py.cluster.joining.machine_check import check_machine
 from dynamo_py.cluster.joining.seeds import Seeds
 from dynamo_py.cluster.joining.waiting_nodes import WAITING_MAX, WaitingNodes, region_to_join
 from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED, MemberMap
@@ -248,19 +250,21 @@ async def admit(
             raise removed_error(state.cluster, known.name)
         _check_same_region(state, known.node, join)
         return state.message()
-    named = [entry.node for entry in state.members.present if entry.name == join.name]
+    named = [entry for entry in state.members.present if entry.name == join.name]
     if named:
         # If several members have this name, choose the member with the same address (see
         # `dynamo_py.cluster.changes.duplicate_names`).
-        member = max(named, key=lambda node: view.address_of(node) == join.peer_address)
-        _check_is_returning_member(view, member, join)
-        _check_same_region(state, member, join)
-        return Readmission(member, state.message())
+        member = max(named, key=lambda each: view.address_of(each.node) == join.peer_address)
+        _check_is_returning_member(view, member.node, join)
+        _check_same_region(state, member.node, join)
+        check_machine(state.members, join, member)
+        return Readmission(member.node, state.message())
     if not is_serving:
         raise NodeUnavailable("this node has just started: ask again", outcome="not_applied")
     if join.machine:
         _check_levels(state, view)
     entry = member_entry(state.members, join, region_to_join(state.members.regions, join))
+    check_machine(state.members, join, entry)
     if join.is_staged:
         entry = entry._replace(state=JOINING, staged=MEMBER)
     await state.decide(members=[entry])
@@ -276,11 +280,6 @@ def _with_levels(admitted: Table | Readmission, join: Join, view: ClusterView) -
 
 def member_entry(members: MemberMap, join: Join, region: str) -> MemberEntry:
     """Return the entry that makes a new node a member of the region with this id."""
-    # A member keeps its machine and zone, even if its settings or its host name have changed.
-    for sister in filter(None, map(members.get, join.sisters)):
-        if sister.state != REMOVED and sister.region == region:
-            join = replace(join, machine=sister.machine or sister.name, zone=sister.zone)
-            break
     entry = MemberEntry(
         join.node, version=1, state=MEMBER, name=join.name, weight=join.weight, zone=join.zone
     )

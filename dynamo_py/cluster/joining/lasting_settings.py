@@ -31,6 +31,8 @@ def ignored_settings(config: NodeConfig, state: ClusterState, node: bytes) -> li
     if config.replicas == state.members.regions.founding_replicas:
         # The setting took effect, and stays in the configuration after N has been changed.
         in_force.pop("replicas", None)
+    if not in_force.get("machine") and config.machine == in_force.get("name"):
+        in_force.pop("machine")  # The setting only spells out the default.
     warnings = list(config.warnings())
     for setting, fixed in in_force.items():
         if setting in config.given and (given := getattr(config, setting)) != fixed:

@@ -241,8 +241,11 @@ class Join(Request[Table], frozen=True):
     region: Address = ""
     """The name of the node's region. It may be empty if the cluster has only one region."""
     sisters: tuple[NodeId, ...] = ()
-    """The ids of other nodes on the sender's machine. The machine and zone of the first one that is
-    a member replace ``machine`` and ``zone``."""
+    """The ids in the data directories of the sender's server. The sender has to wait if its machine
+    or zone differs from these members'."""
+    has_default_machine: bool = False
+    """Whether ``node run`` was given no ``machine``. A new node then joins an existing machine only
+    if one of ``sisters`` is a member."""
 
 
 @node_request(52, changes_state=True)

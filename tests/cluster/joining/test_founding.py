@@ -30,7 +30,7 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.runtime.environment import as_given
+from dynamo_py.runtime.environment import NO_SISTERS, as_given
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.messages import Message
@@ -83,7 +83,7 @@ def start(directory, store, config=CONFIG, links=None):
         on_region_wait=lambda: None,
         seeds=Seeds((), as_given),
         address=cast(Any, SimpleNamespace(refresh=trio.lowlevel.checkpoint, why_rejected="")),
-        sisters=(),
+        sisters=NO_SISTERS,
     )
     return initial_cluster_state(config, directory, store, peers, random.Random(1))
 
@@ -123,7 +123,7 @@ async def test_a_restarted_node_keeps_its_cluster_whatever_its_configuration_say
 
 async def test_given_settings_that_do_not_hold_are_named_with_both_values(store):
     state = await start(Directory(), store)
-    fields = {"name": "n1", "data_dir": "d", "weight": 2, "partitions": 16}
+    fields = {"name": "n1", "data_dir": "d", "weight": 2, "partitions": 16, "machine": "n1"}
     warnings = ignored_settings(config_from_mapping(fields), state, ME)
     assert warnings == ["partitions is 8, not 16: it cannot be changed by a start"]
     assert ignored_settings(CONFIG, state, ME) == []

@@ -100,12 +100,41 @@ async def test_a_new_node_that_is_to_wait_is_staged_to_join(state):
     assert MemberEntry(C, 1, JOINING, "n3", 2, "z", MEMBER) in table.members
 
 
-@pytest.mark.parametrize("sisters", [(b"x" * 16, B), (C,)])
-async def test_a_new_node_joins_on_the_machine_of_its_sisters(state, sisters):
-    state.merge([], [MEMBER_B._replace(zone="east")])
-    await ask_founder(state, join=Join(C, "n3", "z", 1, "c", machine="new", sisters=sisters))
-    entry = state.members.get(C)
-    assert (entry.machine, entry.zone) == (("n2", "east") if B in sisters else ("new", "z"))
+@pytest.mark.parametrize(
+    ("name", "fields", "remedy"),
+    [
+        # The server c was renamed to x, and starts another node.
+        ("x-3", {"machine": "x", "sisters": (C, B)}, 'set machine = "c" and'),
+        ("x", {"sisters": (B,)}, 'set machine = "c" and'),
+        ("x-3", {"machine": "c", "sisters": (B,), "zone": "east"}, 'set zone = "" and'),
+        ("x-3", {"machine": "c", "sisters": (B,)}, ""),
+        # It has lost its disk.
+        ("x-2", {"machine": "x"}, 'set machine = "c" and'),
+        ("x-2", {"machine": "c", "sisters": (A,)}, "n1 on n1, x-2 on c"),
+        ("x-2", {"machine": "c", "zone": "east"}, ""),
+        ("x", {"machine": "c"}, ""),
+        # A server is called c, and only a sister shows that it is the same server.
+        ("c", {"has_default_machine": True}, "another `name`"),
+        ("c-3", {"has_default_machine": True, "machine": "c", "sisters": (C,)}, "another `name`"),
+        ("c", {"has_default_machine": True, "sisters": (B,)}, ""),
+    ],
+)
+async def test_a_node_joins_only_as_the_machine_of_its_server(state, name, fields, remedy):
+    state.merge([], [MEMBER_B._replace(name="x-2", machine="c")])
+    join, before = msgspec.structs.replace(Join(C, name, "", 1, "b"), **fields), state.message()
+    if remedy:
+        with pytest.raises(NodeUnavailable, match=remedy):
+            await ask_founder(state, join=join, up=(A,))
+        assert state.message() == before
+    else:
+        await ask_founder(state, join=join, up=(A,))
+        assert state.members.machines[B if name == "x-2" else C] == "c"
+
+
+async def test_the_name_of_a_removed_machine_is_free_again(state):
+    state.merge([], [MEMBER_B._replace(machine="c", state=REMOVED)])
+    await ask_founder(state, join=Join(C, "c", "", 1, "b", has_default_machine=True))
+    assert state.members.machines[C] == "c"
 
 
 @pytest.mark.parametrize(

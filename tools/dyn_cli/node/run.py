@@ -22,6 +22,7 @@ from dyn_cli.node.settings import config_of
 if TYPE_CHECKING:
     from dynamo_py.config import NodeConfig
     from dynamo_py.node.systemd.notifications import Notifier
+    from dynamo_py.runtime.environment import Sisters
 
 
 @command("run")
@@ -52,7 +53,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     config = config_of(config_file, given)
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.node import process
-    from dynamo_py.node.process_configs import configs_of, stored_ids
+    from dynamo_py.node.process_configs import configs_of, sisters_of
     from dynamo_py.node.systemd.notifications import notifier_of
     from dynamo_py.observability.log import log_to_stderr, set_logging
 
@@ -63,16 +64,17 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     if "processes" in config.given:
         _warn_of_missing_nodes(config)
     notifier = notifier_of(os.environ)
+    sisters = sisters_of(config)
     if config.processes > 1:
         try:
             configs = configs_of(config)
         except InvalidRequest as error:
             raise usage_error(error.message) from None
         _warn_of_other_disks(config)
-        return run_nodes(configs, notifier, sisters=stored_ids(configs))
+        return run_nodes(configs, notifier, sisters)
     if notifier is not None:
-        return _run_supervised(config, notifier)
-    process.run(config)
+        return _run_supervised(config, notifier, sisters)
+    process.run(config, sisters=sisters)
     return ExitStatus.DONE
 
 
@@ -119,15 +121,16 @@ def _warn_of_other_disks(config: NodeConfig) -> None:
 
 
 def run_nodes(
-    configs: Sequence[NodeConfig], notifier: Notifier | None = None, sisters: tuple[bytes, ...] = ()
+    configs: Sequence[NodeConfig], notifier: Notifier | None = None, sisters: Sisters | None = None
 ) -> int:
     """Fork one process per node, run the nodes, and return the exit status.
 
     The function returns both in the parent and in each child. Every log line names its node.
-    New nodes join on the machine of the members whose ids are in ``sisters``.
+    Pass ``sisters`` if the nodes must count as one machine.
     """
     from dynamo_py.node.processes import run_each
     from dynamo_py.observability.log import log_to_stderr, set_logging
+    from dynamo_py.runtime.environment import NO_SISTERS
 
     # In a child, the result is the node to run. In the parent, it is the exit status.
     child = run_each(configs, time.monotonic, notifier)
@@ -135,12 +138,10 @@ def run_nodes(
         return child
     log_to_stderr(time.monotonic, child.config.name)
     set_logging(child.config.log_level, child.config.log_format)
-    return _run_supervised(child.config, child.notifier, sisters)
+    return _run_supervised(child.config, child.notifier, sisters or NO_SISTERS)
 
 
-def _run_supervised(
-    config: NodeConfig, notifier: Notifier | None, sisters: tuple[bytes, ...] = ()
-) -> int:
+def _run_supervised(config: NodeConfig, notifier: Notifier | None, sisters: Sisters) -> int:
     """Run a node for a supervisor: log the error that ends the node, and return the exit status."""
     from dynamo_py.errors import DynamoError
     from dynamo_py.node import process

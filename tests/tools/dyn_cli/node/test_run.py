@@ -12,7 +12,9 @@ from dynamo_py.errors import WrongState
 
 def test_options_become_settings(monkeypatch):
     started = []
-    monkeypatch.setattr("dynamo_py.node.process.run", started.append)
+    monkeypatch.setattr(
+        "dynamo_py.node.process.run", lambda config, sisters: started.append(config)
+    )
     options = (
         "--name n1 --data d --listen h:1 --peer-listen h:2 --http h:3 --seed a:1 --seed b:2"
         " --cluster c --zone z --weight 2 --partitions 64 --replicas 2 --durability interval"
@@ -33,7 +35,7 @@ def test_options_become_settings(monkeypatch):
 def test_who_founds_a_cluster_that_anybody_may_use_is_offered_certificates(
     monkeypatch, capsys, tmp_path
 ):
-    monkeypatch.setattr("dynamo_py.node.process.run", lambda config: None)
+    monkeypatch.setattr("dynamo_py.node.process.run", lambda config, sisters: None)
     monkeypatch.delenv("DYN_NODE_SECURITY_MODE", raising=False)
 
     def said(*more):
@@ -67,7 +69,7 @@ def test_help_names_the_setting_where_its_option_has_another_name():
 
 
 def test_a_node_that_cannot_start_is_one_line_and_status_5(monkeypatch, capsys):
-    def refuse(config):
+    def refuse(config, sisters):
         raise WrongState("cannot listen on h:1: address already in use")
 
     monkeypatch.setattr("dynamo_py.node.process.run", refuse)

@@ -1,0 +1,57 @@
+"""Checks that a joining node's settings name the machine that the node really runs on. No I/O.
+
+A node's machine comes only from its settings, because nothing else survives the loss of a disk.
+The evidence is `Join.sisters`, the ids in the data directories of the node's server.
+
+A node that fails a check waits instead of exiting. Its sisters then keep serving under systemd,
+and a sister that is joining concurrently can still supply the missing evidence.
+"""
+
+from __future__ import annotations
+
+from dynamo_py.cluster.maps.members import MemberMap, zone_of
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.wire.peer.membership import Join, MemberEntry
+
+
+def check_machine(members: MemberMap, join: Join, entry: MemberEntry) -> None:
+    """Raise `NodeUnavailable` if one server would count as two machines, or two servers as one.
+
+    ``entry`` is the sender's new entry, or its former entry if it has lost its disk.
+    """
+    if reason := _conflict(members, join, entry):
+        raise NodeUnavailable(reason, outcome="not_applied")
+
+
+def _conflict(members: MemberMap, join: Join, entry: MemberEntry) -> str:
+    machine = join.machine or join.name
+    machines = {e: e.machine or e.name for e in members.present if e.region == entry.region}
+    on_server = [each for each in machines if each.node in (entry.node, *join.sisters)]
+    if not on_server:
+        if join.has_default_machine and machine in machines.values():
+            return (
+                f"the cluster already has a machine {machine}, and none of its nodes was started"
+                f" together with node {join.name}: give this server another `name`, or set"
+                f' machine = "{machine}" if it really is that machine'
+            )
+        return ""
+    if len({machines[each] for each in on_server}) > 1:
+        listed = ", ".join(sorted(f"{each.name} on {machines[each]}" for each in on_server))
+        return (
+            f"the server of node {join.name} counts as several machines ({listed}): set `machine`"
+            " to one of them, take the other machines' nodes out with `dyn-cli cluster leave` or"
+            " `remove`, and empty their directories"
+        )
+    member = on_server[0]
+    if machine != machines[member]:
+        return (
+            f"node {join.name} would join as machine {machine}, but its server has joined as"
+            f' machine {machines[member]}: set machine = "{machines[member]}" and restart'
+        )
+    # Placement spreads over zones first, so a machine in two zones could get two replicas of a key.
+    if zone_of(entry) not in map(zone_of, on_server):
+        return (
+            f"node {join.name} would join in zone {zone_of(entry)}, but its server is in zone"
+            f' {zone_of(member)}: set zone = "{member.zone}" and restart'
+        )
+    return ""
