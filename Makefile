@@ -62,6 +62,7 @@ LONG_PYTEST = $(PYTEST) --numprocesses=$(call processes,2)
 PYTHON = $(shell tools/fastest-python)
 
 .PHONY: bench bench-analysis bench-backups bench-compare bench-partitions bench-peers bench-regions \
+	bench-embedded \
 	help demo shop test test-all test-rest test-long test-system tests check lint ruff types \
 	imports up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
 	test-lowest-client install-tests install-pythons install-client install-long \
@@ -160,6 +161,9 @@ bench-backups: $(RUN_READY) ## measure backups, restores, exports and imports: O
 
 bench-compare: $(RUN_READY) ## compare this tree's speed with the baseline or a commit: THAN= OPTIONS=
 	@$(BIN)/python -m bench.commits $(if $(THAN),--than $(THAN)) $(OPTIONS)
+
+bench-embedded: $(PEERS_READY) ## compare the embedded store with diskcache and fakeredis: OPTIONS=
+	@$(BIN)/python -m bench.embedded $(OPTIONS)
 
 bench-partitions: $(RUN_READY) ## measure three nodes with different numbers of partitions: OPTIONS=
 	@$(BIN)/python -m bench.partitions $(OPTIONS)
