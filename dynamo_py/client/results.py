@@ -203,6 +203,7 @@ def _without_value(done: Stored) -> Stored:
 ContextLike = Fetched | Stored | Context | bytes | None
 """A `Context`, a result that contains one, or the bytes from `Context.to_bytes`."""
 _WITH_CONTEXT = (Fetched, Stored)
+_NOTHING_SEEN = Context(encode_context(EMPTY.context()))
 
 
 def plain_context(context: ContextLike) -> bytes:
@@ -235,7 +236,10 @@ def fetched(
     are_same: Callable[[Any, Any], bool] = operator.eq,
 ) -> Fetched:
     """Build the result of a get from a node's reply, with the functions of the bucket's codec."""
-    record = EMPTY if reply.record is None else decode_record(reply.record)
+    if reply.record is None:
+        replied, no_winner = tuple(reply.replied), () if is_last_write_wins else None
+        return Fetched(key, (), _NOTHING_SEEN, reply.degraded, replied, reply.primaries, no_winner)
+    record = decode_record(reply.record)
     now_ms = reply.now_ms
     has_siblings = len(record.siblings) > 1
     # Both give the values that are neither deleted nor expired. The second is a fast path.

@@ -11,7 +11,10 @@ from __future__ import annotations
 
 import mmap
 import os
-from fcntl import LOCK_NB, LOCK_SH, flock
+from collections.abc import Callable
+from ctypes import CDLL, get_errno
+from errno import EWOULDBLOCK
+from fcntl import LOCK_NB, LOCK_SH
 from pathlib import Path
 from zlib import crc32
 
@@ -35,6 +38,8 @@ CACHE_OVERHEAD_BYTES = 250
 # With access times, the first read after each write would make the next sync write the inode too.
 _READING = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | getattr(os, "O_NOATIME", 0)
 _TRY_SHARED = LOCK_SH | LOCK_NB
+# `fcntl.flock` would raise an exception each time, which takes a tenth of a get's time.
+_flock: Callable[[int, int], int] = CDLL(None, use_errno=True).flock
 
 
 class _OpenFile:
@@ -91,13 +96,8 @@ class StoreReader:
 
     def is_current(self) -> bool:
         """Return whether the node still runs. Once it does not, this reader is useless."""
-        try:
-            flock(self._index.descriptor, _TRY_SHARED)
-        except BlockingIOError:
-            return self._words[layout.FORMAT] != 0
-        except OSError:
-            pass
-        return False
+        is_locked = _flock(self._index.descriptor, _TRY_SHARED) < 0 and get_errno() == EWOULDBLOCK
+        return is_locked and self._words[layout.FORMAT] != 0
 
     def _read_and_cache(self, key: bytes, generation: int) -> bytes | Unknown | None:
         hashed = hash_pair(key)[0]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.storage.direct_reads.index_file import UNKNOWN, Unknown
-from dynamo_py.storage.engine import Space
+from dynamo_py.storage.engine import ALL_KEYS, Space
 from dynamo_py.storage.engines.sqlite_rows import (
     LARGE_VALUE,
     NEIGHBOUR_BYTES_MAX,
@@ -63,60 +63,91 @@ class TableFile:
 
     def __init__(self, path: Path, inode: int) -> None:
         """``inode`` identifies the node's file, because the directory may have been replaced."""
-        self._open: dict[int, tuple[sqlite3.Connection, int]] = {}
-        """Each connection and the version that it has cached, by the number of its lock."""
+        self._open: dict[int, _Connection] = {}
+        """The connections, by the number of their lock."""
         self._path = path
         self._inode = inode
         _of_process.adopt()
         self._locks = _of_process.locks
 
     def read(self, partition: int, key: bytes, version: int) -> bytes | Unknown | None:
-        """Return an intact record, or None if no damage can be hiding a record."""
+        """Return an intact record, or None if no damage can be hiding one. Raises `OSError`."""
         number = get_ident() % CONNECTIONS_MAX
         with self._locks[number]:
             try:
-                opened = self._open.get(number)
-                if opened is None or opened[1] != version:
-                    opened = self._reopen(number, version)
-                return _look_up(opened[0], partition, key)
+                connection = self._open.get(number)
+                if connection is None or connection.version != version:
+                    connection = self._reopen(number, version)
+                return connection.look_up(partition, key)
             # SQLite's message may quote damaged text, and a damaged length can exhaust the memory.
             except (sqlite3.Error, UnicodeDecodeError, MemoryError):
                 return UNKNOWN
 
-    def _reopen(self, number: int, version: int) -> tuple[sqlite3.Connection, int]:
+    def _reopen(self, number: int, version: int) -> _Connection:
         if outdated := self._open.pop(number, None):
-            outdated[0].close()
-        uri = f"{self._path.as_uri()}?mode=ro&immutable=1"
-        connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
-        self._open[number] = connection, 0  # If a later step fails, the next read starts again.
+            outdated.close()
+        connection = self._open[number] = _Connection(self._path)
         if self._path.stat().st_ino != self._inode:
             raise FileNotFoundError(self._path)
-        connection.text_factory = bytes
-        connection.create_function("stray", 0, _fail)
-        # A mapped file would cause SIGBUS when the node shrinks it.
-        connection.executescript(f"PRAGMA mmap_size = 0; PRAGMA cache_size = -{CACHE_KIB}; BEGIN")
-        opened = self._open[number] = connection, version
-        return opened
+        connection.begin(version)
+        return connection
 
     def __del__(self) -> None:
-        for number, (connection, _) in self._open.items():
+        for number, connection in self._open.items():
             with self._locks[number]:
                 connection.close()
 
 
-def _look_up(connection: sqlite3.Connection, partition: int, key: bytes) -> bytes | Unknown | None:
-    """Make the checks of `SqliteTables.get`, but leave it to the node to judge any failure."""
-    row = connection.execute(_SELECT, (partition, key)).fetchone()
-    if row is None:
-        around = connection.execute(_NEIGHBOURS, (NEIGHBOUR_BYTES_MAX, partition, key) * 2)
-        for neighbour in around.fetchall():
-            if not is_harmless_neighbour(_SPACE, neighbour):
-                return UNKNOWN
-        return None
-    value, stored_checksum = row
-    if type(value) is int:
-        (value,) = connection.execute(LARGE_VALUE, (value,)).fetchone() or (None,)
-    return value if is_intact(value, _SPACE, partition, key, stored_checksum) else UNKNOWN
+class _Connection:
+    """A connection whose caches belong to one version of the file."""
+
+    def __init__(self, path: Path) -> None:
+        uri = f"{path.as_uri()}?mode=ro&immutable=1"
+        self._sqlite = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
+        self.close = self._sqlite.close
+        self.version = 0
+        self._gaps: dict[int, tuple[bytes, bytes]] = {}
+        """For each partition, the two intact keys between which its latest miss has ended. New keys
+        often fall into one gap, for example if they count up, or if their bucket is new."""
+
+    def begin(self, version: int) -> None:
+        """Prepare the connection. If this fails, `version` stays 0."""
+        self._sqlite.text_factory = bytes
+        self._sqlite.create_function("stray", 0, _fail)
+        # A mapped file would cause SIGBUS when the node shrinks it.
+        self._sqlite.executescript(f"PRAGMA mmap_size = 0; PRAGMA cache_size = -{CACHE_KIB}; BEGIN")
+        self.version = version
+
+    def look_up(self, partition: int, key: bytes) -> bytes | Unknown | None:
+        """Make the checks of `SqliteTables.get`, but leave it to the node to judge a failure."""
+        gap = self._gaps.get(partition)
+        if gap is not None and gap[0] < key < gap[1]:
+            return None
+        # The sqlite3 module binds a bytearray much faster than bytes.
+        row = self._sqlite.execute(_SELECT, (partition, bytearray(key))).fetchone()
+        if row is None:
+            return None if self._verify_miss(partition, key) else UNKNOWN
+        value, stored_checksum = row
+        if type(value) is int:
+            (value,) = self._sqlite.execute(LARGE_VALUE, (value,)).fetchone() or (None,)
+        return value if is_intact(value, _SPACE, partition, key, stored_checksum) else UNKNOWN
+
+    def _verify_miss(self, partition: int, key: bytes) -> bool:
+        """Return whether the rows on both sides of a missing key are sound."""
+        asked = (NEIGHBOUR_BYTES_MAX, partition, bytearray(key)) * 2
+        rows = self._sqlite.execute(_NEIGHBOURS, asked).fetchall()
+        low, high, higher_count = ALL_KEYS.low, ALL_KEYS.high, 0
+        for row in rows:
+            if not is_harmless_neighbour(_SPACE, row):
+                return False
+            is_higher = row[:2] > (partition, key)
+            higher_count += is_higher
+            if row[0] == partition:
+                low, high = (low, row[1]) if is_higher else (row[1], high)
+        # An outdated page can put both rows on one side.
+        if len(rows) < 2 or higher_count == 1:
+            self._gaps[partition] = low, high
+        return True
 
 
 def _fail() -> None:
