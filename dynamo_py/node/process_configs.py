@@ -62,7 +62,10 @@ def sisters_of(first: NodeConfig) -> Sisters:
     directories = [first.data_dir, *(_directory(first, n) for n in range(2, first.processes + 1))]
     if "processes" in first.given:
         directories += (directory for _, directory in missing_nodes(first))
-    return Sisters(lambda: _stored_ids(directories), have_default_machine=not first.machine)
+    names = (first.name, *(_numbered(first.name, n) for n in range(2, first.processes + 1)))
+    return Sisters(
+        lambda: _stored_ids(directories), have_default_machine=not first.machine, names=names
+    )
 
 
 def _stored_ids(directories: Iterable[str]) -> tuple[bytes, ...]:

@@ -297,6 +297,7 @@ class Sisters(msgspec.Struct, frozen=True):
     """Returns the ids that are in their data directories now."""
     have_default_machine: bool = False
     """Whether their machine is named after the first node, because ``machine`` is not set."""
+    names: tuple[str, ...] = ()
 
 
 NO_SISTERS = Sisters()

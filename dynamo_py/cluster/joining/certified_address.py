@@ -62,21 +62,19 @@ class CertifiedAddress:
         """Resolve the certified names, if a port needs one and the last lookup is not recent."""
         if not self._needs_name or trio.current_time() < self._looked_up_s + LOOK_UP_S:
             return
-        own = self._own_names()
+        own = self._usable(self._own_names())
         seeds = list(map(_host, self._seeds.given))
         others = self._usable([*seeds, *self._security.keys.hosts])
         found = await self._resolve(dict.fromkeys([*own, *others]))
         self._looked_up_s = trio.current_time()
-        host_names = [name for name in own if name in found]
-        if host_names and not self._ports.host_names:
-            self._ports.set_host_names(host_names)
         # Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
         local = [name for name, at in found.items() if at[0].startswith(LOOPBACK)]
         # That name comes before any other name for this machine, which may be an alias that moves.
-        has_local_name = any(name in own for name in local)
+        has_local_name = any(name in own and not name.startswith(LOOPBACK) for name in local)
         names: dict[str, str] = {}
         for name, addresses in found.items():
-            if name in own or (not has_local_name and len(nodes_at(addresses)) == 1):
+            is_candidate = name in seeds or not has_local_name
+            if name in own or (is_candidate and len(nodes_at(addresses)) == 1):
                 for address in addresses:
                     names.setdefault(_host(address), name)
         own += local
@@ -85,32 +83,18 @@ class CertifiedAddress:
 
     @property
     def _needs_name(self) -> bool:
-        """Whether TLS is used, and an advertised host is unknown, uncertified or a substitute.
-
-        A name is a substitute if this machine has certified names that have yet to resolve.
-        """
-        if self._security.mode == "off":
-            return False
-        addresses = self._ports.advertised.values()
-        if not all(self._security.is_certified(_host(each)) for each in addresses):
-            return True
-        names = {_host(each) for each in addresses if has_host_name(each)}
-        own = self._own_names() if names and not self._ports.host_names else []
-        return bool(own) and not names.issubset(own)
+        """Whether TLS is used, and an advertised host is still unknown or is not certified."""
+        hosts = map(_host, self._ports.advertised.values())
+        return self._security.mode != "off" and not all(map(self._security.is_certified, hosts))
 
     def _own_names(self) -> list[str]:
-        """Return the certified names that stand for this machine, best first."""
+        """Return the names that stand for this machine if they are host names, best first."""
         config = self._config
         addresses = (config.peer_advertise, config.advertise, config.peer_listen, config.listen)
-        # An additional node has the first node's name as its `machine`. Any other `machine` is only
-        # a label, and may be a former host name.
-        first_node = config.machine if config.machine == config.name.rpartition("-")[0] else ""
-        # Other machines can resolve a seed, but perhaps not a short host name.
-        seeds = set(map(_host, self._seeds.given))
-        names = [first_node, config.name, *sorted(machine_names())]
-        names.sort(key=lambda name: name not in seeds)
-        usable = self._usable([*map(_host, filter(None, addresses)), *names])
-        return [name for name in usable if not name.startswith(LOOPBACK)]
+        # The additional nodes of a machine know the first node's name as their `machine`.
+        first_node = config.machine if config.processes > 1 else ""
+        configured = [*map(_host, filter(None, addresses)), first_node, config.name]
+        return [*configured, *sorted(machine_names())]
 
     def _usable(self, hosts: Iterable[str]) -> list[str]:
         """Return the certified DNS names among ``hosts``, except for seeds of several nodes."""

@@ -139,7 +139,9 @@ class Discovery:
 
     async def _certify_address(self, membership: Membership) -> None:
         """Publish a name that DNS or a new certificate has provided, or warn that there is none."""
-        before = self._ports.published
+        before, view = self._ports.published, membership.view
+        machines = {each.node: each.machine or each.name for each in view.members.entries}
+        self._ports.other_machines = set(machines.values()) - {machines.get(view.me)}
         await self._address.refresh()
         if self._ports.published != before:
             membership.set_addresses(self._ports.published)

@@ -261,4 +261,5 @@ async def _join_request(config: NodeConfig, storage: NodeStorage, peers: Foundin
         machine=config.machine,
         sisters=peers.sisters.read_ids(),
         has_default_machine=peers.sisters.have_default_machine,
+        sister_names=peers.sisters.names,
     )

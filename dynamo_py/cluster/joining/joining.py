@@ -257,7 +257,6 @@ async def admit(
         member = max(named, key=lambda each: view.address_of(each.node) == join.peer_address)
         _check_is_returning_member(view, member.node, join)
         _check_same_region(state, member.node, join)
-        check_machine(state.members, join, member)
         return Readmission(member.node, state.message())
     if not is_serving:
         raise NodeUnavailable("this node has just started: ask again", outcome="not_applied")

@@ -1,7 +1,7 @@
 """Checks that a joining node's settings name the machine that the node really runs on. No I/O.
 
 A node's machine comes only from its settings, because nothing else survives the loss of a disk.
-The evidence is `Join.sisters`, the ids in the data directories of the node's server.
+The evidence is the ids in the data directories of the node's server, and the names of its nodes.
 
 A node that fails a check waits instead of exiting. Its sisters then keep serving under systemd,
 and a sister that is joining concurrently can still supply the missing evidence.
@@ -17,7 +17,8 @@ from dynamo_py.wire.peer.membership import Join, MemberEntry
 def check_machine(members: MemberMap, join: Join, entry: MemberEntry) -> None:
     """Raise `NodeUnavailable` if one server would count as two machines, or two servers as one.
 
-    ``entry`` is the sender's new entry, or its former entry if it has lost its disk.
+    ``entry`` is the sender's new entry. A readmitted node needs no check, because it keeps its
+    entry, and so changes no placement.
     """
     if reason := _conflict(members, join, entry):
         raise NodeUnavailable(reason, outcome="not_applied")
@@ -26,14 +27,15 @@ def check_machine(members: MemberMap, join: Join, entry: MemberEntry) -> None:
 def _conflict(members: MemberMap, join: Join, entry: MemberEntry) -> str:
     machine = join.machine or join.name
     machines = {e: e.machine or e.name for e in members.present if e.region == entry.region}
-    on_server = [each for each in machines if each.node in (entry.node, *join.sisters)]
+    on_server = [each for each in machines if each.node in join.sisters]
+    if not on_server and join.has_default_machine and machine in machines.values():
+        return (
+            f"the cluster already has a machine {machine}, and none of its nodes was started"
+            f" together with node {join.name}: give this server another `name`, or set"
+            f' machine = "{machine}" if it really is that machine'
+        )
+    on_server += [e for e in machines if e.name in join.sister_names and e not in on_server]
     if not on_server:
-        if join.has_default_machine and machine in machines.values():
-            return (
-                f"the cluster already has a machine {machine}, and none of its nodes was started"
-                f" together with node {join.name}: give this server another `name`, or set"
-                f' machine = "{machine}" if it really is that machine'
-            )
         return ""
     if len({machines[each] for each in on_server}) > 1:
         listed = ", ".join(sorted(f"{each.name} on {machines[each]}" for each in on_server))

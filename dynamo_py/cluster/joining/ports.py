@@ -7,8 +7,7 @@ host that another node used to reach it, preferring a host that is named in its 
 host is a DNS name that turns out to resolve to several nodes, it uses its IP address instead.
 
 An IP address that the certificate lacks is advertised under a certified name, if there is one (see
-`dynamo_py.cluster.joining.certified_address`). A node that knows a certified name of its own
-machine adopts no other name from a handshake.
+`dynamo_py.cluster.joining.certified_address`).
 """
 
 from __future__ import annotations
@@ -50,8 +49,9 @@ class Ports:
         """The addresses at which this node has connected to itself."""
         self._certified_names: dict[str, str] = {}
         self._own_name = ""
-        self.host_names: Collection[str] = ()
-        """This machine's own certified names. If it has any, handshakes supply no other name."""
+        self.other_machines: Collection[str] = ()
+        """The names of the cluster's other machines, including removed ones. Such a name leads here
+        if this machine has taken over a dead machine's IP address, but only until DNS changes."""
 
     async def bind(self, config: NodeConfig, transport: Transport) -> None:
         """Bind the addresses in ``config``. Raises `WrongState` if an address is in use.
@@ -87,7 +87,7 @@ class Ports:
         or is not named in this node's certificate. Returns whether `advertised` has changed.
         """
         host = address.rpartition(":")[0]
-        if host in WILDCARDS or self._is_foreign(host):
+        if host in WILDCARDS:
             return False
         before = self.advertised
         # An IP address that is not advertised is kept, in case the DNS name turns out to be shared.
@@ -100,14 +100,6 @@ class Ports:
         elif not host.startswith(LOOPBACK) and not has_host_name(address):
             self._ip_address = host
         return self.advertised != before
-
-    def _is_foreign(self, host: str) -> bool:
-        """Return whether ``host`` is a DNS name other than this machine's own, if those are known.
-
-        Peers keep dialling the name of a dead or renamed machine, which leads here only until DNS
-        changes.
-        """
-        return bool(self.host_names) and has_host_name(f"{host}:") and host not in self.host_names
 
     def _is_better(self, host: str) -> bool:
         """Return whether ``host`` should replace the host that this node advertises.
@@ -140,13 +132,6 @@ class Ports:
         if is_shared:
             self._shared_name, self._host = self._host, self._ip_address
         self._ip_address = ""
-
-    def set_host_names(self, names: Collection[str]) -> None:
-        """Record `host_names`, and discard the names that were adopted for lack of them."""
-        self.host_names = names
-        self._certified_names.clear()
-        if self._is_foreign(self._host):
-            self._host, self._ip_address = self._ip_address, ""
 
     def set_certified_names(self, names: Mapping[str, str], *, own: str) -> None:
         """Record the certified name of each IP address, and this machine's ``own``, if any.
@@ -189,10 +174,16 @@ class Ports:
     def _reachable(self, bound: str) -> str:
         host, _, port = bound.rpartition(":")
         if host not in WILDCARDS:
-            return f"{self._certified(host)}:{port}"
-        if self._own_name and (not self._host or self._host.startswith(LOOPBACK)):
-            return f"{self._own_name}:{port}"  # No node of another machine has connected so far.
-        return f"{self._certified(self._host)}:{port}" if self._host else ""
+            host = self._certified(host)
+        elif self._own_name and (not self._host or self._host.startswith(LOOPBACK)):
+            host = self._own_name  # No node of another machine has connected so far.
+        elif not (host := self._host and self._certified(self._host)):
+            return ""
+        # A machine is named after its host, with or without the domain.
+        names = {host, host.partition(".")[0]} if has_host_name(f"{host}:") else {host}
+        if self._own_name and not names.isdisjoint(self.other_machines):
+            host = self._own_name
+        return f"{host}:{port}"
 
     def _certified(self, host: str) -> str:
         """Return ``host``, or its certified name if the certificate lacks ``host`` itself."""

@@ -246,6 +246,8 @@ class Join(Request[Table], frozen=True):
     has_default_machine: bool = False
     """Whether ``node run`` was given no ``machine``. A new node then joins an existing machine only
     if one of ``sisters`` is a member."""
+    sister_names: tuple[Name, ...] = ()
+    """The names of the nodes on the sender's server, which identify them after a lost disk."""
 
 
 @node_request(52, changes_state=True)

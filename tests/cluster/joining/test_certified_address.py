@@ -92,29 +92,14 @@ async def test_a_node_is_rejected_until_its_certificate_names_its_machine(autoju
     assert (ports.published.peer, address.why_rejected) == ("d.example.com:12", "")
 
 
-@pytest.mark.parametrize("host", ["d.example.com", "debian.example.com"])
-@pytest.mark.parametrize("machine", ["", "a.example.com"])
-async def test_a_node_ignores_the_former_name_of_its_ip_address(host, machine, monkeypatch):
+@pytest.mark.parametrize("name", ["d.example.com", "debian.example.com"])
+@pytest.mark.parametrize("dead", ["a.example.com", "a"])
+async def test_a_machine_at_a_dead_machines_ip_address_gives_up_its_name(name, dead, monkeypatch):
     monkeypatch.setitem(DNS, "a.example.com", ["10.0.0.4"])
-    monkeypatch.setattr(certified_address, "machine_names", lambda: {host})
-    ports, _ = await last_node([*ALL, host], machine=machine)
+    ports, _ = await last_node([*ALL, name], name=name)
     ports.reached_at("a.example.com:2")
-    assert ports.published.peer == f"{host}:12"
-
-
-async def test_a_node_takes_its_own_name_once_that_resolves(monkeypatch, autojump_clock):
-    ports, address = await last_node([*ALL, "e.example.com"], name="e.example.com")
-    ports.reached_at("d.example.com:2")
-    monkeypatch.setitem(DNS, "e.example.com", ["10.0.0.4"])
-    await trio.sleep(LOOK_UP_S)
-    await address.refresh()
-    assert ports.published.peer == "e.example.com:12"
-
-
-async def test_a_node_with_two_networks_advertises_its_name_on_the_clusters_network(monkeypatch):
-    monkeypatch.setitem(DNS, "d.internal", ["192.168.0.4"])
-    ports, _ = await last_node([*ALL, "d.internal"], name="d.example.com", seen_at="192.168.0.4")
-    assert ports.published.peer == "d.internal:12"
+    ports.other_machines = {dead}
+    assert ports.published.peer == f"{name}:12"
 
 
 async def test_a_configured_address_is_checked_but_never_replaced():

@@ -109,8 +109,10 @@ async def test_a_new_node_that_is_to_wait_is_staged_to_join(state):
         ("x-3", {"machine": "c", "sisters": (B,), "zone": "east"}, 'set zone = "" and'),
         ("x-3", {"machine": "c", "sisters": (B,)}, ""),
         # It has lost its disk.
-        ("x-2", {"machine": "x"}, 'set machine = "c" and'),
-        ("x-2", {"machine": "c", "sisters": (A,)}, "n1 on n1, x-2 on c"),
+        ("x-2", {"machine": "x", "sisters": (A,)}, ""),
+        ("x", {"sister_names": ("x", "x-2")}, 'set machine = "c" and'),
+        ("x", {"machine": "c", "sister_names": ("x-2",), "zone": "east"}, 'set zone = "" and'),
+        ("x", {"machine": "c", "sisters": (A,), "sister_names": ("x-2",)}, "n1 on n1, x-2 on c"),
         ("x-2", {"machine": "c", "zone": "east"}, ""),
         ("x", {"machine": "c"}, ""),
         # A server is called c, and only a sister shows that it is the same server.
