@@ -3,40 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+import msgspec
 
 from .members import Member
 from .messages import Message
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(msgspec.Struct, frozen=True):
     """The time given by `Swim.deadline` has passed."""
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(msgspec.Struct, frozen=True):
     """A message arrived."""
 
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class LinkLost:
+class LinkLost(msgspec.Struct, frozen=True):
     """The transport reports that a connection to this address was refused or lost."""
 
     address: str
 
 
-@dataclass(frozen=True, slots=True)
-class LinkMade:
+class LinkMade(msgspec.Struct, frozen=True):
     """The transport reports a new connection to this address."""
 
     address: str
 
 
-@dataclass(frozen=True, slots=True)
-class SetPayload:
+class SetPayload(msgspec.Struct, frozen=True):
     """A request to publish a new payload of this node under ``topic``."""
 
     topic: int
@@ -48,27 +44,23 @@ class SetPayload:
     """Whether a direct payload is sent to all contacts without waiting for the next probes."""
 
 
-@dataclass(frozen=True, slots=True)
-class Leave:
+class Leave(msgspec.Struct, frozen=True):
     """A request for this node to leave the cluster gracefully."""
 
 
-@dataclass(frozen=True, slots=True)
-class SetAddress:
+class SetAddress(msgspec.Struct, frozen=True):
     """A request to announce a new address at which other nodes can reach this node."""
 
     address: str
 
 
-@dataclass(frozen=True, slots=True)
-class SetSites:
+class SetSites(msgspec.Struct, frozen=True):
     """A request to replace the sites of all members, including this node. See `gossip.sites`."""
 
     by_node: Mapping[bytes, str]
 
 
-@dataclass(frozen=True, slots=True)
-class SetMachines:
+class SetMachines(msgspec.Struct, frozen=True):
     """A request to replace the machines of all members. See `gossip.machines`."""
 
     by_node: Mapping[bytes, str]
@@ -79,16 +71,14 @@ Event = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Send:
+class Send(msgspec.Struct, frozen=True):
     """An instruction to send ``message`` to ``address``. Delivery need not be reliable."""
 
     address: str
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class MemberChanged:
+class MemberChanged(msgspec.Struct, frozen=True):
     """The state, incarnation, address or name of a member has changed. The member may be this node.
 
     ``before`` is None for a new member. ``after`` is None if the member was removed from the member
@@ -99,8 +89,7 @@ class MemberChanged:
     after: Member | None
 
 
-@dataclass(frozen=True, slots=True)
-class PayloadChanged:
+class PayloadChanged(msgspec.Struct, frozen=True):
     """A member has published a new payload.
 
     If ``node`` is this node's own id, the cluster still holds a payload with a higher version from

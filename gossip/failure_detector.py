@@ -29,7 +29,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+
+import msgspec
 
 from .config import GossipConfig
 from .members import Member, State
@@ -46,16 +47,15 @@ RELAYS_MAX = 256
 """Maximum number of pending pings on behalf of other nodes. Further requests are ignored."""
 
 
-@dataclass(slots=True)
-class Probe:
+class Probe(msgspec.Struct):
     """A probe of one member that has not been answered yet."""
 
     target: Member
     helpers_at: float
     """Time at which to ask other members to ping the target, or `NEVER` once they were asked."""
     ends_at: float
-    helpers: list[bytes] = field(default_factory=list)
-    nacks: set[bytes] = field(default_factory=set)
+    helpers: list[bytes] = msgspec.field(default_factory=list)
+    nacks: set[bytes] = msgspec.field(default_factory=set)
     """The helpers that replied with a `Nack`."""
 
     @property
@@ -69,8 +69,7 @@ class Probe:
         self.ends_at += seconds
 
 
-@dataclass(slots=True)
-class Relay:
+class Relay(msgspec.Struct):
     """A ping that this node sent on behalf of the node ``origin``, for an indirect probe."""
 
     origin: bytes

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import msgspec
 
-@dataclass(slots=True)
-class Counters:
+
+class Counters(msgspec.Struct):
     """Mutable event counters. `SwimStatistics` documents the fields."""
 
     sent: int = 0

@@ -12,7 +12,8 @@ Source: Dadgar et al. 2018 (Lifeguard), sections IV.A to IV.C.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+
+import msgspec
 
 from .config import GossipConfig
 
@@ -44,13 +45,12 @@ def suspicion_timeout(
     return longest - (longest - shortest) * math.log(confirmations + 1) / math.log(expected + 1)
 
 
-@dataclass(slots=True)
-class Suspicion:
+class Suspicion(msgspec.Struct):
     """The time at which a member became suspect, and the nodes that could not reach it
     (accusers)."""
 
     started_at: float
-    accusers: list[bytes] = field(default_factory=list)
+    accusers: list[bytes] = msgspec.field(default_factory=list)
     factor: float = 1.0
     """Multiplies the timeout (see `gossip.congestion`)."""
     probers: set[bytes] | None = None

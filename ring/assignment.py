@@ -24,8 +24,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 Domains = Sequence[int]
 """The failure domain of each node, indexed by node number."""
@@ -35,8 +34,7 @@ CANDIDATES_MAX: Final = 8
 furthest above its quota wins."""
 
 
-@dataclass(frozen=True, slots=True)
-class Move:
+class Move(NamedTuple):
     """One step in a chain of moves: ``receiver`` becomes the owner of ``token``."""
 
     receiver: int

@@ -62,7 +62,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import ne
-from typing import Final
+from typing import Final, NamedTuple
 
 from .assignment import Assignment, Domains, tokens_in
 from .copy_budget import limit_copies
@@ -263,8 +263,7 @@ def quotas_of(present: Sequence[Node], weights: Mapping[Node, int]) -> dict[Node
     return {node: quota for node, quota in quotas.items() if quota}
 
 
-@dataclass(frozen=True, slots=True)
-class _Separation:
+class _Separation(NamedTuple):
     """A spacing rule that keeps apart either the tokens of each node or the tokens of each zone.
 
     Both fields are indexed by node number. ``domains`` gives the node's failure domain, and
@@ -285,8 +284,7 @@ class _Separation:
         return enforced & assignment.clashing(self.domains)
 
 
-@dataclass(frozen=True, slots=True)
-class _Task:
+class _Task(NamedTuple):
     """The inputs of one pass of the claim. Nodes are represented by their indexes in ``nodes``.
 
     ``forced_moves`` is the number of tokens that must move just to meet the quotas.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.cluster.view import ClusterView
@@ -12,8 +13,7 @@ from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import Clock
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class BackgroundContext:
+class BackgroundContext(msgspec.Struct, frozen=True, kw_only=True):
     """Gives background work access to this node's records, the other nodes, and the throttle.
 
     A node has one context. A collaborator that only a few parts need does not belong here: those

@@ -27,7 +27,8 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Collection
-from dataclasses import dataclass, field
+
+import msgspec
 
 WINDOW_S = 0.1
 """Minimum time between two adjustments of the rate."""
@@ -64,11 +65,10 @@ CUT_MIN = 0.5
 """Smallest factor by which one window changes the rate."""
 
 
-@dataclass
-class _Review:
+class _Review(msgspec.Struct):
     """The measurements of the windows since the previous review."""
 
-    latencies_s: list[float] = field(default_factory=list)
+    latencies_s: list[float] = msgspec.field(default_factory=list)
     elapsed_s: float = 0.0
     permits: int = 0
     highest_rate: float = 0.0

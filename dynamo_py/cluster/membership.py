@@ -27,7 +27,7 @@ import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Annotated, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -136,8 +136,7 @@ class HintTargets(msgspec.Struct, frozen=True, array_like=True):
     anybody: bool = False
 
 
-@dataclass(frozen=True)
-class Topic(Generic[T]):
+class Topic(msgspec.Struct, Generic[T], frozen=True):
     """One kind of gossip payload, with its number and its decoder."""
 
     number: int

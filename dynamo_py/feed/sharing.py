@@ -20,11 +20,11 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from os.path import commonprefix
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from dynamo_py.coordinator.replicas.in_flight import InFlight
@@ -80,8 +80,7 @@ class SweepingNode(NamedTuple):
     on_unexpected: OnUnexpected
 
 
-@dataclass(slots=True, eq=False)
-class _Reader:
+class _Reader(msgspec.Struct, eq=False):
     asked: FollowChanges
     position: FeedPosition
     """The request's position, advanced by the sweeps that had no keys for this reader."""

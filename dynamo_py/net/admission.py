@@ -18,8 +18,9 @@ A rejected request was not executed, so the client can safely retry it on anothe
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias
+
+import msgspec
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
@@ -59,8 +60,7 @@ class Cutoff(NamedTuple):
     error: DynamoError
 
 
-@dataclass(slots=True)
-class Admission:
+class Admission(msgspec.Struct):
     """The admission checks that depend on a node's state.
 
     ``stopping``, ``drained`` and ``shortage`` (of memory) each hold the error message with which

@@ -7,7 +7,7 @@ class takes the few parts that it uses, so that its constructor shows its depend
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import msgspec
 
 from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.membership import Membership
@@ -24,8 +24,7 @@ from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.strong.proposals import Proposals
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class LocalParts:
+class LocalParts(msgspec.Struct, frozen=True, kw_only=True):
     """The parts that work without a cluster: a node's disk, its network and its clocks."""
 
     storage: NodeStorage
@@ -39,8 +38,7 @@ class LocalParts:
     on_unexpected: OnUnexpected
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class MemberParts:
+class MemberParts(msgspec.Struct, frozen=True, kw_only=True):
     """A node's state as a member of a cluster, and its way to reach the other members."""
 
     membership: Membership

@@ -8,15 +8,15 @@ it loses data. docs/design/ownership-transfer.md#safety-conditions gives the rea
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+import msgspec
 
 from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
 
 
-@dataclass
-class CleanupEvidence:
+class CleanupEvidence(msgspec.Struct):
     """Shows that other nodes have all records of one replica."""
 
     partition: int

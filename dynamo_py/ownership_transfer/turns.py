@@ -21,9 +21,9 @@ import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
 from functools import partial
 
+import msgspec
 import trio
 
 from dynamo_py.background.peer_calls import ask
@@ -68,12 +68,11 @@ def _supports_turns(view: ClusterView, node: bytes) -> bool:
     return node in view.nodes and view.nodes[node].is_known_to_support(LEVEL_WITH_LARGE_CLUSTERS)
 
 
-@dataclass
-class Moves:
+class Moves(msgspec.Struct):
     """The transfers that an owner has made in its turn."""
 
-    entries: list[TableEntry] = field(default_factory=list)
-    receivers: set[bytes] = field(default_factory=set)
+    entries: list[TableEntry] = msgspec.field(default_factory=list)
+    receivers: set[bytes] = msgspec.field(default_factory=set)
 
     def add(self, entries: Iterable[TableEntry], receivers: Iterable[bytes]) -> None:
         """Record stored table entries, and the nodes that they make primaries."""

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+
+import msgspec
 
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
@@ -43,8 +44,7 @@ def own_states(
     return ReplicaStates(sorted(complete), sorted(waiting), sorted(damaged - complete))
 
 
-@dataclass(frozen=True)
-class OtherReplicas:
+class OtherReplicas(msgspec.Struct, frozen=True):
     """The replies of the other primaries under one placement."""
 
     view: ClusterView

@@ -10,9 +10,9 @@ Two limits keep unauthenticated connections from using up the resources that cli
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
+import msgspec
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
@@ -47,8 +47,7 @@ HELD_BYTES_MAX_SHORT = 64 * 1024 * 1024
 log = get_logger(__name__)
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class HandshakeChecks:
+class HandshakeChecks(msgspec.Struct, frozen=True, kw_only=True):
     """The checks that decide who may connect to a port."""
 
     check_connection: Callable[[Connection, str], None]

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 
+import msgspec
 import trio
 
 from dynamo_py.cluster.view import ClusterView, NodeView
@@ -35,15 +35,14 @@ FAILED_S = 0.02
 """Pause before the next poll, for each node that has not answered."""
 
 
-@dataclass
-class SponsorPoll:
+class SponsorPoll(msgspec.Struct):
     """The progress of one poll about ``partitions``, among the sponsors in ``region``."""
 
     partitions: Mask
     region: str
-    asked: set[bytes] = field(default_factory=set)
-    answers: dict[bytes, SponsorAnswer] = field(default_factory=dict)
-    replies: list[RosterShared] = field(default_factory=list)
+    asked: set[bytes] = msgspec.field(default_factory=set)
+    answers: dict[bytes, SponsorAnswer] = msgspec.field(default_factory=dict)
+    replies: list[RosterShared] = msgspec.field(default_factory=list)
     """The messages from which the `answers` were taken."""
 
 
