@@ -43,6 +43,12 @@ def syncing_by_uring() -> Iterator[SyncFile | None]:
         yield ring
 
 
+def import_uring() -> None:
+    """Load the extension now, if it is installed, so that `syncing_by_uring` imports nothing."""
+    with suppress(ImportError, OSError):
+        _extension("caio._native")
+
+
 def _ring() -> _Ring | None:
     """Return an io_uring instance, or None if the package or the kernel does not provide one."""
     if not hasattr(os, "fdatasync"):  # `_sync` needs it.
