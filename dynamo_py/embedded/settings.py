@@ -11,6 +11,7 @@ import msgspec
 
 from dynamo_py.config import NAME_CHARACTERS_MAX, NodeConfig, config_from_mapping, with_values
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.node.optional_modules import import_for_embedded_node
 from dynamo_py.observability.log import get_logger
 from dynamo_py.storage.directory import IN_MEMORY, data_directory, holds_node
 
@@ -26,7 +27,8 @@ def embedded_config(
 ) -> NodeConfig:
     """Return the validated configuration. Its ``data_dir`` is `IN_MEMORY` for an in-memory node.
 
-    Raises `InvalidRequest` for an invalid argument.
+    This also imports the modules that the node will need, because every way to open a store calls
+    it in the application's own thread. Raises `InvalidRequest` for an invalid argument.
     """
     if not isinstance(data_dir, str | os.PathLike | None):
         raise InvalidRequest(f"data_dir: the path of a directory, not {data_dir!r}")
@@ -55,6 +57,7 @@ def embedded_config(
         )
     if config.processes != 1:
         raise InvalidRequest("processes: a program runs one node; `dyn-cli node run` runs several")
+    import_for_embedded_node(config)
     return config
 
 

@@ -35,7 +35,7 @@ from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, files_max
 from dynamo_py.security.exposure import hosts_of_cluster
-from dynamo_py.security.node_security import NodeSecurity, mark_as_peer_port, refuse_plain
+from dynamo_py.security.node_security import NodeSecurity, refuse_plain
 from dynamo_py.server.access.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
@@ -172,7 +172,7 @@ class Connections:
         else:
             connections_max = CONNECTIONS_MAX
             # This sets how long the TLS handshakes of other nodes may wait for their turn.
-            mark_as_peer_port(listening)
+            self.security.mark_as_peer_port(listening)
         checks = HandshakeChecks(
             check_connection=self.security.check,
             on_hello=self.handshakes.on_hello,

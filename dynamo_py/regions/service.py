@@ -51,7 +51,7 @@ class _Remote(NamedTuple):
 class RegionService:
     """Sends this node's records to the other regions, and receives theirs.
 
-    It implements `dynamo_py.coordinator.other_regions.OtherRegions`.
+    It implements `dynamo_py.regions.replication.RegionReplication`.
     """
 
     _nursery: trio.Nursery

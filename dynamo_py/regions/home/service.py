@@ -15,12 +15,10 @@ import trio
 
 from dynamo_py.background.supervise import Supervisor
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking, Peers
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.net.links.links import Links
 from dynamo_py.regions.home.fencing import ReplicaFencing
 from dynamo_py.regions.home.leftovers import has_no_proposals
 from dynamo_py.regions.home.takeover import HomeTakeover
@@ -29,7 +27,6 @@ from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.strong.coordinator import StrongCoordinator
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.messages import Message
-from dynamo_py.wire.peer.ballots import Ballots, Promised
 from dynamo_py.wire.peer.home import AdoptReplica, FenceReplica
 from dynamo_py.wire.region_entries import HomeState, HomeTerm
 
@@ -252,34 +249,3 @@ def _has_opened_elsewhere(before: HomeState, view: ClusterView) -> bool:
     # to be kept.
     has_adopted = any(claim > opened and claim.region == view.region for claim in before.claims)
     return opened > before.opened and opened.region != view.region and not has_adopted
-
-
-class FenceInheritingPeers(Peers):
-    """The `Peers` of background work, which learn of a move from every reply with promises.
-
-    A replica that inherits a vote has to inherit its fence. Otherwise it could form a majority with
-    a node that has missed the move. The state is stored before the promises that follow it.
-    """
-
-    def __init__(
-        self,
-        links: Links,
-        state: ClusterState,
-        local: Callable[[Message, OnReply], None],
-        foreground: Peers,
-    ) -> None:
-        super().__init__(links, state, local, gate=foreground.gate, in_flight=foreground.in_flight)
-        self._state = state
-
-    def ask(
-        self, view: ClusterView, node: bytes, message: Message, *, wait_s: float, on_reply: OnReply
-    ) -> None:
-        """See `Peers.ask`."""
-
-        def inherit(reply: Message | DynamoError) -> None:
-            regions = self._state.members.regions
-            if isinstance(reply, Ballots | Promised) and reply.home != regions.home_state:
-                self._state.merge((), (), regions=regions.with_home(reply.home))
-            on_reply(reply)
-
-        super().ask(view, node, message, wait_s=wait_s, on_reply=inherit)

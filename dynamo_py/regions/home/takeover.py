@@ -16,7 +16,7 @@ been removed from the cluster without handing its state over.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -34,6 +34,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.regions.delivery import why_undelivered
+from dynamo_py.regions.home.majorities import region_without_majority, why_no_majorities
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.home import AdoptReplica, FenceReplica
@@ -83,22 +84,6 @@ def _plan_of(regions: RegionMap) -> _Plan:
     if all(map(regions.is_present, regions.possible_homes)):
         return _Plan(home.claims, regions.filled, regions.possible_homes, 0)
     return _Plan(home.claims, regions.filled, set(regions.filled), home.ballot + LOST_BALLOTS)
-
-
-def why_no_majorities(view: ClusterView) -> str:
-    """Return the reason that some region cannot be fenced now, or "" if all regions can."""
-    if (region := _region_without_majority(view, view.up)) is None:
-        return ""
-    down = ", ".join(sorted(map(view.name_of, view.nodes_in(region).keys() - view.up)))
-    return f"region {view.regions[region].name} has no majority without {down}"
-
-
-def _region_without_majority(view: ClusterView, nodes: Collection[bytes]) -> str | None:
-    for region in view.regions.filled:
-        for each in view.placement_in(region).preference_lists:
-            if sum(node in nodes for node in each.primaries) < majority(len(each.primaries)):
-                return region
-    return None
 
 
 class HomeTakeover:
@@ -190,7 +175,7 @@ class HomeTakeover:
             except DynamoError as error:
                 reasons.append(f"{view.name_of(node)}: {error.message}")
             # Stop as soon as every partition of every region has a writable majority.
-            if _region_without_majority(view, writable) is None:
+            if region_without_majority(view, writable) is None:
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:

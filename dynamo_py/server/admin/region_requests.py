@@ -25,7 +25,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, with_cause
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
-from dynamo_py.regions.home.takeover import why_no_majorities
+from dynamo_py.regions.home.majorities import why_no_majorities
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.admin.all_members import ask_members
