@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from dynamo_py.embedded.node import EmbeddedNode, open_node
-from dynamo_py.embedded.requests import EmbeddedRequests
+from dynamo_py.runtime.large_imports import postponing_collections
+
+with postponing_collections():
+    from dynamo_py.embedded.node import EmbeddedNode, open_node
+    from dynamo_py.embedded.requests import EmbeddedRequests
 
 __all__ = ["EmbeddedNode", "EmbeddedRequests", "open_node"]
