@@ -239,7 +239,7 @@ class Swim:
     def statistics(self) -> SwimStatistics:
         """Return the current statistics. Counters start at 0 when this object is created."""
         table, queue = self._membership.table, self._membership.queue
-        counters = {name: getattr(self._counters, name) for name in Counters.__slots__}
+        counters = msgspec.structs.asdict(self._counters)
         return SwimStatistics(
             alive=table.count(State.ALIVE),
             suspect=table.count(State.SUSPECT),
