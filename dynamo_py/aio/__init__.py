@@ -20,21 +20,25 @@ import os
 from collections.abc import Awaitable, Callable, Generator
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVar
 
-from dynamo_py.client import bucket
-from dynamo_py.client.admin import Admin
-from dynamo_py.client.arguments import checked_access, required_region
-from dynamo_py.client.backends.on_asyncio import AsyncioRequests
-from dynamo_py.client.bucket import Bucket
-from dynamo_py.client.changes.changes import Change, Changes
-from dynamo_py.client.foreign_names import OPENING, answers, suggests_keywords
-from dynamo_py.client.parts.part import BucketPart
-from dynamo_py.client.properties import BucketProperties
-from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
-from dynamo_py.client.scans.scanned import Scanned
-from dynamo_py.client.transactions import Transaction
-from dynamo_py.client.urls import ClusterUrl, chosen_store
-from dynamo_py.client.values.codecs import ValueCodec
-from dynamo_py.client.values.markers import DELETE, UNCHANGED, Deletion, Unchanged
+from dynamo_py.runtime.large_imports import postponing_collections
+
+with postponing_collections():
+    from dynamo_py.client import bucket
+    from dynamo_py.client.admin import Admin
+    from dynamo_py.client.arguments import checked_access, required_region
+    from dynamo_py.client.backends.on_asyncio import AsyncioRequests
+    from dynamo_py.client.bucket import Bucket
+    from dynamo_py.client.changes.changes import Change, Changes
+    from dynamo_py.client.foreign_names import OPENING, answers, suggests_keywords
+    from dynamo_py.client.parts.part import BucketPart
+    from dynamo_py.client.properties import BucketProperties
+    from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
+    from dynamo_py.client.scans.scanned import Scanned
+    from dynamo_py.client.transactions import Transaction
+    from dynamo_py.client.urls import ClusterUrl, chosen_store
+    from dynamo_py.client.values.codecs import ValueCodec
+    from dynamo_py.client.values.markers import DELETE, UNCHANGED, Deletion, Unchanged
+
 from dynamo_py.errors import (
     ConditionFailed,
     CursorExpired,

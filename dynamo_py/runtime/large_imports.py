@@ -1,6 +1,6 @@
 """Keeps the garbage collector from scanning the objects of a large import again and again.
 
-Importing a node creates tens of thousands of functions and classes, which live as long as the
+Importing the client or a node creates tens of thousands of objects, which live as long as the
 process. Python would scan them in each generation, and then scan the application's objects too.
 """
 
