@@ -44,9 +44,9 @@ from dynamo_py.observability import tracing
 from dynamo_py.server.clients.refusals import is_conflict
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Scan
-from dynamo_py.wire.codec import NUMBERS, decode_body, encode_body
+from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import Frame
-from dynamo_py.wire.messages import Message, Traced
+from dynamo_py.wire.messages import NUMBERS, Message, Traced
 from dynamo_py.wire.peer.replicas import ReplicaGets, ReplicaPuts
 from dynamo_py.wire.peer.transactions import CommitStep
 

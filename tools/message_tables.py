@@ -23,7 +23,6 @@ from msgspec import NODEFAULT, inspect
 
 from dynamo_py.wire import messages, region_entries
 from dynamo_py.wire.client import changes
-from dynamo_py.wire.codec import TOPICS
 from dynamo_py.wire.messages import (
     DECLARED,
     FIELDS_BEFORE,
@@ -34,6 +33,7 @@ from dynamo_py.wire.messages import (
     Request,
 )
 from dynamo_py.wire.rights import Need
+from dynamo_py.wire.topics import TOPICS
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 PAGES = {

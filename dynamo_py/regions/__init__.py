@@ -8,6 +8,6 @@
     missed_writes.py  lists them from the change log
     backlog.py        tracks which partitions may differ
 
-`lifecycle.py` finishes adding and removing regions, and `service.py` assembles the parts. A node uses
-them through `replication.py`, so that a standalone node need not import them.
+`lifecycle.py` finishes adding and removing regions, and `service.py` assembles the parts. A node
+uses them through `replication.py`, so that a standalone node need not import them.
 """

@@ -13,13 +13,14 @@ from msgspec.structs import replace
 
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.wire.codec import NUMBERS, decode_body
+from dynamo_py.wire.codec import decode_body
 from dynamo_py.wire.frames import Frame
-from dynamo_py.wire.messages import DECLARED, Message, Traced
+from dynamo_py.wire.messages import DECLARED, NUMBERS, Message, Traced
+from dynamo_py.wire.topics import TABLE
 
 TRACED = NUMBERS[Traced]
-OF_CLIENTS = frozenset(kind for kind in NUMBERS if DECLARED[kind].needs is not None)
-OF_NODES = frozenset(kind for kind in NUMBERS if DECLARED[kind].nodes_ask)
+OF_CLIENTS = frozenset(kind for kind in TABLE.values() if DECLARED[kind].needs is not None)
+OF_NODES = frozenset(kind for kind in TABLE.values() if DECLARED[kind].nodes_ask)
 
 ClientHandlers = dict[type[Message], Callable[..., Awaitable[Message]]]
 """Handlers for client requests, by message class. Each returns the reply or raises an error."""

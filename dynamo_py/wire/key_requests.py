@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from dynamo_py.wire.codec import NUMBERS
-from dynamo_py.wire.messages import DECLARED, AboutKeys, Message
+from dynamo_py.wire import codec as _codec  # noqa: F401  # Declares all requests of clients.
+from dynamo_py.wire.messages import DECLARED, NUMBERS, AboutKeys, Message
 
 
 class OfOneKey(Protocol):

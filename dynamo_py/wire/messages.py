@@ -130,6 +130,9 @@ class Declaration(NamedTuple):
 
 
 DECLARED: dict[type[Message], Declaration] = {}
+NUMBERS: dict[type[Message], int] = {}
+KINDS: dict[int, type[Message]] = {}
+"""The messages that have been imported, by number. `dynamo_py.wire.topics` imports all of them."""
 FIELDS_BEFORE: dict[type, tuple[int, ...]] = {}
 """For each message or nested type, the number of fields that it had at level 0, level 1 and
 so on."""
@@ -216,6 +219,8 @@ def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Calla
         if declaration.needs is ANY_USER and declaration.shows is None and answer is not Done:
             raise TypeError(f"{kind.__name__} needs a right, or `shows`: any user may send it")
         DECLARED[kind] = declaration._replace(answer=answer)
+        NUMBERS[kind] = declaration.number
+        KINDS[declaration.number] = kind
         FIELDS_BEFORE[kind] = fields_before
         return kind
 
@@ -225,7 +230,7 @@ def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Calla
 def _check(kind: type, declaration: Declaration) -> None:
     """Raise `TypeError` if the number is taken, or if the declaration does not fit the class."""
     number = declaration.number
-    if number in RETIRED or any(each.number == number for each in DECLARED.values()):
+    if number in RETIRED or number in KINDS:
         raise TypeError(f"{kind.__name__}: number {number} belongs to another message")
     needs = declaration.needs
     if needs is not None and needs.field and not hasattr(kind, needs.field):

@@ -14,7 +14,8 @@ from dynamo_py import sync
 from dynamo_py.errors import InvalidRequest, PermissionDenied, WrongState
 from dynamo_py.server.access import authentication
 from dynamo_py.server.dispatch import OF_CLIENTS, OF_NODES
-from dynamo_py.wire.codec import NUMBERS, decode_body
+from dynamo_py.wire.codec import decode_body
+from dynamo_py.wire.messages import NUMBERS
 
 PASSWORD = "correct horse battery"
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "wire.json").read_text())

@@ -19,14 +19,14 @@ from dynamo_py.net.links import link as link_module
 from dynamo_py.net.links.link import one_by_one
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.codec import NUMBERS, encode_body
+from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import (
     FRAME_BYTES_MAX,
     REPLY,
     Frame,
     encode_frame,
 )
-from dynamo_py.wire.messages import Done, Failure
+from dynamo_py.wire.messages import NUMBERS, Done, Failure
 from dynamo_py.wire.peer.membership import GetTable, Gossip
 from dynamo_py.wire.peer.replicas import ReplicaAck
 

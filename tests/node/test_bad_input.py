@@ -16,10 +16,10 @@ from dynamo_py.node import connections
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.members import GetLoss
 from dynamo_py.wire.client.values import Put, Quorum
-from dynamo_py.wire.codec import NUMBERS, encode_body
+from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import encode_frame
 from dynamo_py.wire.handshake import Identity, hello_from_client, hello_from_peer
-from dynamo_py.wire.messages import Message
+from dynamo_py.wire.messages import NUMBERS, Message
 
 GARBAGE = {
     "plain text": b"hello, is anybody there?\r\n",

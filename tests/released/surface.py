@@ -23,7 +23,7 @@ import trio
 import dynamo_py
 from dynamo_py.config import CoordinatorConfig, NodeConfig, ServerConfig
 from dynamo_py.sync import open_node
-from dynamo_py.wire import codec
+from dynamo_py.wire import topics
 
 MODULES = (
     "dynamo_py",
@@ -60,7 +60,7 @@ def surface() -> dict[str, Any]:
             kind.__name__: list(kind.__struct_fields__)
             for kind in (NodeConfig, CoordinatorConfig, ServerConfig)
         },
-        "messages": {str(number): message(kind) for number, kind in codec.TABLE.items()},
+        "messages": {str(number): message(kind) for number, kind in topics.TABLE.items()},
         "shown": dict(sorted(shown_fields())),
         "metrics": sorted(trio.run(metrics)),
         "routes": routes(),
@@ -158,7 +158,7 @@ def type_of(kind: msgspec.inspect.Type) -> Any:
 def shown_fields() -> Iterator[tuple[str, list[str]]]:
     """The names of fields that users see, by message or part of one."""
     seen: set[type] = set()
-    waiting: list[Any] = [msgspec.inspect.type_info(kind) for kind in codec.TABLE.values()]
+    waiting: list[Any] = [msgspec.inspect.type_info(kind) for kind in topics.TABLE.values()]
     while waiting:
         kind = waiting.pop()
         for inner in (*getattr(kind, "types", ()), *getattr(kind, "item_types", ())):

@@ -26,7 +26,8 @@ from dynamo_py.backup.chains.checking import check_chain
 from dynamo_py.backup.places import Folder
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.wire.client.values import Put
-from dynamo_py.wire.codec import NUMBERS, decode_body
+from dynamo_py.wire.codec import decode_body
+from dynamo_py.wire.messages import NUMBERS
 from feeds import read_all
 from simulated_regions import contents, eventually
 

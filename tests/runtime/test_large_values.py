@@ -28,8 +28,9 @@ from dynamo_py.runtime.large_values import Segments, find_large
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import CommitLog
 from dynamo_py.wire.client.values import Put, Quorum
-from dynamo_py.wire.codec import NUMBERS, WITH_VALUE, decode_body, encode_body, encode_request
+from dynamo_py.wire.codec import WITH_VALUE, decode_body, encode_body, encode_request
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, LARGE_ITEMS, FrameDecoder, encode_frame
+from dynamo_py.wire.messages import NUMBERS
 from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
 
 LARGE = bytes(range(256)) * (2 * LARGE_VALUE_BYTES // 256)

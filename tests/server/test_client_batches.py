@@ -20,9 +20,9 @@ from dynamo_py.net.admission import SHORT_WAIT_S, WAIT_SHARE
 from dynamo_py.server.clients.batches import BATCH_MAX, SMALL_BATCH_MAX
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
-from dynamo_py.wire.codec import NUMBERS, encode_body
+from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import Frame
-from dynamo_py.wire.messages import Failure
+from dynamo_py.wire.messages import NUMBERS, Failure
 
 KEY = b"b\0k"
 DIGEST = 42

@@ -18,11 +18,12 @@ from dynamo_py.errors import ProtocolError
 from dynamo_py.wire.client.changes import FeedPosition, SweepOffset
 from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get, Put, Quorum, ScanPage
-from dynamo_py.wire.codec import NUMBERS, TABLE, decode_body, encode_body
+from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.failures import to_error
-from dynamo_py.wire.messages import Failure, Hello, Message
+from dynamo_py.wire.messages import NUMBERS, Failure, Hello, Message
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from dynamo_py.wire.region_entries import HomeState
+from dynamo_py.wire.topics import TABLE
 from mutations import mutated
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "wire.json").read_text())

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_py.wire import codec, messages
+from dynamo_py.wire import messages, topics
 from dynamo_py.wire.client.cluster import GetStatus, Status
 from dynamo_py.wire.messages import DECLARED, Message, Request, message, request
 from dynamo_py.wire.rights import ANY_USER, read_of
@@ -51,7 +51,7 @@ def test_a_request_knows_its_answer():
     assert DECLARED[Status].answer is None
 
 
-def test_every_module_of_messages_is_known_to_the_codec():
+def test_every_module_of_messages_is_a_topic():
     wire = Path(messages.__file__).parent
     files = {f for folder in ("client", "peer") for f in (wire / folder).glob("[a-z]*.py")}
-    assert {Path(str(topic.__file__)) for topic in codec.TOPICS} == files
+    assert {Path(str(topic.__file__)) for topic in topics.TOPICS} == files

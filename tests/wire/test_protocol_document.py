@@ -13,7 +13,7 @@ from dynamo_py import config, errors
 from dynamo_py.causality import NOTHING_SEEN, encode_context
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links import link, listener
-from dynamo_py.wire import codec, frames, handshake
+from dynamo_py.wire import codec, frames, handshake, topics
 from dynamo_py.wire.failures import OF_CLIENTS
 from ring import position_of
 
@@ -49,7 +49,7 @@ def test_every_message_is_on_one_of_the_pages():
     pages = "".join((ROOT / "docs" / name).read_text("utf-8") for name in message_tables.PAGES)
     headings = re.findall(r"^#### (\d+) (\w+)$", pages, re.M)
     assert sorted((int(number), name) for number, name in headings) == [
-        (number, kind.__name__) for number, kind in codec.TABLE.items()
+        (number, kind.__name__) for number, kind in topics.TABLE.items()
     ]
 
 

@@ -18,10 +18,10 @@ from dynamo_py.net.links.handshake import FirstMessage, hello_frame
 from dynamo_py.net.links.transit_delay import moment_ms
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
-from dynamo_py.wire.codec import NUMBERS, encode_body
+from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import Frame, FrameDecoder, encode_frame
 from dynamo_py.wire.handshake import hello_from_client
-from dynamo_py.wire.messages import Failure, Message
+from dynamo_py.wire.messages import NUMBERS, Failure, Message
 
 CONNECTIONS = 32
 IN_FLIGHT = 16

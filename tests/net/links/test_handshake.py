@@ -9,10 +9,10 @@ import trio.testing
 from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError, WrongState
 from dynamo_py.net.links.handshake import Handshake, answer_handshake, shake_hands
 from dynamo_py.net.links.transit_delay import DRIFT, moment_ms
-from dynamo_py.wire.codec import NUMBERS, decode_body, encode_body
+from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX, REPLY, FrameDecoder, encode_frame
 from dynamo_py.wire.handshake import CLIENT, HANDSHAKE_S, hello_from_client
-from dynamo_py.wire.messages import Done, Failure, Hello, Welcome
+from dynamo_py.wire.messages import NUMBERS, Done, Failure, Hello, Welcome
 
 HELLO = hello_from_client("dynamo", "shop")
 OUT_BYTES_MAX = 1024

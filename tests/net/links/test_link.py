@@ -17,7 +17,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.net import admission
 from dynamo_py.net.links import link
-from dynamo_py.wire.codec import NUMBERS, decode_body, encode_body
+from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import (
     FRAME_BYTES_MAX,
@@ -26,7 +26,7 @@ from dynamo_py.wire.frames import (
     FrameDecoder,
     Skipped,
 )
-from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.messages import NUMBERS, Done, Message
 from dynamo_py.wire.peer.membership import GetTable, Gossip
 from dynamo_py.wire.peer.replicas import ReplicaAck, ReplicaPut, ReplicaPuts
 

@@ -23,10 +23,9 @@ from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.codec import NUMBERS
 from dynamo_py.wire.frames import STALE_RING, Frame
 from dynamo_py.wire.handshake import CLIENT, PEER, hello_from_client, hello_from_peer
-from dynamo_py.wire.messages import Done, Message, Welcome
+from dynamo_py.wire.messages import NUMBERS, Done, Message, Welcome
 from dynamo_py.wire.peer.membership import GetTable, Gossip
 
 HOME = "n1:1"
