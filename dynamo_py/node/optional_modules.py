@@ -15,11 +15,20 @@ from dynamo_py.runtime.loop.uring import import_uring
 from dynamo_py.storage.directory import IN_MEMORY
 
 
+def import_regions() -> None:
+    """Import the services for regions.
+
+    A node without a peer port needs them only if its directory has other members or has had other
+    regions. It finds that out while it starts.
+    """
+    import_module("dynamo_py.regions.service")
+    import_module("dynamo_py.regions.home.service")
+
+
 def import_for_node(config: NodeConfig) -> None:
     """Import the modules for regions and TLS, if a node with these settings may use them."""
     if config.peer_listen is not None:
-        import_module("dynamo_py.regions.service")
-        import_module("dynamo_py.regions.home.service")
+        import_regions()
     if config.security.directory:
         import_module("dynamo_py.security.node_keys")
         import_module("dynamo_py.security.secure_transport")

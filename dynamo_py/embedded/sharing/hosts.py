@@ -25,6 +25,7 @@ import msgspec
 from dynamo_py.config import NodeConfig
 from dynamo_py.embedded.sharing.owner import own
 from dynamo_py.errors import DynamoError, StorageError, WrongState
+from dynamo_py.node.optional_modules import import_for_embedded_node, import_regions
 
 _SERVING = b"+"
 """The first byte of a subprocess's output, if its node has started."""
@@ -182,6 +183,9 @@ def main(argument: str) -> None:
     """Run the node in the subprocess of an `OwnerProcess`."""
     assignment = msgspec.json.decode(argument, type=_Assignment)
     if assignment.user is not None:
+        # The other user may not be allowed to read the code.
+        import_for_embedded_node(assignment.config)
+        import_regions()
         _switch_user(*assignment.user)
     try:
         own(assignment.config, sys.stdin.fileno(), lambda: _report(_SERVING))
