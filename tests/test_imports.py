@@ -35,7 +35,7 @@ ONLY_WITH_PORTS = {
 }
 ONLY_WITH_A_NODE = {"dynamo_py.wire.topics", "dynamo_py.storage.engines", "sqlite3"}
 GET = "from dynamo_py.sync import open_store\nwith open_store({!r}) as s: s.bucket('b').get('k')"
-CLI_GET = "from dyn_cli.main import run\nassert run(['get', 'k', '--node', NODE]) == 1"
+CLI_GET = "from dyn_cli.main import run\nassert run(['get', 'k', '--node', NODE]) == 0"
 ENTRY_POINTS = {
     "package": ("import dynamo_py", "msgspec typing_extensions .observability"),
     "sync": ("from dynamo_py.sync import connect", CLIENT + ".sync"),
@@ -66,6 +66,7 @@ def test_an_entry_point_imports_only_its_listed_packages(name: str, tmp_path: Pa
     start, allowed = ENTRY_POINTS[name]
     program = f"import sys\nbefore = set(sys.modules)\n{start}\nprint(*sys.modules.keys() - before)"
     with open_node(None, listen="127.0.0.1:0") as node:
+        node.store.bucket("default").put("k", b"\n")
         program = f"NODE = {node.addresses['client']!r}\n{program}"
         imported = set(output_of(program, tmp_path).split())
     assert set(map(package_of, imported)) - {"", *allowed.split()} == set()

@@ -11,6 +11,7 @@ import trio
 
 import dynamo_py
 from dynamo_py.errors import InvalidRequest, WrongState
+from simulated_regions import eventually
 
 HOLDER = """
 import os, sys, trio, dynamo_py
@@ -128,6 +129,25 @@ async def test_a_wrong_setting_is_refused_before_anything_is_created(tmp_path):
         async with dynamo_py.open_node(data_dir=tmp_path / "data", partitions=5):
             pytest.fail("five is no power of two")
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.slow
+async def test_a_standalone_directory_can_get_a_region_once_it_has_a_peer_port(tmp_path):
+    async with dynamo_py.open_node(tmp_path / "a", partitions=4, replicas=1) as alone:
+        await alone.store.bucket("b").put("k", b"v", w="everywhere")
+        regions, metrics = await alone.store.admin.regions(), alone.node.regions.metrics()
+
+    async def join(seed):
+        async with dynamo_py.open_node(tmp_path / "b", seeds=[seed], region="far") as far:
+            assert (await far.store.bucket("b").get("k")).values == (b"v",)
+
+    async with dynamo_py.open_node(tmp_path / "a", peer_listen="127.0.0.1:0") as first:
+        admin = first.store.admin
+        assert (await admin.regions(), first.node.regions.metrics()) == (regions, metrics)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(join, first.addresses["peer"])
+            await eventually(first.node.regions.waiting_nodes.requests)
+            await admin.add_region("far")
 
 
 async def test_with_seeds_a_node_joins_their_cluster(cluster, tmp_path):
