@@ -3,36 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-
-import msgspec
+from dataclasses import dataclass
 
 from .members import Member
 from .messages import Message
 
 
-class Tick(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Tick:
     """The time given by `Swim.deadline` has passed."""
 
 
-class Received(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Received:
     """A message arrived."""
 
     message: Message
 
 
-class LinkLost(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class LinkLost:
     """The transport reports that a connection to this address was refused or lost."""
 
     address: str
 
 
-class LinkMade(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class LinkMade:
     """The transport reports a new connection to this address."""
 
     address: str
 
 
-class SetPayload(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class SetPayload:
     """A request to publish a new payload of this node under ``topic``."""
 
     topic: int
@@ -44,23 +48,27 @@ class SetPayload(msgspec.Struct, frozen=True):
     """Whether a direct payload is sent to all contacts without waiting for the next probes."""
 
 
-class Leave(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Leave:
     """A request for this node to leave the cluster gracefully."""
 
 
-class SetAddress(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class SetAddress:
     """A request to announce a new address at which other nodes can reach this node."""
 
     address: str
 
 
-class SetSites(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class SetSites:
     """A request to replace the sites of all members, including this node. See `gossip.sites`."""
 
     by_node: Mapping[bytes, str]
 
 
-class SetMachines(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class SetMachines:
     """A request to replace the machines of all members. See `gossip.machines`."""
 
     by_node: Mapping[bytes, str]
@@ -71,14 +79,16 @@ Event = (
 )
 
 
-class Send(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Send:
     """An instruction to send ``message`` to ``address``. Delivery need not be reliable."""
 
     address: str
     message: Message
 
 
-class MemberChanged(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class MemberChanged:
     """The state, incarnation, address or name of a member has changed. The member may be this node.
 
     ``before`` is None for a new member. ``after`` is None if the member was removed from the member
@@ -89,7 +99,8 @@ class MemberChanged(msgspec.Struct, frozen=True):
     after: Member | None
 
 
-class PayloadChanged(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class PayloadChanged:
     """A member has published a new payload.
 
     If ``node`` is this node's own id, the cluster still holds a payload with a higher version from
