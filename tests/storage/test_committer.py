@@ -153,6 +153,16 @@ async def test_what_nobody_waits_for_is_committed_with_what_comes_next():
     assert engine.calls == ["apply 2", "apply 1"]
 
 
+async def test_a_change_without_a_callback_is_also_deferred_if_a_callback_submits_it():
+    engine = RecordingEngine()
+    committer = build_committer(engine, Gate())
+    async with running(committer):
+        committer.submit([put(b"a")], lambda error: committer.submit([put(b"b")], None))
+        await trio.testing.wait_all_tasks_blocked()
+        assert engine.calls == ["apply 1"]
+    assert engine.calls == ["apply 1", "apply 1"]
+
+
 async def test_submissions_during_a_commit_make_the_next_batch():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
     committer = build_committer(engine, gate)
