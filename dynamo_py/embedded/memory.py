@@ -14,7 +14,7 @@ from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import ClockAndRandom, Environment
 from dynamo_py.runtime.loop.real_clock import RealClock, clock_and_random, uptime_ms
 from dynamo_py.storage.engine import Engine
-from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import InstantEngine
 
 AHEAD_S_MAX = 2 * TTL_S_MAX
 """Maximum total by which a clock can be advanced. It outlasts any TTL, and timestamps still fit."""
@@ -67,7 +67,7 @@ class MemoryStorage:
 @contextmanager
 def memory_storage(environment: Environment) -> Iterator[MemoryStorage]:
     """Provide an empty storage for the duration of a ``with`` block."""
-    with closing(MemoryEngine()) as engine:
+    with closing(InstantEngine()) as engine:
         yield MemoryStorage(engine, environment.random.randbytes(16))
 
 

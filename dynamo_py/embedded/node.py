@@ -119,7 +119,7 @@ async def open_node(
             yield EmbeddedNode(directory, store)  # noqa: ASYNC119 - `for_trio`
         return
     config = embedded_config(data_dir, seeds, fields)
-    async with unshared_node(config) as (node, source):
+    async with unshared_node(config, has_own_thread=False) as (node, source):
         kind = _MemoryRequests if config.data_dir == IN_MEMORY else DirectEmbeddedRequests
         requests = kind(node, source)
         try:
@@ -129,7 +129,9 @@ async def open_node(
 
 
 @asynccontextmanager
-async def unshared_node(config: NodeConfig) -> AsyncIterator[tuple[Node, RecordSource | None]]:
+async def unshared_node(
+    config: NodeConfig, *, has_own_thread: bool
+) -> AsyncIterator[tuple[Node, RecordSource | None]]:
     """Run a node during the block. Provide it, and the source for its clients' direct reads."""
     environment = real_environment()
     # Leave the program's logging alone, unless the caller has chosen a level.
@@ -140,7 +142,9 @@ async def unshared_node(config: NodeConfig) -> AsyncIterator[tuple[Node, RecordS
         environment = msgspec.structs.replace(environment, clock=MovableClock())
         opened = memory_storage(environment)
     else:
-        opened = open_directory(config, environment, in_use_advice=_USE_SHARED)
+        opened = open_directory(
+            config, environment, in_use_advice=_USE_SHARED, has_own_thread=has_own_thread
+        )
     with opened as storage:
         async with running_node(config, environment, storage) as node:
             with own_source(node) as source:

@@ -124,14 +124,18 @@ class Timers:
         """Run each callback when it is due, until cancelled."""
         while True:
             self._drop_cancelled()
-            if not self._heap:
+            now = self._monotonic()
+            # The timer that has woken this task may be cancelled already. Keep its time, because
+            # otherwise the timer of each following request would wake this task again.
+            planned = self._wakes_at if self._wakes_at > now else math.inf
+            if not self._heap and planned == math.inf:
                 self._wakes_at = math.inf
                 await self._wake_sooner.wait()
             else:
-                now = self._monotonic()
                 # Sleep until the first timer is due, but at least one tick, so that timers fire in
                 # batches.
-                self._wakes_at = max(self._heap[0][0], now + TICK_S)
+                first = min(self._heap[0][0], planned) if self._heap else planned
+                self._wakes_at = max(first, now + TICK_S)
                 with trio.move_on_after(self._wakes_at - now):
                     await self._wake_sooner.wait()
                 now = self._monotonic()

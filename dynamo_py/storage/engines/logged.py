@@ -396,7 +396,7 @@ class LoggedEngine:
     def apply(self, batch: Sequence[RowChange]) -> None:
         if batch:
             outcomes: list[StorageError | None] = []
-            self.begin_commit(batch, _sync_blocking, outcomes.append)
+            self.begin_commit(batch, sync_blocking, outcomes.append)
             if outcomes[0] is not None:
                 raise outcomes[0]
 
@@ -707,8 +707,8 @@ class LoggedEngine:
         assert self._tables.sequence == self._sequence
 
 
-def _sync_blocking(file: int, on_end: Callable[[OSError | None], None], /) -> None:
-    """Sync a file by blocking the calling thread. This is the `SyncFile` for worker threads."""
+def sync_blocking(file: int, on_end: Callable[[OSError | None], None], /) -> None:
+    """A `SyncFile` that blocks the calling thread."""
     failure = None
     try:
         sync_data(file)

@@ -176,3 +176,12 @@ class MemoryEngine:
         for space, rows in self._rows.items():
             counted = sum(len(key) + len(value) for (_, key), value in rows.items())
             assert counted == self._bytes[space], (space, counted, self._bytes[space])
+
+
+class InstantEngine(MemoryEngine):
+    """The engine of an in-memory node. It stands in for no disk, so commits need no thread."""
+
+    @property
+    def durability(self) -> Durability:
+        """Always ``commit``, because a later sync would add nothing."""
+        return "commit"
