@@ -122,7 +122,8 @@ class NodeThread:
         event_loop().delay_idle_trio(TRIO_DELAY_S)
         tokens.put(trio.lowlevel.current_trio_token())
         with self._starting:
-            async with unshared_node(self._config) as (node, source), background() as nursery:
+            running = unshared_node(self._config, has_own_thread=True)
+            async with running as (node, source), background() as nursery:
                 self.node, self.source = node, source
                 self.addresses = node.addresses
                 nursery.start_soon(node.serve, _InProcessListener(self._arriving))
