@@ -158,6 +158,7 @@ class Door:
             gate=build_gate(),
             timers=Timers(trio.current_time),
             in_flight=self.in_flight,
+            committed_reads=None,
         )
         unused = cast(Any, None)
         handlers = TaskHandlers(

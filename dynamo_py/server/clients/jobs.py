@@ -19,6 +19,7 @@ from dynamo_py.runtime.environment import Phases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.client_loads import Client
+from dynamo_py.server.clients.committed_reads import CommittedReads
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.wire.client.values import Put
 from dynamo_py.wire.key_requests import AGED
@@ -40,6 +41,8 @@ class ServingNode(NamedTuple):
     gate: ReplyGate
     timers: Timers
     in_flight: InFlight
+    committed_reads: CommittedReads | None
+    """None if the node may have peers."""
 
 
 class ClientJob(msgspec.Struct, gc=False):

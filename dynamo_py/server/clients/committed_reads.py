@@ -1,0 +1,108 @@
+"""Keeps a node without peers from showing its clients records that are not committed yet.
+
+A node reads its pending changes, whereas the clients of an embedded store usually read only the
+committed records, without asking the node. A client that mixes both kinds of reads could see a
+value and then an older one, or a value that a crash loses. The reply to a read therefore waits for
+the commit of the changes that it may show. If that commit fails, the client gets an error instead.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    Overloaded,
+    StorageError,
+)
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.storage.committer import Committer
+from dynamo_py.wire.client.buckets import CountKeys
+from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.values import Get, GetCopy, Scan
+from dynamo_py.wire.messages import Message
+
+READS = frozenset({Get, GetCopy, Scan, Find, CountKeys})
+"""The requests whose replies may have to wait. The change feed waits for commits by itself."""
+WAITING_MAX = 10_000
+"""Maximum number of reads that wait for a commit, including those that have timed out."""
+
+
+class CommittedReads:
+    """Delays the replies to reads until the records that they may show are committed."""
+
+    def __init__(
+        self,
+        store: Committer,
+        timers: Timers,
+        *,
+        monotonic: Callable[[], float],
+        partition_of: Callable[[bytes], int],
+    ) -> None:
+        self._store = store
+        self._timers = timers
+        self._monotonic = monotonic
+        self._partition_of = partition_of
+        self._waiting = 0
+        self._dropped_s = -math.inf
+        """When the store last dropped its pending changes."""
+        store.on_dropped.subscribe(self._on_dropped)
+
+    def _on_dropped(self) -> None:
+        self._dropped_s = self._monotonic()
+
+    def is_safe(self, read: Message, started_s: float) -> bool:
+        """Return whether the reply to a read that began at ``started_s`` may be sent now."""
+        if isinstance(read, Scan) and read.deletes:
+            return True  # This is a write, which has waited for its own commit.
+        if started_s < self._dropped_s:
+            return False
+        # The only deferred records are chosen strong values, whose proposals are on disk.
+        if not self._store.is_committing:
+            return True
+        if isinstance(read, Get | GetCopy):
+            return not self._store.has_pending_record(self._partition_of(read.key), read.key)
+        return False
+
+    def hold(self, reply: Message, send: OnReply, *, started_s: float, deadline: float) -> None:
+        """Take a reply that is not safe. Call ``send`` once, with that reply or with an error."""
+        if started_s < self._dropped_s:
+            send(_commit_failed())
+            return
+        if self._waiting >= WAITING_MAX:
+            send(Overloaded(f"{WAITING_MAX} reads are waiting for the disk already"))
+            return
+        unsent = [reply]  # A timeout frees the reply, even if the commit never ends.
+
+        def end(error: DynamoError | None) -> None:
+            if unsent:
+                held = unsent.pop()
+                send(error or held)
+
+        def on_commit(error: StorageError | None) -> None:
+            self._waiting -= 1
+            timer.cancel()
+            end(None if error is None else _commit_failed())
+
+        timer = self._timers.set(deadline - self._monotonic(), partial(end, _timed_out()))
+        self._waiting += 1
+        self._store.after_pending(on_commit)
+
+
+def _commit_failed() -> NodeUnavailable:
+    return NodeUnavailable(
+        "this read may have seen a write that the disk has rejected: read again",
+        outcome="not_applied",
+    )
+
+
+def _timed_out() -> DeadlineExceeded:
+    return DeadlineExceeded(
+        "this read has timed out while an earlier write was waiting for the disk",
+        outcome="not_applied",
+    )
