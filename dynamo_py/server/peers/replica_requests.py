@@ -229,13 +229,17 @@ class ReplicaRequests:
         def on_commit(error: StorageError | None) -> None:
             voting = self._in_sync_replicas.voting()
             non_voting = [at for at, put in enumerate(puts) if put.partition not in voting]
-            reply(error or ReplicaAcks(self._is_durable, non_voting))
+            reply(error or ReplicaAcks(self._is_durable, non_voting, has_no_siblings))
 
+        has_no_siblings = False
         # All puts of a batch are of the same kind: repairs, ordinary writes or Paxos proposals.
         if puts and puts[0].is_repair and not puts[0].ballot:
             self._replica.merge_many(puts, on_commit)
         elif not puts or not puts[0].ballot:
-            self._replica.merge(puts, on_commit)
+            for change in self._replica.merge(puts, on_commit):
+                has_no_siblings = change.record is not None and len(change.record.siblings) == 1
+                if not has_no_siblings:
+                    break
         elif self._ballots is None:
             raise InvalidRequest("this node has no strong buckets")
         elif refused := self._ballots.accept(puts, on_commit):

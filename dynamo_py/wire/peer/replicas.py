@@ -115,7 +115,7 @@ BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 further messages."""
 
 
-@message(87)
+@message(87, fields_before=(2, 2, 2, 2, 2))
 class ReplicaAcks(Message, frozen=True):
     """The reply to `ReplicaPuts`. It confirms that all records are stored."""
 
@@ -124,6 +124,8 @@ class ReplicaAcks(Message, frozen=True):
     non_voting: list[Counter]
     """The zero-based indices of the records that were stored in a replica that is not in sync
     yet."""
+    has_no_siblings: bool = False
+    """Whether the replica confirms that each of these keys now has a single version."""
 
 
 @node_request(86, changes_state=True)
