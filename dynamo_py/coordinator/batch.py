@@ -256,7 +256,7 @@ def _split_reply(portion: _Waiting, reply: Message | DynamoError) -> None:
                 # `non_voting` has the indexes of the puts for which the replica is not in sync.
                 # Make them relative to this message.
                 non_voting = [at - begin for at in reply.non_voting if begin <= at < end]
-                on_reply(ReplicaAcks(reply.durable, non_voting))
+                on_reply(ReplicaAcks(reply.durable, non_voting, reply.has_no_siblings))
             case _:
                 # An error or a rejection applies to all of the combined messages.
                 on_reply(reply)

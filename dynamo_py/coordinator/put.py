@@ -217,7 +217,9 @@ class PutGroup(Group):
         self._puts: list[ReplicaPut] = []
         self._written: list[Written] = []
         self._numbers: list[int] = []
-        self._are_retried: list[bool] = []
+        self._writes: list[Write] = []
+        self._has_no_siblings = True
+        """Whether all other nodes that have stored the records have reported no siblings."""
         self.size_bytes = 0
         """Total size of the records."""
         self._non_voting: list[int] = []
@@ -232,7 +234,7 @@ class PutGroup(Group):
             ReplicaPut(put.partition, key, placement_digest, record, None, written.base)
         )
         self._numbers.append(put.number)
-        self._are_retried.append(put.write.retried)
+        self._writes.append(put.write)
         self._written.append(written)
         self.keys.append(key)
         self.size_bytes += len(record)
@@ -276,13 +278,15 @@ class PutGroup(Group):
         is_voting = self._is_voting
         non_voting = [at for at, put in enumerate(self._puts) if not is_voting(put.partition)]
         # Treat the commit like another replica's reply, which lists the puts that are not in sync.
-        self._on_reply(self._own_slot, self._view.me, error or ReplicaAcks(True, non_voting))
+        # `outcomes` checks this node's own records for siblings.
+        self._on_reply(self._own_slot, self._view.me, error or ReplicaAcks(True, non_voting, True))
 
     def _on_reply(self, slot: int, node: bytes, reply: Message | DynamoError) -> None:
         """Count the reply of ``node`` for ``slot``. If it has failed, ask another node instead."""
         if isinstance(reply, ReplicaAcks):
             self._tally.acked(slot, node)
             self.timeline.mark("stored", node)
+            self._has_no_siblings &= reply.has_no_siblings
             if node == self._primaries[slot]:
                 # The primary reports the puts for whose partition it is not in sync.
                 self._non_voting += reply.non_voting
@@ -336,6 +340,7 @@ class PutGroup(Group):
             # A put is degraded if fewer than W primaries that are in sync have stored it.
             # `non_voting` lists a put once for each primary that has stored it while out of sync.
             non_voting, is_degraded = self._non_voting, tally.is_degraded()
+            writes, is_sole = self._writes, self._has_no_siblings
             return [
                 Stored(
                     encode_context(written.context),
@@ -345,7 +350,8 @@ class PutGroup(Group):
                     written.record.writes(),
                     tally.primaries,
                     written.amount,
-                    self._are_retried[at],
+                    writes[at].retried,
+                    writes[at].is_overwrite and is_sole and len(written.record.siblings) == 1,
                 )
                 for at, written in enumerate(self._written)
             ]

@@ -78,6 +78,11 @@ class EmbeddedRequests:
         """See `Requests.has_other_regions`."""
         return bool(self._node.view.remote)
 
+    @property
+    def is_single_node(self) -> bool:
+        """See `Requests.is_single_node`."""
+        return len(self._node.view.nodes) == 1
+
     def contact(self) -> NoReturn:
         """See `Requests.contact`."""
         raise WrongState(_NO_CONTACT)

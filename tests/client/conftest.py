@@ -261,7 +261,7 @@ class MemoryRequests:
         self._random, self._counters = random.Random(1), itertools.count(1000, 10)
         self.writes = Writes(self.write_id, self.monotonic)
 
-    has_other_regions = False
+    has_other_regions = is_single_node = False
 
     def properties_of(self, bucket: str) -> BucketProperties:
         return self.properties.get(bucket, BucketProperties())

@@ -64,7 +64,7 @@ class Hinted(NamedTuple):
     """The name of the primary that the hint is for."""
 
 
-@message(11, fields_before=(6, 7, 7))
+@message(11, fields_before=(6, 7, 7, 8, 8))
 class Stored(Message, frozen=True):
     """The reply to a successful `Put`."""
 
@@ -88,6 +88,9 @@ class Stored(Message, frozen=True):
     """Whether the write took more than one attempt. If so, and if the write id belongs to a lane (a
     numbered series of writes, see "Write ids"), the client must start a new lane. Another attempt
     may still be in flight, and nodes recognize it only while it is the last write of its lane."""
+    has_replaced_all: bool = False
+    """For a put that replaces all values and has no context, whether every node in ``acked`` has
+    confirmed that the key has no siblings. If not, read the key to look for a missed value."""
 
 
 @request(

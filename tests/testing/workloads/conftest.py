@@ -43,7 +43,7 @@ class Spoiled:
     def ring_digest(self) -> int:
         return self._honest.ring_digest
 
-    has_other_regions = is_closed = False
+    has_other_regions = is_single_node = is_closed = False
 
     def properties_of(self, bucket: str) -> BucketProperties:
         return self._honest.properties_of(bucket)
