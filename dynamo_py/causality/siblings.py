@@ -641,13 +641,14 @@ def _build_record(
     attempts.update(s.attempt for s in gone)
     memory = youngest(attempts)
     # ``retired`` holds plain write ids, and whole attempts for the last write of each lane.
-    ids = [each for each in old if not has_lane(each)]
-    ids += repeated_in(attempts)
+    distinct = set(old)  # In a merge, most entries come from both records.
+    lanes = list(filter(has_lane, distinct))
+    ids = [*distinct.difference(lanes), *repeated_in(attempts)]
     # If a retry has stored a sibling, an earlier attempt may still exist on another node.
     ids += [s.write_id for s in gone if s.retried]
     # The last write of a lane is either in ``old``, or an attempt that has just been evicted from
     # ``memory``. It needs no entry if the record knows a later write of the same lane.
-    lanes = [each for each in (*old, *attempts.difference(memory)) if has_lane(each)]
+    lanes += filter(has_lane, attempts.difference(memory))
     if lanes:
         known = (*write_ids_of(memory), *(s.write_id for s in siblings))
         lanes = sorted(last_of_lanes(lanes, known))[-LANES_MAX:]

@@ -222,8 +222,8 @@ class PutGroup(Group):
         """Whether all other nodes that have stored the records have reported no siblings."""
         self.size_bytes = 0
         """Total size of the records."""
-        self._non_voting: list[int] = []
-        """The index of each put, once for every acknowledging primary that is not in sync."""
+        self._non_voting: list[bytes] = []
+        """The key of each record, once for every acknowledging primary that is not in sync."""
 
     # --- the steps, in their order ----------------------------------------------------------------
 
@@ -241,6 +241,8 @@ class PutGroup(Group):
 
     def send(self, regions: OtherRegions) -> None:
         """Send the records to the other replicas."""
+        if len(self.keys) > 1 and len(set(self.keys)) < len(self.keys):
+            self._puts = _last_of_each_key(self._puts)
         self._tally.asked(self._own_slot, self._view.me)
         # "Minted" means that this node has issued the dots of the writes.
         self.timeline.mark("minted", self._view.me)
@@ -250,7 +252,8 @@ class PutGroup(Group):
             is_replaced = not self._view.is_up(primary) and self._ask_fallback(slot)
             if not is_replaced:  # Without a fallback, even a primary that seems down is asked.
                 self._ask(slot, primary)
-        self._ask_primaries_for_pw()
+        if self._tally.needs.primaries:
+            self._ask_primaries_for_pw()
         if self._view.remote:
             self._forward(regions)
         self._is_sent = True
@@ -287,9 +290,10 @@ class PutGroup(Group):
             self._tally.acked(slot, node)
             self.timeline.mark("stored", node)
             self._has_no_siblings &= reply.has_no_siblings
-            if node == self._primaries[slot]:
+            if reply.non_voting and node == self._primaries[slot]:
                 # The primary reports the puts for whose partition it is not in sync.
-                self._non_voting += reply.non_voting
+                listed = set(reply.non_voting)
+                self._non_voting += [put.key for at, put in enumerate(self._puts) if at in listed]
         else:
             self._tally.failed(slot, node)
             self.timeline.mark("failed", node)
@@ -334,19 +338,19 @@ class PutGroup(Group):
         acked = [name_of(node) for node in tally.holders()]
         # With w="everywhere", any region that is still listed has not confirmed the records.
         if self._regions and tally.is_met:
-            return [self._regions_missing(acked) for _ in self._puts]
+            return [self._regions_missing(acked) for _ in self.keys]
         if tally.is_met:
             hinted = [Hinted(name_of(holder), name_of(target)) for holder, target in tally.hinted()]
             # A put is degraded if fewer than W primaries that are in sync have stored it.
             # `non_voting` lists a put once for each primary that has stored it while out of sync.
             non_voting, is_degraded = self._non_voting, tally.is_degraded()
-            writes, is_sole = self._writes, self._has_no_siblings
+            keys, writes, is_sole = self.keys, self._writes, self._has_no_siblings
             return [
                 Stored(
                     encode_context(written.context),
                     acked,
                     hinted,
-                    tally.is_degraded(non_voting.count(at)) if non_voting else is_degraded,
+                    tally.is_degraded(non_voting.count(keys[at])) if non_voting else is_degraded,
                     written.record.writes(),
                     tally.primaries,
                     written.amount,
@@ -356,10 +360,10 @@ class PutGroup(Group):
                 for at, written in enumerate(self._written)
             ]
         if self._placement_changed:
-            return [PlacementChanged() for _ in self._puts]
+            return [PlacementChanged() for _ in self.keys]
         partition = self._puts[0].partition
         if isinstance(self._commit_error, DamagedStore) and self._view.has_one_replica(partition):
-            return [only_replica_damaged("this key", outcome="unknown") for _ in self._puts]
+            return [only_replica_damaged("this key", outcome="unknown") for _ in self.keys]
         down = missing_nodes(self._view, partition, tally.needs)
         return [
             QuorumNotMet(
@@ -369,7 +373,7 @@ class PutGroup(Group):
                 acked=tuple(acked),
                 down=down,
             )
-            for _ in self._puts
+            for _ in self.keys
         ]
 
     def _regions_missing(self, acked: list[str]) -> QuorumNotMet:
@@ -416,3 +420,11 @@ class PutGroup(Group):
         for slot, primary in enumerate(self._primaries):
             if self._tally.lacks_primaries and primary not in self._primaries_asked:
                 self._ask(slot, primary)
+
+
+def _last_of_each_key(puts: Iterable[ReplicaPut]) -> list[ReplicaPut]:
+    """Return each key's last record, which includes the earlier ones, with the first ``base``."""
+    last: dict[bytes, ReplicaPut] = {}
+    for put in puts:
+        last[put.key] = replace(put, base=last[put.key].base) if put.key in last else put
+    return list(last.values())
