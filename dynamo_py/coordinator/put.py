@@ -11,7 +11,8 @@
 (DeCandia et al. 2007, sections 4.5 and 4.6)
 
 The coordinator is normally a primary of the key. If no primary answered, it can be another
-neighbour, which stores the record as a hint for one of the primaries.
+neighbour, which stores the record as a hint for one of the primaries. The only node of a cluster
+just stores, commits and answers (`SolePuts`).
 
 The coordinator stores the record first, because only it may issue this dot. It awaits nothing
 between reading the old record and storing the new record. It is safe for it to commit after
@@ -39,12 +40,15 @@ from dynamo_py.coordinator.replicas.quorum import (
     because_of,
     missing_nodes,
     needs_of_put,
+    shortfall,
 )
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import DynamoError, QuorumNotMet, StorageError, only_replica_damaged
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.writes import Write, Written
+from dynamo_py.runtime.loop.timers import Timer
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.wire.client.values import Hinted, Quorum, Stored
@@ -72,6 +76,9 @@ class PutRequest(msgspec.Struct, frozen=True, gc=False):
     key: bytes
     write: Write
     quorum: Quorum
+
+
+_Accepted = tuple[PutRequest, Route, Needs]
 
 
 class PutCoordinator:
@@ -117,6 +124,10 @@ class PutCoordinator:
         accepted = self._accepted(view, puts, answer, is_primary=stands_in_for is None)
         if not accepted:
             return
+        if len(view.nodes) == 1 and not view.remote:
+            sole = SolePuts(self._dependencies, view, self._is_voting, answer)
+            sole.wait(accepted, self._store(accepted, sole.on_commit, None), wait_s)
+            return
         batch = Batch(self._dependencies, view, wait_s)
         began_s = self._dependencies.clock.monotonic()
         groups: list[PutGroup] = []
@@ -125,12 +136,7 @@ class PutCoordinator:
             for group in groups:
                 group.on_own_commit(error)
 
-        writes = [(put.partition, put.key, put.write) for put, _, _ in accepted]
-        outcomes: Sequence[Written | DynamoError]
-        try:
-            outcomes = self._replica.write(writes, on_commit, hinted_for=stands_in_for)
-        except (DynamoError, MemoryError) as error:
-            outcomes = [refusal_of(error)] * len(writes)
+        outcomes = self._store(accepted, on_commit, stands_in_for)
         filling: dict[Hashable, PutGroup] = {}  # The groups to which further puts are added.
         for (put, route, needs), written in zip(accepted, outcomes, strict=True):
             if isinstance(written, DynamoError):
@@ -153,15 +159,24 @@ class PutCoordinator:
         budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
         batch.send((budget_s, PutGroup.replace_silent))
 
+    def _store(
+        self, accepted: Sequence[_Accepted], on_commit: OnCommit, hinted_for: bytes | None
+    ) -> Sequence[Written | DynamoError]:
+        writes = [(put.partition, put.key, put.write) for put, _, _ in accepted]
+        try:
+            return self._replica.write(writes, on_commit, hinted_for=hinted_for)
+        except (DynamoError, MemoryError) as error:
+            return [refusal_of(error)] * len(writes)
+
     def _accepted(
         self, view: ClusterView, puts: Iterable[PutRequest], answer: OnOutcomes, *, is_primary: bool
-    ) -> list[tuple[PutRequest, Route, Needs]]:
+    ) -> list[_Accepted]:
         """Return the puts that can start, and answer the others with an error.
 
         A put cannot start if its quorum is invalid, or if this node is expected to be its primary
         but is not, or is not admitted to its partition.
         """
-        accepted: list[tuple[PutRequest, Route, Needs]] = []
+        accepted: list[_Accepted] = []
         gate = self._replica.gate
         for put in puts:
             route = view.route(put.partition)
@@ -287,8 +302,10 @@ class PutGroup(Group):
     def _on_reply(self, slot: int, node: bytes, reply: Message | DynamoError) -> None:
         """Count the reply of ``node`` for ``slot``. If it has failed, ask another node instead."""
         if isinstance(reply, ReplicaAcks):
-            self._tally.acked(slot, node)
             self.timeline.mark("stored", node)
+            if self.is_decided:
+                return
+            self._tally.acked(slot, node)
             self._has_no_siblings &= reply.has_no_siblings
             if reply.non_voting and node == self._primaries[slot]:
                 # The primary reports the puts for whose partition it is not in sync.
@@ -365,16 +382,7 @@ class PutGroup(Group):
         if isinstance(self._commit_error, DamagedStore) and self._view.has_one_replica(partition):
             return [only_replica_damaged("this key", outcome="unknown") for _ in self.keys]
         down = missing_nodes(self._view, partition, tally.needs)
-        return [
-            QuorumNotMet(
-                f"{tally.shortfall} have taken the write{because_of(down)};"
-                " it may still happen: read the key before you write again",
-                required=tally.needs.answers,
-                acked=tuple(acked),
-                down=down,
-            )
-            for _ in self.keys
-        ]
+        return [_not_met(tally.shortfall, tally.needs, acked, down) for _ in self.keys]
 
     def _regions_missing(self, acked: list[str]) -> QuorumNotMet:
         """Return the error for a ``w="everywhere"`` put that some region has not confirmed."""
@@ -420,6 +428,94 @@ class PutGroup(Group):
         for slot, primary in enumerate(self._primaries):
             if self._tally.lacks_primaries and primary not in self._primaries_asked:
                 self._ask(slot, primary)
+
+
+class SolePuts:
+    """Answers the puts of one batch on a cluster's only node, whose commit is the whole quorum."""
+
+    def __init__(
+        self,
+        dependencies: CoordinatorDependencies,
+        view: ClusterView,
+        is_voting: Callable[[int], bool],
+        answer: OnOutcomes,
+    ) -> None:
+        self._dependencies = dependencies
+        self._view = view
+        self._is_voting = is_voting
+        self._answer = answer
+        self._timeline = Timeline("put", dependencies.clock.monotonic)
+        self._unanswered: list[tuple[PutRequest, Needs, Written]] = []
+        self._timer: Timer | None = None
+
+    def wait(
+        self, puts: Sequence[_Accepted], outcomes: Sequence[Written | DynamoError], wait_s: float
+    ) -> None:
+        """Answer the rejected puts now, and the others after their commit or after ``wait_s``."""
+        for (put, _, needs), written in zip(puts, outcomes, strict=True):
+            if isinstance(written, DynamoError):
+                self._answer([put.number], [written])
+            else:
+                self._unanswered.append((put, needs, written))
+        if self._unanswered:
+            self._timeline.mark("minted", self._view.me)
+            self._timer = self._dependencies.timers.set(wait_s, self._fail)
+
+    def on_commit(self, error: StorageError | None) -> None:
+        """Answer the puts, unless they have timed out."""
+        if self._timer is None:
+            return
+        self._timeline.mark("stored" if error is None else "failed", self._view.me)
+        if error is not None:
+            self._fail(error)
+            return
+        acked = [self._view.name_of(self._view.me)]
+        replies = [
+            Stored(
+                encode_context(written.context),
+                acked,
+                hinted=[],
+                degraded=not self._is_voting(put.partition),
+                siblings=written.record.writes(),
+                primaries=1,
+                amount=written.amount,
+                is_retried=put.write.retried,
+                has_replaced_all=put.write.is_overwrite and len(written.record.siblings) == 1,
+            )
+            for put, _, written in self._unanswered
+        ]
+        self._finish(replies)
+
+    def _fail(self, error: StorageError | None = None) -> None:
+        """Answer the puts after a failed commit or, without ``error``, after the timeout."""
+        errors = [
+            only_replica_damaged("this key", outcome="unknown")
+            if isinstance(error, DamagedStore)
+            else _not_met(shortfall(needs, 0, 0), needs, (), ())
+            for _, needs, _ in self._unanswered
+        ]
+        self._finish(errors)
+
+    def _finish(self, outcomes: Sequence[Message | DynamoError]) -> None:
+        assert self._timer is not None, "puts are answered once"
+        self._timer.cancel()
+        self._timer = None
+        self._timeline.mark("answered")
+        self._dependencies.slow.record([put.key for put, _, _ in self._unanswered], self._timeline)
+        self._answer([put.number for put, _, _ in self._unanswered], outcomes)
+
+
+def _not_met(
+    replicas: str, needs: Needs, acked: Sequence[str], down: tuple[str, ...]
+) -> QuorumNotMet:
+    """Return the error for a put that too few nodes have stored. ``replicas`` is a `shortfall`."""
+    return QuorumNotMet(
+        f"{replicas} have taken the write{because_of(down)};"
+        " it may still happen: read the key before you write again",
+        required=needs.answers,
+        acked=tuple(acked),
+        down=down,
+    )
 
 
 def _last_of_each_key(puts: Iterable[ReplicaPut]) -> list[ReplicaPut]:

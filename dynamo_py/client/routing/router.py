@@ -214,6 +214,8 @@ class Router:
         self._given = list(addresses)
         self.routing: Routing | None = None
         """The current ring, or None until the first ring has been fetched."""
+        self.sole_order: list[str] | None = None
+        """The only address, if the cluster has a single node and there is nothing to choose."""
         self.digest = 0
         """The digest of the ring that is used to route requests, or 0 while no ring is known."""
         self.link_limits: DemandLimits | None = None
@@ -249,6 +251,8 @@ class Router:
         # A large ring is costly to send, so it is fetched less often.
         self.refresh_factor = max(1.0, len(ring.nodes) / SMALL_RING_NODES)
         self.digest = ring.digest
+        addresses = self.addresses if len(ring.nodes) == 1 else []
+        self.sole_order = addresses if len(addresses) == 1 else None
         self.link_limits = limits_of_client(len(ring.nodes))
         self._in_ring = ring.buckets
         self._use_properties()

@@ -109,6 +109,9 @@ def shortfall(needs: Needs, answers: int, primaries: int) -> str:
     return f"{answers} of the {needs.answers} replicas needed"
 
 
+_slot_of, _node_of = itemgetter(0), itemgetter(1)
+
+
 class PutTally:
     """Counts the acknowledgements of a put, with one *slot* for each primary.
 
@@ -128,6 +131,7 @@ class PutTally:
         """The (slot, node) pairs that were sent the record and have not answered."""
         self._acked: dict[tuple[int, bytes], None] = {}
         """The (slot, node) pairs that have stored the record, in the order of their replies."""
+        self._filled_slots: set[int] = set()
         self.filled = 0
         """Number of slots whose primary or fallback has stored the record."""
         self._replicas = 0
@@ -145,7 +149,8 @@ class PutTally:
         self._asked.discard((slot, node))
         if (slot, node) not in self._acked:
             # Each boolean adds 0 or 1. Only a slot's first acknowledgement fills it.
-            self.filled += all(slot != other for other, _ in self._acked)
+            self.filled += slot not in self._filled_slots
+            self._filled_slots.add(slot)
             self.primaries += node == self._primaries[slot]
             self._acked[slot, node] = None
             machines = self._machines
@@ -166,9 +171,8 @@ class PutTally:
         """Whether the quorum is out of reach, even if all outstanding requests succeed."""
         if not self._asked:
             return not self.is_met
-        silent = self.unfilled_slots()
-        open_slots = {slot for slot, _ in self._asked if slot in silent}
-        return self.filled + len(open_slots) < self.needs.answers or self.lacks_primaries
+        possible_slots = self._filled_slots.union(map(_slot_of, self._asked))
+        return len(possible_slots) < self.needs.answers or self.lacks_primaries
 
     @property
     def lacks_primaries(self) -> bool:
@@ -195,12 +199,11 @@ class PutTally:
 
     def unfilled_slots(self) -> list[int]:
         """Return the slots that neither a primary nor a fallback has filled yet."""
-        filled = {slot for slot, _ in self._acked}
-        return [slot for slot in range(len(self._primaries)) if slot not in filled]
+        return [slot for slot in range(len(self._primaries)) if slot not in self._filled_slots]
 
     def holders(self) -> list[bytes]:
         """Return each node that has acknowledged the write once, ordered by slot."""
-        return list(dict.fromkeys(node for _, node in sorted(self._acked, key=itemgetter(0))))
+        return list(dict.fromkeys(map(_node_of, sorted(self._acked, key=_slot_of))))
 
     def hinted(self) -> list[tuple[bytes, bytes]]:
         """Return the hints that were stored, as (holder, target) pairs."""
