@@ -59,6 +59,7 @@ _FORMATS = {"sqlite": (FORMAT_VERSION, FORMAT_WITH_FIELDS, 5), "rocksdb": (3, 4,
 RocksDB has its own numbers, because releases before 0.5 would otherwise start with an empty SQLite
 file."""
 _ENGINES = {number: engine for engine, numbers in _FORMATS.items() for number in numbers}
+_WITH_FIELDS = frozenset(number for numbers in _FORMATS.values() for number in numbers[1:])
 IN_MEMORY = ":memory:"
 """The ``data_dir`` of an embedded node that has no directory."""
 NODE_FILE = "node.json"
@@ -220,7 +221,7 @@ class DataDirectory:
     @property
     def has_fields(self) -> bool:
         """Whether the store may hold records with named fields."""
-        return self._identity.format >= format_with_fields(self._identity.engine)
+        return self._identity.format in _WITH_FIELDS
 
     def allow_fields(self) -> None:
         """Durably record in ``node.json`` that the store may hold records with named fields.
