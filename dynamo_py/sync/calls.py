@@ -1200,8 +1200,9 @@ class Bucket(Generic[V]):
     ) -> Stored:
         """Replace all current values of ``key`` with ``value``, like SET in Redis.
 
-        The call performs a get followed by a put, and also replaces values that the codec cannot
-        decode. The new value expires after ``ttl`` seconds, if you pass one.
+        The call performs a get followed by a put. On a single node, and under last-write-wins, it
+        usually needs only the put. It also replaces values that the codec cannot decode. The new
+        value expires after ``ttl`` seconds, if you pass one.
 
         If several clients overwrite a key concurrently, the last write wins. During a network
         split, however, the values from both sides are kept as siblings. If the call fails with the

@@ -55,3 +55,16 @@ async def test_a_retried_addition_counts_exactly_once(add, is_applied):
             node.node, is_applied=is_applied, meanwhile=lambda: add(node.store)
         )
         assert await add(Store(requests)) == 1 + OTHER_WRITES + 1
+
+
+@pytest.mark.parametrize(("is_applied", "expected"), [(False, b"retried"), (True, b"other")])
+async def test_a_retried_overwrite_is_applied_exactly_once(is_applied, expected):
+    async with open_node(None) as node:
+        bucket = node.store.bucket("b")
+        requests = LosesFirstAttempt(
+            node.node, is_applied=is_applied, meanwhile=lambda: bucket.overwrite("k", b"other")
+        )
+        done = await Store(requests).bucket("b").overwrite("k", b"retried")
+        assert (await bucket.get("k")).one() == expected
+        # The context must not cover a later value, which the client has never seen.
+        assert (await bucket.put("k", b"next", context=done)).siblings_count == 1 + is_applied

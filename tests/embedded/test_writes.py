@@ -1,0 +1,114 @@
+"""The requests and threads that a single node's writes need, and when readers see the writes."""
+
+from __future__ import annotations
+
+import errno
+import threading
+from functools import partial
+
+import pytest
+import trio
+
+from dynamo_py import Store, open_node, sync
+from dynamo_py.coordinator.get import GetCoordinator
+from dynamo_py.embedded import EmbeddedRequests
+from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, QuorumNotMet
+from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.loop import uring
+from dynamo_py.server.clients.committed_reads import CommittedReads
+from dynamo_py.storage.engines import logged
+from dynamo_py.storage.engines.memory import MemoryEngine
+
+
+class HeldSync:
+    """Replaces the sync of the commit log, and blocks until the ``with`` block ends."""
+
+    def __init__(self, monkeypatch, *, fails=False):
+        self.reached, self._released = threading.Event(), threading.Event()
+        self.threads = set()
+        self._fails = fails
+        monkeypatch.setattr(logged, "sync_data", self)
+
+    def __call__(self, file):
+        self.threads.add(threading.current_thread().name)
+        self.reached.set()
+        self._released.wait()
+        if self._fails:
+            raise OSError(errno.EIO, "the disk has failed")
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self._released.set()
+
+
+async def test_writes_in_memory_need_no_get_and_no_thread(monkeypatch):
+    threads, apply = set(), MemoryEngine.apply
+
+    def recording_apply(engine, batch):
+        threads.add(threading.get_ident())
+        apply(engine, batch)
+
+    monkeypatch.setattr(MemoryEngine, "apply", recording_apply)
+    monkeypatch.delattr(GetCoordinator, "begin")
+    async with open_node(None) as node:
+        bucket = Store(EmbeddedRequests(node.node)).bucket("b")
+        await in_parallel(partial(bucket.put, "k", b"sibling"), 2)
+        await in_parallel(partial(bucket.overwrite, "k", b"new"), 5)
+        await in_parallel(partial(bucket.counter("n").add, 1), 5)
+        assert len((await node.store.bucket("b").get("k")).siblings) == 1
+        assert await bucket.counter("n").add(1) == 6
+    assert threads == {threading.get_ident()}
+
+
+@pytest.mark.slow
+def test_a_caller_times_out_while_the_nodes_own_thread_waits_for_the_disk(tmp_path, monkeypatch):
+    with sync.open_node(tmp_path) as node:
+        bucket = node.store.bucket("b")
+        bucket.overwrite("k", b"old")
+        with HeldSync(monkeypatch) as disk:
+            with pytest.raises(DeadlineExceeded):
+                bucket.overwrite("k", b"new", timeout=0.2)
+            disk.reached.wait()
+            assert disk.threads == {"dynamo_py node"}
+            assert bucket.get("k").one() == b"old"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fails", [False, True])
+async def test_reads_through_the_node_wait_for_the_commit(tmp_path, monkeypatch, fails):
+    outcomes, held, hold = [], trio.Semaphore(0), CommittedReads.hold
+
+    def counting_hold(*arguments, **options):
+        held.release()
+        hold(*arguments, **options)
+
+    async def get():
+        return (await bucket.get("g/k", timeout=60)).one()
+
+    async def scan():
+        return b"".join([each.one() async for each in bucket.scan("g/", values=True)])
+
+    async def record(read):
+        try:
+            outcomes.append(await read())
+        except DynamoError as error:
+            outcomes.append(type(error))
+
+    monkeypatch.setattr(uring, "_ring", lambda: None)
+    async with open_node(tmp_path) as node, trio.open_nursery() as nursery:
+        bucket = Store(EmbeddedRequests(node.node)).bucket("sorted/b")
+        await bucket.overwrite("g/k", b"old")
+        with HeldSync(monkeypatch, fails=fails):
+            with pytest.raises(QuorumNotMet):
+                await bucket.overwrite("g/k", b"new", timeout=0.3)
+            with pytest.raises(DeadlineExceeded):
+                await bucket.get("g/k", timeout=0.02)
+            assert not (await bucket.get("other")).exists
+            monkeypatch.setattr(CommittedReads, "hold", counting_hold)
+            for read in (get, scan):
+                nursery.start_soon(record, read)
+                await held.acquire()
+            assert outcomes == []
+    assert outcomes == [NodeUnavailable if fails else b"new"] * 2

@@ -1,0 +1,72 @@
+"""Writes in a cluster that skip their read, or share it."""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record, timestamp_at
+from dynamo_py.coordinator.get import GetCoordinator
+from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.values import Get, Put, Stored
+from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.peer.replicas import ReplicaPut
+
+pytestmark = pytest.mark.slow
+BURST = 200
+
+
+def store_future_value_except_on_arbiter(sim, key):
+    view = sim.nodes[1].view
+    partition, dot = view.partition_of(key), Dot(7, 0, 1)
+    future = timestamp_at(sim.nodes[1].environment.clock.wall_ms() + 3_600_000)
+    record = encode_record(Record(VersionVector((dot,)), (Sibling(dot, b"old", future, b"x" * 16),)))
+    for node in sim.nodes.values():
+        if node.view.me != view.route(partition).primaries[0]:
+            node.replica.merge([ReplicaPut(partition, key, 0, record)], ignore)
+
+
+def test_an_overwrite_under_last_write_wins_reads_only_if_it_may_have_missed_a_value():
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", resolver="last_write_wins")
+        bucket, ask = sim.store.bucket("b"), sim.store._requests.ask
+
+        async def requests_of_overwrite(value, *, is_confirming=True):
+            sent = []
+
+            async def recording_ask(message, *, timeout_s):
+                sent.append(type(message))
+                reply = await ask(message, timeout_s=timeout_s)
+                if isinstance(reply, Stored) and not is_confirming:  # As in release 0.5.
+                    return replace(reply, has_replaced_all=False)
+                return reply
+
+            with patch.object(sim.store._requests, "ask", recording_ask):
+                await bucket.overwrite("k", value)
+            assert [each.value for each in (await bucket.get("k", r=3)).siblings] == [value]
+            return [kind for kind in sent if kind in (Get, Put)]
+
+        assert await requests_of_overwrite(b"1") == [Put]
+        assert await requests_of_overwrite(b"2", is_confirming=False) == [Put, Get]
+        store_future_value_except_on_arbiter(sim, routing_key("b", "k"))
+        assert await requests_of_overwrite(b"3") == [Put, Get, Put]
+        assert await requests_of_overwrite(b"4") == [Put]
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_a_burst_of_additions_shares_its_reads_and_counts_each_addition():
+    async def main(sim):
+        counter = sim.store.bucket("b").counter("k")
+        begin = GetCoordinator.begin
+        with patch.object(GetCoordinator, "begin", autospec=True, side_effect=begin) as reads:
+            await in_parallel(partial(counter.add, 1), BURST)
+        assert reads.call_count <= BURST / 4
+        assert await counter.value() == BURST
+
+    Simulation(nodes=3, partitions=4).run(main)
