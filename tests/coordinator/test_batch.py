@@ -55,7 +55,9 @@ async def test_puts_travel_as_one_message_and_each_is_answered(world, key, autoj
     assert [type(outcome) for outcome in told] == [Stored] * 3
     assert all(len(outcome.acked) == 2 and "n0" in outcome.acked for outcome in told)
     assert [outcome.siblings for outcome in told] == [1, 2, 3]
-    assert [len(asked.message.puts) for asked in world.peers.of(ReplicaPuts)] == [3, 3]
+    sent = [asked.message.puts for asked in world.peers.of(ReplicaPuts)]
+    values = [[world.values_of(each.record) for each in puts] for puts in sent]
+    assert values == [[[b"v"] * 3]] * 2, "a key's last record has all of its puts"
     assert world.peers.of(ReplicaPut) == []
 
 
@@ -262,6 +264,9 @@ async def test_a_short_answer_is_split_from_the_first_get_on(world, key, autojum
 async def test_only_puts_into_non_voting_copies_are_degraded(world, key, autojump_clock):
     world[1].answers = ReplicaAcks(True, [1])
     world[2].is_silent = True
-    told = begin(world, [put(key, number) for number in range(1, 4)])
+    partition_of = world.coordinator.view.partition_of
+    others = (key + b"%d" % number for number in range(10_000))
+    other = next(each for each in others if partition_of(each) == partition_of(key))
+    told = begin(world, [put(key, 1), put(key, 2), put(other, 3), put(key, 4), put(other, 5)])
     await trio.sleep(0.1)
-    assert [outcome.degraded for outcome in told] == [False, True, False]
+    assert [outcome.degraded for outcome in told] == [False, False, True, False, True]

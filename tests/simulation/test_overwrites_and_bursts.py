@@ -25,7 +25,8 @@ def store_future_value_except_on_arbiter(sim, key):
     view = sim.nodes[1].view
     partition, dot = view.partition_of(key), Dot(7, 0, 1)
     future = timestamp_at(sim.nodes[1].environment.clock.wall_ms() + 3_600_000)
-    record = encode_record(Record(VersionVector((dot,)), (Sibling(dot, b"old", future, b"x" * 16),)))
+    sibling = Sibling(dot, b"old", future, b"x" * 16)
+    record = encode_record(Record(VersionVector((dot,)), (sibling,)))
     for node in sim.nodes.values():
         if node.view.me != view.route(partition).primaries[0]:
             node.replica.merge([ReplicaPut(partition, key, 0, record)], ignore)

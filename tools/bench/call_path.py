@@ -48,11 +48,11 @@ TAIL_S = 0.02
 TOGETHER = 32
 """Number of concurrent requests in the rows that measure batches."""
 BUDGET = {
-    "put": 740,
+    "put": 717,
     "get": 262,
-    "overwrite": 747,
-    "put with a ttl": 752,
-    "concurrent puts": 4172,
+    "overwrite": 724,
+    "put with a ttl": 734,
+    "concurrent puts": 4149,
     "concurrent gets": 2763,
 }
 """The most calls that each operation may take. The last two are for `TOGETHER` requests."""

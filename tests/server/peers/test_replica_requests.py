@@ -208,7 +208,7 @@ def test_a_record_is_acknowledged_when_it_is_committed_and_then_read(home):
     replies = home.ask(put(1, KEY, home.placement_digest, RECORD))
     assert replies == []
     home.store.commit()
-    assert replies == [ReplicaAcks(True, [0])], "the copy may not vote"
+    assert replies == [ReplicaAcks(True, [0], has_no_siblings=True)], "the copy may not vote"
     assert home.ask_now(get(1, KEY, home.placement_digest)) == ReplicaRecords(
         [ReplicaRecord(RECORD, False, [])]
     )
@@ -248,7 +248,7 @@ def test_a_batch_of_puts_is_acknowledged_once_all_are_committed(home):
     replies = home.ask(puts(home, 1, 2))
     assert replies == []
     home.store.commit()
-    assert replies == [ReplicaAcks(True, non_voting=[0, 2])]
+    assert replies == [ReplicaAcks(True, non_voting=[0, 2], has_no_siblings=True)]
 
 
 def test_a_batch_that_the_store_refuses_in_part_gets_one_error(home):
