@@ -35,6 +35,13 @@ def put(key, number, *, value=b"v", **quorum) -> Put:
     return Put(key, value, b"", bytes([number]) * 16, 0, Quorum(**quorum), 0)
 
 
+def neighbour_of(world, key) -> bytes:
+    """Return another key of the same partition."""
+    partition_of = world.coordinator.view.partition_of
+    others = (key + b"%d" % number for number in range(10_000))
+    return next(each for each in others if partition_of(each) == partition_of(key))
+
+
 def begin(world, requests):
     """Begin them; what each is told comes into the list that is returned, by its place."""
     told: list = [None] * len(requests)
@@ -50,14 +57,14 @@ def begin(world, requests):
 
 
 async def test_puts_travel_as_one_message_and_each_is_answered(world, key, autojump_clock):
-    told = begin(world, [put(key, number) for number in range(1, 4)])
+    told = begin(world, [put(key, 1), put(neighbour_of(world, key), 2), put(key, 3)])
     await trio.sleep(0.1)
     assert [type(outcome) for outcome in told] == [Stored] * 3
     assert all(len(outcome.acked) == 2 and "n0" in outcome.acked for outcome in told)
-    assert [outcome.siblings for outcome in told] == [1, 2, 3]
+    assert [outcome.siblings for outcome in told] == [1, 1, 2]
     sent = [asked.message.puts for asked in world.peers.of(ReplicaPuts)]
     values = [[world.values_of(each.record) for each in puts] for puts in sent]
-    assert values == [[[b"v"] * 3]] * 2, "a key's last record has all of its puts"
+    assert values == [[[b"v", b"v"], [b"v"]]] * 2, "a key's last record has all of its puts"
     assert world.peers.of(ReplicaPut) == []
 
 
@@ -104,7 +111,8 @@ async def test_an_unreadable_record_fails_its_batch_with_a_protocol_error(
 @pytest.mark.slow
 async def test_large_puts_travel_in_several_messages(world, key, autojump_clock):
     half = bytes(BATCH_BYTES_MAX // 2)
-    told = begin(world, [put(key, number, value=half) for number in range(1, 5)])
+    keys = [key, neighbour_of(world, key)] * 2
+    told = begin(world, [put(each, number, value=half) for number, each in enumerate(keys, 1)])
     await trio.sleep(0.1)
     assert [type(outcome) for outcome in told] == [Stored] * 4
     for replica in (1, 2):
@@ -264,9 +272,7 @@ async def test_a_short_answer_is_split_from_the_first_get_on(world, key, autojum
 async def test_only_puts_into_non_voting_copies_are_degraded(world, key, autojump_clock):
     world[1].answers = ReplicaAcks(True, [1])
     world[2].is_silent = True
-    partition_of = world.coordinator.view.partition_of
-    others = (key + b"%d" % number for number in range(10_000))
-    other = next(each for each in others if partition_of(each) == partition_of(key))
+    other = neighbour_of(world, key)
     told = begin(world, [put(key, 1), put(key, 2), put(other, 3), put(key, 4), put(other, 5)])
     await trio.sleep(0.1)
     assert [outcome.degraded for outcome in told] == [False, False, True, False, True]

@@ -109,6 +109,16 @@ def test_the_error_for_a_damaged_record_advises_no_retry(data, damage, monkeypat
     assert not error.value.retryable
 
 
+def test_writes_that_skip_their_read_still_report_a_damaged_record(data):
+    replace_bytes(data, b"value-k07", b"value-k0!")
+    with open_node(data) as node:
+        bucket = node.store.bucket("b")
+        for write in (lambda: bucket.overwrite("k07", {}), lambda: bucket.counter("k07").add(1)):
+            with pytest.raises(Damaged, match="put that has no context") as error:
+                write()
+            assert error.value.outcome == "not_applied"
+
+
 def test_a_damaged_strong_key_advises_no_retry(data):
     with open_node(data) as node:
         node.store.bucket("strong/b").overwrite("k", b"strong-value")
