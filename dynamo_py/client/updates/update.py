@@ -20,6 +20,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dynamo_py.causality import decode_record
 from dynamo_py.causality.field_changes import Baseline, FieldChange, split_context
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED
 from dynamo_py.client import strong
@@ -359,8 +360,11 @@ class Update:
 
     def _replaced(self, read: wire.Fetched) -> Sequence[bytes]:
         """Return the encoded values that the update is based on, if the codec needs them."""
-        if self._target.codec().keep_unknown is None:
+        if self._target.codec().keep_unknown is None or read.record is None:
             return ()
+        record = decode_record(read.record)
+        if len(record.siblings) == 1:  # No resolver is involved, so skip building a whole result.
+            return [each.value or b"" for each in record.values(read.now_ms)]
         return self._target.undecoded(self._target.key, read).values
 
     def _draft(
