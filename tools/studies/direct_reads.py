@@ -28,7 +28,7 @@ from contextlib import suppress
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NoReturn
+from typing import Any, NoReturn
 from unittest.mock import patch
 
 import click
@@ -46,8 +46,8 @@ TIMEOUT_S = 30.0
 SIGNALS = {"kills": signal.SIGKILL, "forks": signal.SIGUSR1, "interrupts": signal.SIGINT}
 INTERRUPTS_PER_FAULT = 20
 
-_read_tables = table_file.TableFile.read
-BUGS = {
+_read_tables: Callable[..., object] = table_file.TableFile.read
+BUGS: dict[str, list[Any]] = {
     # A reader keeps the pages that it has cached before a checkpoint.
     "old-pages": [
         patch.object(table_file.TableFile, "read", lambda *given: _read_tables(*given[:-1], 1)),

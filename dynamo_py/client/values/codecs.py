@@ -105,9 +105,13 @@ def refuse_coroutine(value: Any) -> None:
         )
 
 
+# `json.dumps` would create an encoder for each call with these options.
+_encode_json = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
+
+
 def _to_json(value: Any) -> bytes:
     try:
-        return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+        return _encode_json(value).encode()
     except TypeError as error:
         refuse_non_value(value)
         why = _why_no_json(value) or error

@@ -26,7 +26,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 import click
 
 from bench.embedded import subjects
-from bench.embedded.processes import Cost, Opener, Subject
+from bench.embedded.processes import Opener, OperationCost, StoreProcess
 from bench.options import dir_option, part_option, records_option, seconds_option, turns_option
 from bench.turns import median_and_range, order_of_turn
 from dynamo_py import sync
@@ -42,9 +42,9 @@ _DISKCACHE_START = "import diskcache\nwith diskcache.Cache({!r}) as c: c.get('k'
 _WITHOUT_DJANGO = "import sys; sys.modules['django'] = None\n"
 
 
-def compare(name: str, sides: Mapping[str, Callable[[], Cost]], turns: int) -> None:
+def compare(name: str, sides: Mapping[str, Callable[[], OperationCost]], turns: int) -> None:
     """Measure all sides in turns, after one turn that warms them up, and print a line for each."""
-    costs: dict[str, list[Cost]] = {label: [] for label in sides}
+    costs: dict[str, list[OperationCost]] = {label: [] for label in sides}
     for turn in range(turns + 1):
         for label in order_of_turn(turn, list(sides)):
             costs[label].append(sides[label]())
@@ -57,7 +57,7 @@ def compare(name: str, sides: Mapping[str, Callable[[], Cost]], turns: int) -> N
         click.echo(f"  {label:26}{times}   {median_and_range(ratios)}")
 
 
-class Comparison(ExitStack):
+class PartRun(ExitStack):
     """One part of the benchmark. Closing it ends its processes."""
 
     def __init__(self, root: str, records: int, turns: int, seconds: float) -> None:
@@ -71,7 +71,7 @@ class Comparison(ExitStack):
         """Compare directories that have just been opened again."""
         first, second = self._new_directory(), self._new_directory()
         with sync.open_store(f"file:{first}") as store:
-            subjects.fill(store, subjects.Keys(self._records))
+            subjects.fill(store, subjects.DataSet(self._records))
         # A start moves the commit log into the tables.
         self._started(subjects.idle_owner, f"file:{first}").close()
         shutil.copytree(first, second, dirs_exist_ok=True)
@@ -108,16 +108,18 @@ class Comparison(ExitStack):
         }
         compare("start", {name: partial(_run, text) for name, text in scripts.items()}, self._turns)
 
-    def _started(self, opener: Opener, location: str, owner: Subject | None = None) -> Subject:
+    def _started(
+        self, opener: Opener, location: str, owner: StoreProcess | None = None
+    ) -> StoreProcess:
         """Start a process, and wait until its background work has ended."""
-        subject = self.enter_context(closing(Subject(opener, location, self._records, owner)))
+        subject = self.enter_context(closing(StoreProcess(opener, location, self._records, owner)))
         before_s = -math.inf
         while (now_s := subject.cpu_s()) - before_s > IDLE_CPU_SHARE * IDLE_WINDOW_S:
             before_s = now_s
             time.sleep(IDLE_WINDOW_S)
         return subject
 
-    def _compare_operations(self, sides: Mapping[str, Subject]) -> None:
+    def _compare_operations(self, sides: Mapping[str, StoreProcess]) -> None:
         unread_keys = self._records - subjects.WORKING_SET
         *_, ours = sides.values()
         for name in ours.operations:
@@ -131,7 +133,7 @@ class Comparison(ExitStack):
                 compare(f"{name}, per row" if name in subjects.ROWS else name, able, self._turns)
 
 
-def _run(script: str) -> Cost:
+def _run(script: str) -> OperationCost:
     def children_s() -> float:
         used = resource.getrusage(resource.RUSAGE_CHILDREN)
         return used.ru_utime + used.ru_stime
@@ -139,10 +141,10 @@ def _run(script: str) -> Cost:
     cpu_s, wall_s = children_s(), time.perf_counter()
     # -I ignores PYTHONDONTWRITEBYTECODE, because an installed package has its bytecode.
     subprocess.run([sys.executable, "-I", "-c", script], check=True)
-    return Cost(children_s() - cpu_s, time.perf_counter() - wall_s)
+    return OperationCost(children_s() - cpu_s, time.perf_counter() - wall_s)
 
 
-PARTS = {"file": Comparison.file, "memory": Comparison.memory, "start": Comparison.start}
+PARTS = {"file": PartRun.file, "memory": PartRun.memory, "start": PartRun.start}
 
 
 @click.command()
@@ -158,7 +160,7 @@ def main(
     for part in parts:
         with (
             TemporaryDirectory(dir=data_parent) as root,
-            Comparison(root, records, turns, seconds) as comparison,
+            PartRun(root, records, turns, seconds) as comparison,
         ):
             PARTS[part](comparison)
 

@@ -10,22 +10,24 @@ from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
-from bench.embedded.subjects import ROWS, Keys, Operations
+from bench.embedded.subjects import ROWS, DataSet, Operations
 
-Opener = Callable[[str, Keys, ExitStack], Operations]
+Opener = Callable[[str, DataSet, ExitStack], Operations]
 
 
-class Cost(NamedTuple):
+class OperationCost(NamedTuple):
     """The cost of one operation or row."""
 
     cpu_s: float
     wall_s: float
 
 
-class Subject:
+class StoreProcess:
     """A process that has a store open, and runs its operations on request."""
 
-    def __init__(self, opener: Opener, location: str, records: int, owner: Subject | None) -> None:
+    def __init__(
+        self, opener: Opener, location: str, records: int, owner: StoreProcess | None
+    ) -> None:
         """The CPU time of ``owner`` counts too."""
         self._owner = owner
         context = multiprocessing.get_context("spawn")
@@ -40,14 +42,14 @@ class Subject:
         self._pipe.send(None)
         return float(self._pipe.recv())
 
-    def measure(self, name: str, seconds: float, calls_max: float) -> Cost:
+    def measure(self, name: str, seconds: float, calls_max: float) -> OperationCost:
         """Repeat an operation for ``seconds``, but at most ``calls_max`` times."""
         before_s = self._owner.cpu_s() if self._owner else 0.0
         self._pipe.send((name, seconds, calls_max))
         cpu_s, wall_s, calls = self._pipe.recv()
         cpu_s += self._owner.cpu_s() - before_s if self._owner else 0.0
         rows = calls * ROWS.get(name, 1)
-        return Cost(cpu_s / rows, wall_s / rows)
+        return OperationCost(cpu_s / rows, wall_s / rows)
 
     def close(self) -> None:
         """Close the store, and wait for the process to exit."""
@@ -57,7 +59,7 @@ class Subject:
 
 def _serve(pipe: Connection, opener: Opener, location: str, records: int) -> None:
     with ExitStack() as opened:
-        operations = opener(location, Keys(records), opened)
+        operations = opener(location, DataSet(records), opened)
         pipe.send(list(operations))
         earlier = Counter[str]()
         while True:

@@ -24,7 +24,7 @@ ROWS = {"scan": WORKING_SET, "find": WORKING_SET // CITIES, "get_many": BATCH_KE
 """The number of rows by which an operation's time is divided."""
 
 
-class Keys:
+class DataSet:
     """The keys of the data set, in a random order."""
 
     def __init__(self, records: int) -> None:
@@ -66,7 +66,7 @@ def _consume(rows: Iterable[object], operation: str) -> None:
     assert len(list(rows)) == ROWS[operation]
 
 
-def _reads(keys: Keys, get: Callable[[str], Any]) -> Operations:
+def _reads(keys: DataSet, get: Callable[[str], Any]) -> Operations:
     for key in keys.working_set:
         get(key)
     return {
@@ -78,7 +78,7 @@ def _reads(keys: Keys, get: Callable[[str], Any]) -> Operations:
     }
 
 
-def fill(store: sync.Store, keys: Keys) -> None:
+def fill(store: sync.Store, keys: DataSet) -> None:
     """Write the data set to a new store of dynamo-py."""
     people = store.bucket("people", codec="json")
     people.ensure_index("city")
@@ -87,7 +87,7 @@ def fill(store: sync.Store, keys: Keys) -> None:
     store.bucket("strong/accounts", codec="json").overwrite_many({"a": 0, "b": 0})
 
 
-def dynamo(url: str, keys: Keys, opened: ExitStack) -> Operations:
+def dynamo(url: str, keys: DataSet, opened: ExitStack) -> Operations:
     """Open a store in memory, or a directory that `fill` has prepared."""
     store = opened.enter_context(sync.open_store(url))
     if url == "memory:":
@@ -100,7 +100,7 @@ def dynamo(url: str, keys: Keys, opened: ExitStack) -> Operations:
         for key, amount in ("a", -1), ("b", 1):
             tx.write(accounts, key, tx.read(accounts, key) + amount)
 
-    one = sync.Fetched.one
+    one: Callable[[Any], object] = sync.Fetched.one
     return _reads(keys, lambda key: data.get(key).one()) | {
         "get_many": lambda call: list(map(one, data.get_many(keys.batch(call)).values())),
         "scan": lambda call: _consume(map(one, people.scan(values=True)), "scan"),
@@ -113,13 +113,13 @@ def dynamo(url: str, keys: Keys, opened: ExitStack) -> Operations:
     }
 
 
-def idle_owner(url: str, keys: Keys, opened: ExitStack) -> Operations:
+def idle_owner(url: str, keys: DataSet, opened: ExitStack) -> Operations:
     """Run the node of a directory, for a second process."""
     opened.enter_context(sync.open_store(url))
     return {}
 
 
-def disk_cache(directory: str, keys: Keys, opened: ExitStack) -> Operations:
+def disk_cache(directory: str, keys: DataSet, opened: ExitStack) -> Operations:
     """Fill a cache that syncs each write, as dynamo-py does."""
     from diskcache import Cache
 
@@ -152,7 +152,7 @@ def disk_cache(directory: str, keys: Keys, opened: ExitStack) -> Operations:
     }
 
 
-def plain_sqlite(directory: str, keys: Keys, opened: ExitStack) -> Operations:
+def plain_sqlite(directory: str, keys: DataSet, opened: ExitStack) -> Operations:
     """Fill a table of JSON texts that syncs each write."""
     database = opened.enter_context(closing(sqlite3.connect(f"{directory}/data")))
     database.executescript(
@@ -192,7 +192,7 @@ def plain_sqlite(directory: str, keys: Keys, opened: ExitStack) -> Operations:
     }
 
 
-def fake_redis(location: str, keys: Keys, opened: ExitStack) -> Operations:
+def fake_redis(location: str, keys: DataSet, opened: ExitStack) -> Operations:
     """Fill a fakeredis server with JSON texts."""
     from fakeredis import FakeRedis
 
