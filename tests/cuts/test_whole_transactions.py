@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import combinations
 
 import pytest
 import trio
@@ -142,7 +143,8 @@ def test_no_commit_runs_between_the_snapshots_of_two_nodes(place, monkeypatch):
 
 
 @pytest.mark.slow
-def test_every_state_of_a_chain_has_the_total_of_a_busy_bank(place, monkeypatch):
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_every_state_of_a_chain_has_the_total_of_a_busy_bank(place, monkeypatch, nodes):
     async def main(sim):
         bank, stop = bank_of(sim), trio.Event()
 
@@ -155,7 +157,9 @@ def test_every_state_of_a_chain_has_the_total_of_a_busy_bank(place, monkeypatch)
             while not stop.is_set():
                 await sim.store.transaction(partial(transfer, pair))
 
-        for link in ((1, 2), (1, 3), (2, 3)):
+        if nodes == 1:
+            sim.slow(1, delay_s=0.02)
+        for link in combinations(sim.nodes, 2):
             sim.slow(link, delay_s=0.002 * sum(link))
         async with trio.open_nursery() as nursery:
             for pair in range(8):
@@ -176,7 +180,7 @@ def test_every_state_of_a_chain_has_the_total_of_a_busy_bank(place, monkeypatch)
         assert states[0] != states[-1]
 
     monkeypatch.setattr(backups, "WAIT_S", 1.0)
-    Simulation(nodes=3, partitions=4).run(main)
+    Simulation(nodes=nodes, partitions=4).run(main)
 
 
 @in_regions({"eu": 1}, replicas=1)

@@ -7,7 +7,13 @@ from unittest.mock import patch
 
 import trio
 
+from dynamo_py.strong.transactions.single_node import SingleNodeCommits
 from dynamo_py.strong.transactions.steps import StepRunner
+
+
+async def meet_obstacle(commits, plan, deadline):
+    """Replaces `SingleNodeCommits.commit`, so that even a node without peers takes the steps."""
+    return False
 
 
 async def write_all(store, bucket, values):
@@ -35,7 +41,8 @@ async def half_applied(store, bucket, values, before="apply"):
 
     with patch.object(StepRunner, "run", stalling):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(write_all, store, bucket, values)
-            await reached.wait()
+            with patch.object(SingleNodeCommits, "commit", meet_obstacle):
+                nursery.start_soon(write_all, store, bucket, values)
+                await reached.wait()
             yield
             resumed.set()

@@ -7,6 +7,7 @@ A transaction is one conditional put on one key, the *anchor*, made while its ot
     steps       runs steps through Paxos
     switch      locks older releases out before the first commit
     commits     takes a commit through its steps
+    single_node commits in one atomic batch instead, if the node has no peers
     unfinished  this node's keys that have an intent or a mark, and the requests that wait for them
     sweeper     finishes the transactions whose node has stopped
 """

@@ -6,6 +6,7 @@
     forget    The sweeper removes the anchor's mark.
 
 A retried commit runs all steps again, possibly while an earlier attempt runs on another node.
+A node without peers first tries to commit in one batch (`single_node`).
 
 The *anchor* is the key whose write decides the transaction. An *intent* reserves one of the other
 keys, and holds its new value. A *mark* on the anchor records that the transaction has committed.
@@ -44,6 +45,7 @@ from dynamo_py.strong.transactions.plan import (
     plan_commit,
     releases_of,
 )
+from dynamo_py.strong.transactions.single_node import SingleNodeCommits
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import repeated
@@ -79,6 +81,7 @@ class CommitCoordinator:
         replica: Replica,
         floor: RetryFloor,
         *,
+        single_node: SingleNodeCommits,
         gate: CommitAdmission,
         on_released: Callable[[bytes, CommitMark], None],
         allow_transactions: Callable[[], Awaitable[None]],
@@ -89,6 +92,7 @@ class CommitCoordinator:
         self._steps = steps
         self._replica = replica
         self._floor = floor
+        self._single_node = single_node
         self._gate = gate
         self._on_released = on_released
         self._allow_transactions = allow_transactions
@@ -131,6 +135,9 @@ class CommitCoordinator:
             self._check_id_of_reader(commit)
             if await self._passes_without_holds(commit, deadline):
                 return Done()
+        # A cut has all of a batch or none of it, so a batch need not pass the gate.
+        elif not commit.attempt and await self._single_node.commit(plan, deadline):
+            return Done()
         if not commit.attempt and view.is_primary(partition, view.me):
             # The holds of a commit that is bound to fail would only delay other clients.
             record = self._replica.record_or_none(partition, plan.decision.key)

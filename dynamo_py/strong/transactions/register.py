@@ -97,6 +97,21 @@ class TransactionRegister(StrongRegister):
                 self._forget(step)
         return _DONE
 
+    def commit_in_batch(self, write: Write) -> bool:
+        """Give a ``hold`` or a ``decide`` the effect of its whole transaction, without any entry.
+
+        Return False if the key has a conflict, or may have seen the write id. The caller must
+        store the proposals of all keys atomically, and only if all of them have returned True.
+        """
+        assert write.step is not None
+        seen = context_of(write)
+        is_new = self._earlier_result(write) is None and not self._is_below_floor(write)
+        if not is_new or self._conflict(write, seen):
+            return False
+        if write.step.writes:
+            self._apply(write, seen)
+        return True
+
     def _hold(self, write: Write, step: CommitStep) -> Applied | DynamoError:
         """Reserve the key with an intent, unless it is held or its condition fails."""
         # The hold is a repetition, and its intent is stored already.

@@ -14,6 +14,7 @@ from dynamo_py.causality.intents import stored_entries
 from dynamo_py.client.activity import held_keys
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.strong.transactions.commits import CommitCoordinator
+from dynamo_py.strong.transactions.single_node import SingleNodeCommits
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.faults import RESERVE_BYTES
@@ -21,7 +22,7 @@ from dynamo_py.testing.monitors.reserve import ReserveMonitor
 from dynamo_py.testing.simulation import USER
 from planted_bugs import with_planted_bugs
 from simulated_regions import eventually, in_regions
-from stalled_commits import half_applied
+from stalled_commits import half_applied, meet_obstacle
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +66,7 @@ class StoppedCommit:
             await run(runner, step, deadline)
 
         monkeypatch.setattr(StepRunner, "run", stopping)
+        monkeypatch.setattr(SingleNodeCommits, "commit", meet_obstacle)
 
     async def abandon(self, sim):
         """Start the commit, close its client, and return the number of its node."""

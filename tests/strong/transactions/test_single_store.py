@@ -14,6 +14,7 @@ from dynamo_py.sync import open_node
 FAILING_RELEASE = """
 import os, runpy
 from dynamo_py import Overloaded
+from dynamo_py.strong.coordinator import StrongCoordinator
 from dynamo_py.strong.transactions.steps import StepRunner
 
 async def failing(runner, step, deadline, run=StepRunner.run):
@@ -22,6 +23,14 @@ async def failing(runner, step, deadline, run=StepRunner.run):
     await run(runner, step, deadline)
 
 StepRunner.run = failing
+StrongCoordinator.proposal_for_batch = lambda *arguments: None
+runpy.run_module("dyn_cli", run_name="__main__")
+"""
+DYING_AFTER_BATCH = """
+import os, runpy
+from dynamo_py.strong.proposals import Proposals
+
+Proposals.choose = lambda *arguments: os._exit(9)
 runpy.run_module("dyn_cli", run_name="__main__")
 """
 
@@ -53,12 +62,19 @@ def test_a_generator_function_is_rejected():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fault", "status"), [("os._exit(9)", 9), ("raise Overloaded('')", 4)])
-def test_the_first_scan_after_an_interrupted_commit_sees_all_of_it(tmp_path, fault, status):
+@pytest.mark.parametrize(
+    ("program", "status"),
+    [
+        (FAILING_RELEASE.format(fault="os._exit(9)"), 9),
+        (FAILING_RELEASE.format(fault="raise Overloaded('')"), 4),
+        (DYING_AFTER_BATCH, 9),
+    ],
+    ids=["killed in a release", "failed release", "killed after a batch"],
+)
+def test_the_first_scan_after_an_interrupted_commit_sees_all_of_it(tmp_path, program, status):
     with open_node(tmp_path):
         pass
     document = {"keys": [{"bucket": "strong/b", "key": key, "value": 1} for key in "ab"]}
-    program = FAILING_RELEASE.format(fault=fault)
     command = [sys.executable, "-c", program, "--data", tmp_path, "transaction"]
     done = subprocess.run(command, input=json.dumps(document), text=True, check=False)
     assert done.returncode == status
