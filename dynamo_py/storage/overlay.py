@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from itertools import accumulate
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from dynamo_py.storage.engine import ALL_KEYS, SCAN_BYTES_MAX, KeyRange, RowPage
 
@@ -13,7 +15,7 @@ SKIPPED_ROWS = 256
 """Size of the pages in which `has_rows` skips removed rows."""
 
 
-class Newer(NamedTuple):
+class Newer(msgspec.Struct, frozen=True):
     """The latest changes to some rows, in any order, to be overlaid on older rows."""
 
     rows: Mapping[bytes, bytes | None]
@@ -23,6 +25,7 @@ class Newer(NamedTuple):
 
 
 NOTHING_NEWER: Final = Newer({})
+_value_of = itemgetter(1)
 
 
 def overlaid(page: RowPage, newer: Newer, within: KeyRange) -> RowPage:
@@ -34,14 +37,19 @@ def overlaid(page: RowPage, newer: Newer, within: KeyRange) -> RowPage:
     if not newer.rows:
         return page
     # An end of None means that this source covers the whole range.
-    ends = [end for end in (page.next_start, newer.end) if end is not None]
-    earliest = max if within.is_reversed else min
-    end = earliest(ends, default=None)
+    end = page.next_start
+    if end is None:
+        end = newer.end
+    elif newer.end is not None:
+        end = max(end, newer.end) if within.is_reversed else min(end, newer.end)
     kept = within.until(end)
-    changed = newer.rows
-    rows = [row for row in page.rows if row[0] not in changed and row[0] in kept]
-    rows += [(key, value) for key, value in changed.items() if value is not None and key in kept]
+    low, high, changed = kept.low, kept.high, newer.rows
+    rows = [(k, value) for k, value in changed.items() if value is not None and low <= k < high]
+    if page.rows:
+        rows += [row for row in page.rows if row[0] not in changed and low <= row[0] < high]
     rows.sort(reverse=within.is_reversed)
+    if not page.damaged_keys:
+        return RowPage(tuple(rows), (), end)
     damaged = tuple(key for key in _damaged_until(end, page, within) if key not in changed)
     return RowPage(tuple(rows), damaged, end)
 
@@ -54,7 +62,7 @@ def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
     """
     # The usual case: the page is already within both limits.
     is_short = len(page.rows) <= limit and not page.damaged_keys
-    if is_short and sum(map(len, map(itemgetter(1), page.rows))) < SCAN_BYTES_MAX:
+    if is_short and sum(map(len, map(_value_of, page.rows))) < SCAN_BYTES_MAX:
         return page
     # List each key with its size, to find the last key that fits.
     sizes = [(key, len(value)) for key, value in page.rows]

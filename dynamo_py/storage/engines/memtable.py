@@ -30,8 +30,8 @@ MISSING: Final = Missing.MISSING
 SAMPLE_STRIDE_MAX = 64
 """Maximum distance between sampled rows. A sparser sample covers only a partition's two ends."""
 
-UNINDEXED_ROWS_MAX = 4
-"""Number of a partition's rows up to which each scan sorts them, instead of keeping them sorted."""
+UNINDEXED_ROWS_MAX = 32
+"""Number of a partition's rows up to which a scan tests each, instead of keeping them sorted."""
 
 _NONE: Final[Mapping[bytes, bytes | None]] = {}
 
@@ -115,15 +115,15 @@ class Memtable:
         rows = self._rows.get(address)
         if rows is None:
             return NOTHING_NEWER
+        if len(rows) <= UNINDEXED_ROWS_MAX and len(rows) < limit:
+            low, high = keys.low, keys.high
+            return Newer({key: value for key, value in rows.items() if low <= key < high})
         in_order = self._in_order.get(address)
         if in_order is None:
-            # Sorting a few rows each time is cheaper than keeping a sorted list of their keys.
-            if len(rows) <= UNINDEXED_ROWS_MAX and len(rows) < limit:
-                few = sorted(rows, reverse=keys.is_reversed)
-                return Newer({key: rows[key] for key in few if key in keys})
             in_order = self._in_order[address] = SortedList()
         # A dictionary preserves insertion order, so the new keys are at its end.
-        in_order.update(islice(reversed(rows), len(rows) - len(in_order)))
+        if added := len(rows) - len(in_order):
+            in_order.update(islice(reversed(rows), added))
         found = in_order.irange(
             keys.low, keys.high, inclusive=(True, False), reverse=keys.is_reversed
         )

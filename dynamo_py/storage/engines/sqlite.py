@@ -31,7 +31,7 @@ import math
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from itertools import chain, groupby, pairwise
 from operator import attrgetter, itemgetter, lt, xor
 from pathlib import Path
@@ -73,6 +73,7 @@ from dynamo_py.storage.engines.sqlite_file import (
 from dynamo_py.storage.engines.sqlite_prefetch import ReaderPool
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 from dynamo_py.storage.engines.sqlite_rows import (
+    CHECKSUM_HEADER,
     NEIGHBOUR_BYTES_MAX,
     NEIGHBOURS,
     ROW,
@@ -169,6 +170,13 @@ _SCAN = {
 _SCAN_SMALL = for_each_space(
     f"SELECT key, CASE WHEN length(value) <= {INLINE_BYTES_MAX} THEN value END, checksum"
     " FROM {table} WHERE partition = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?"
+)
+# This query has no upper bound, so that its reader also sees the keys that follow the range. The
+# unary plus makes SQLite test each row's own partition number.
+_SCAN_REGULAR = for_each_space(
+    "SELECT key, CASE WHEN +partition = ? AND typeof(key) = 'blob'"
+    f" AND length(value) <= {INLINE_BYTES_MAX} THEN value END, checksum"
+    " FROM {table} WHERE partition = ? AND key >= ? ORDER BY key"
 )
 _TWO_KEYS = {
     is_reversed: for_each_space(
@@ -383,17 +391,23 @@ class SqliteTables:
             verified.add((partition, key))
         return None
 
-    def _damaged_at(self, space: Space, partition: int, key: bytes) -> list[bytes]:
+    def _damaged_at(
+        self, space: Space, partition: int, key: bytes, end: bytes | None = None
+    ) -> list[bytes]:
         """Return the keys of the partition's damaged rows between which a search for ``key`` ends.
 
         A search that a damaged row has misled always ends next to that row. Raises `DamagedStore`
         if the row has lost its partition or has no key, because no write can replace such a row.
+
+        With ``end``, examine the two rows around the range from ``key`` to ``end`` instead.
         """
         is_suspect = space is Space.RECORDS and partition in self.suspect_partitions
         # Reading a large neighbour is slow, so do that only in a partition with known damage.
         size_max = math.inf if is_suspect else NEIGHBOUR_BYTES_MAX
         # Early releases of Python 3.12 warn about numbered parameters, so each side gets its own.
-        rows = self._reader.rows(NEIGHBOURS[space], (size_max, partition, key) * 2)
+        # The sqlite3 module binds a bytearray much faster than bytes.
+        sides = size_max, partition, bytearray(end or key), size_max, partition, bytearray(key)
+        rows = self._reader.rows(NEIGHBOURS[space], sides)
         # The query sets this flag if it visits a row whose partition or key has the wrong type.
         if self._reader.met_stray.is_set():
             self._reader.met_stray.clear()
@@ -504,6 +518,38 @@ class SqliteTables:
         """Return a page of a partition's rows. See `Engine.scan`."""
         assert limit >= 1
         remaining = within.after(start)
+        page = self._scan_regular(space, partition, remaining, limit)
+        return page or self._scan_any(space, partition, remaining, limit)
+
+    def _scan_regular(
+        self, space: Space, partition: int, remaining: KeyRange, limit: int
+    ) -> RowPage | None:
+        """Like `_scan_any`, but cheaper. Return None at a large value or any damage."""
+        # The query does not add up the sizes, so the limit alone must bound the page.
+        is_short = limit < SMALL_PAGE_ROWS_MIN and limit * INLINE_BYTES_MAX < SCAN_BYTES_MAX
+        if remaining.is_reversed or not is_short:
+            return None
+        low = remaining.low
+        take = partial(_regular_page, space, partition, remaining, limit)
+        try:
+            asked = partition, partition, bytearray(low)
+            page = self._reader.consume(_SCAN_REGULAR[space], asked, take)
+        except DamagedStore:  # The malformed row may lie beyond the page.
+            return None
+        if page is None:
+            return None
+        is_last = page.next_start is None
+        end = page.rows[-1][0] + b"\0" if page.rows and is_last else low
+        # A damaged pointer can end the query without an error, so search for the next row again.
+        if self.is_only_replica:
+            # The page's own first and last rows are verified, so only their neighbours remain.
+            return None if self._damaged_at(space, partition, low, end) else page
+        if is_last and remaining.high != ALL_KEYS.high:
+            return page if self._misplaced_key(space, partition, KeyRange(end)) is None else None
+        return page
+
+    def _scan_any(self, space: Space, partition: int, remaining: KeyRange, limit: int) -> RowPage:
+        """Return the first page of a range, with the damaged keys that may have affected it."""
         page = self._read_page(space, partition, remaining, limit)
         # Damaged keys that the page may not list, although they can have misled the search.
         stray_keys = [key for key in page.damaged_keys if key not in remaining]
@@ -579,7 +625,7 @@ class SqliteTables:
     def _misplaced_key(self, space: Space, partition: int, within: KeyRange) -> bytes | None:
         """Return the first key of a range, if it should have come after the next row's key."""
         query = _TWO_KEYS[within.is_reversed][space]
-        rows = self._reader.rows(query, (partition, within.low, within.high))
+        rows = self._reader.rows(query, (partition, bytearray(within.low), bytearray(within.high)))
         return None if rows == sorted(rows, reverse=within.is_reversed) else rows[0][0]
 
     def _scan_with_damage(
@@ -1070,6 +1116,32 @@ def _starts_before(page: RowPage, within: KeyRange) -> bool:
 
 def _is_full(stored: Sequence[Sequence[Any]], limit: int) -> bool:
     return len(stored) == limit or sum(row[-1] for row in stored) >= SCAN_BYTES_MAX
+
+
+def _regular_page(
+    space: Space, partition: int, within: KeyRange, limit: int, stored: Iterator[Row]
+) -> RowPage | None:
+    """Return a page from `_SCAN_REGULAR`, or None unless its rows are small, intact and sorted."""
+    rows: list[tuple[bytes, bytes]] = []
+    last, high, header = within.low, within.high, CHECKSUM_HEADER.pack
+    try:
+        for key, value, stored_checksum in stored:
+            if not last <= key < high:
+                # This key ends the range, unless damage has put it out of order.
+                following = next(stored, None)
+                if key < last or (following and following[0] < key):
+                    return None
+                break
+            # This inlines `checksum`.
+            if crc32(value, crc32(header(space, partition, len(key)) + key)) != stored_checksum:
+                return None
+            rows.append((key, value))
+            if len(rows) == limit:
+                return RowPage(tuple(rows), (), key)
+            last = key
+    except TypeError:  # A value is large, or damage has changed a type.
+        return None
+    return RowPage(tuple(rows))
 
 
 def _checked_page(

@@ -13,15 +13,16 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, open_reader, translated_in_use
 from dynamo_py.storage.engines.sqlite_rows import LARGE_VALUE
 
 Row: TypeAlias = tuple[Any, ...]
+T = TypeVar("T")
 
 
 class SnapshotReader:
@@ -100,18 +101,37 @@ class SnapshotReader:
         self, statement: str, parameters: Sequence[object], *, total_max: int
     ) -> list[Row]:
         """Return a query's rows until the sum of their last column reaches ``total_max``."""
-        found: list[Row] = []
-        total = 0
-        with self._snapshot():
-            cursor = self._connection.cursor()
+
+        def take(rows: Iterator[Row]) -> list[Row]:
+            found = []
+            total = 0
+            for row in rows:
+                found.append(row)
+                total += row[-1]
+                if total >= total_max:
+                    break
+            return found
+
+        return self.consume(statement, parameters, take)
+
+    def consume(
+        self, statement: str, parameters: Sequence[object], take: Callable[[Iterator[Row]], T]
+    ) -> T:
+        """Pass a query's rows to ``take``, which may stop early, and return its result."""
+        with self._lock:  # Like `row`, this inlines `_snapshot`.
             try:
-                for row in cursor.execute(statement, parameters):
-                    found.append(row)
-                    total += row[-1]
-                    if total >= total_max:
-                        break
-            finally:
-                cursor.close()  # An unfinished statement would keep its read transaction open.
+                if not self._is_current:
+                    self._renew()
+                cursor = self._connection.cursor()
+                try:
+                    found = take(cursor.execute(statement, parameters))
+                finally:
+                    cursor.close()  # An unfinished statement would keep its read transaction open.
+                if not self._may_keep:
+                    self._end()
+            except (sqlite3.Error, MemoryError) as error:
+                self._is_current = False
+                raise translated_in_use(error, self._path) from error
         return found
 
     def invalidate(self) -> None:
@@ -152,10 +172,11 @@ class SnapshotReader:
         # Set this before taking the snapshot, so that a concurrent commit invalidates it again.
         self._is_current = True
         if self._connection.in_transaction:
-            self._connection.execute("COMMIT")
+            # After a read has met damage, a COMMIT would repeat its error for this unrelated read.
+            self._connection.execute("ROLLBACK")
         self._connection.execute("BEGIN")
 
     def _end(self) -> None:
         self._is_current = False
         if self._connection.in_transaction:
-            self._connection.execute("COMMIT")
+            self._connection.execute("ROLLBACK")

@@ -8,7 +8,8 @@ import random
 import shutil
 import sqlite3
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -294,6 +295,48 @@ def test_a_damaged_key_at_the_end_of_a_page_is_reported(path: Path, has_newer_ro
         if has_newer_row:
             engine.apply([put(b"key000", b"newer")])
         assert engine.scan(Space.RECORDS, 1, b"", 10).damaged_keys == (b"oey009",)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_only_replica", [True, False])
+def test_the_cheaper_scan_hides_no_flipped_bit_of_a_row(path: Path, is_only_replica):
+    def undamaged(scan, *arguments):
+        with suppress(DamagedStore):
+            page = scan(Space.RECORDS, 2, *arguments)
+            return None if page.damaged_keys else page
+        return None
+
+    keys, within = [b"i-row", b"k1row", b"k2row", b"k3row", b"m-row"], KeyRange(b"k", b"l")
+    with closing(SqliteTables(path)) as engine:
+        engine.apply([put(key, b"value", 2) for key in keys])
+    intact, noticed = path.read_bytes(), 0
+    # Flip each row's header, partition and first bytes of the key, and the pointers to the rows.
+    places = [intact.index(key) + offset for key in keys for offset in range(-6, 2)]
+    pointers = places[0] // PAGE_BYTES * PAGE_BYTES + 8
+    flips = list(product([*places, *range(pointers, pointers + 2 * len(keys))], (1, 4)))
+    for at, mask in flips:
+        content = bytearray(intact)
+        content[at] ^= mask
+        flipped = path.with_name(f"{at}-{mask}")
+        flipped.write_bytes(content)
+        with closing(SqliteTables(flipped)) as engine:
+            engine.is_only_replica = is_only_replica
+            page = undamaged(engine.scan, b"", 10, within)
+            assert page in (None, undamaged(engine._scan_any, within, 10)), (at, mask)
+            noticed += page is None
+    assert 0 < noticed < len(flips)
+
+
+def test_a_malformed_row_does_not_fail_the_next_read(path: Path):
+    with closing(SqliteTables(path)) as engine:
+        engine.apply([put(b"broken", b"v", 2), RowChange(Space.META, 2, b"intact", b"v")])
+    content = bytearray(path.read_bytes())
+    content[content.index(b"broken") - 3] ^= 0x40  # The length of the value.
+    path.write_bytes(content)
+    with closing(SqliteTables(path)) as engine:
+        with pytest.raises(DamagedStore):
+            engine.scan(Space.RECORDS, 2, b"", 10)
+        assert engine.get(Space.META, 2, b"intact") == b"v"
 
 
 def test_a_checksum_covers_space_partition_and_the_length_of_the_key():
