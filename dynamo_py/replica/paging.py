@@ -1,6 +1,6 @@
 """Paged reads of this node's replica of a partition, in key order.
 
-`read_page` returns records, both for clients' scans and for bootstrapping new replicas. A page
+`page_reader` reads records, both for clients' scans and for bootstrapping new replicas. A page
 holds at most about `dynamo_py.storage.engine.SCAN_BYTES_MAX` bytes. `count_keys` counts the live
 keys of each bucket, so it skips tombstones and expired values.
 """
@@ -39,15 +39,22 @@ AFTER_BUCKET = b"\x01"
 """Appending this to a bucket's name gives a key that sorts after all keys of that bucket."""
 
 
-def read_page(replica: Replica, asked: GetPage) -> RowPage:
-    """Return the next page of a partition's records.
+def page_reader(replica: Replica, asked: GetPage) -> Callable[[int], RowPage]:
+    """Return a function that reads the requested page of records from a given partition.
 
     If ``asked.bare`` is set, the values of large records are replaced with empty bytes. Tombstones
     remain distinguishable from such emptied values.
     """
-    page = replica.scan(asked.partition, asked.start, limit_of(asked), keys_of(asked))
-    if not asked.bare:
-        return page
+    start, limit, keys = asked.start, limit_of(asked), keys_of(asked)
+
+    def read(partition: int) -> RowPage:
+        page = replica.scan(partition, start, limit, keys)
+        return _bare(page) if asked.bare else page
+
+    return read
+
+
+def _bare(page: RowPage) -> RowPage:
     rows = (
         (key, record if len(record) < BARE_FROM_BYTES else _without_values(record))
         for key, record in page.rows

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.causality import NOTHING_SEEN, decode_record
-from dynamo_py.replica.paging import BARE_FROM_BYTES, ROWS_MAX, read_page
+from dynamo_py.replica.paging import BARE_FROM_BYTES, ROWS_MAX, page_reader
 from dynamo_py.replica.writes import Write
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.wire.peer.replicas import GetPage
@@ -24,7 +24,7 @@ def fill(node, keys, *, partition=P, value=b"v" * 50) -> None:
 
 
 def read(node, *, prefix=b"", start=b"", limit, bare=False, **limits):
-    return read_page(node.replica, GetPage(P, 0, prefix, start, limit, bare, **limits))
+    return page_reader(node.replica, GetPage(P, 0, prefix, start, limit, bare, **limits))(P)
 
 
 def pages(node, *, limit, **asked):

@@ -56,7 +56,7 @@ class ArcReader:
         self._proposals = proposals
         self._snapshots = snapshots
 
-    def pages(self, view: ClusterView, asked: GetArc, read: Callable[[GetPage], Page]) -> ArcPages:
+    def pages(self, view: ClusterView, asked: GetArc, read: Callable[[int], Page]) -> ArcPages:
         """Return the pages of the arc's first partitions. ``read`` reads one partition.
 
         The reply's ``stop`` is the first partition that it does not cover. Empty pages are omitted.
@@ -77,12 +77,13 @@ class ArcReader:
         # Read only the partitions that may have a record or a pending Paxos proposal.
         wanted = own & (self._replica.occupancy.candidates(get.prefix) | proposed)
         pages, stop = self._read(asked, wanted, stop, read)
-        self._learn(get, [at for at, page in pages if page.complete and _is_empty(page)])
+        empty = {at: page for at, page in pages if not page.rows and _is_empty(page)}
+        self._learn(get, [at for at, page in empty.items() if page.complete])
         unfit |= bitmap_of(at for at, page in pages if not page.complete)
         own &= bitmap_of(range(stop))
         return ArcPages(
             stop,
-            [(at, page) for at, page in pages if not _is_empty(page)],
+            [(at, page) for at, page in pages if at not in empty],
             # In the reply, bit 0 stands for the first requested partition.
             encode_bitmap((unfit & own) >> get.partition),
             None if is_same_ring else [(at, placement.digest(at)) for at in members_of(own)],
@@ -100,7 +101,7 @@ class ArcReader:
         return unfit, bitmap_of(at for at, key in self._proposals.undecided() if key in keys)
 
     def _read(
-        self, asked: GetArc, wanted: int, stop: int, read: Callable[[GetPage], Page]
+        self, asked: GetArc, wanted: int, stop: int, read: Callable[[int], Page]
     ) -> tuple[list[tuple[int, Page]], int]:
         """Return the pages that fit into a reply, and the first partition that they leave out."""
         get = asked.first
@@ -120,12 +121,13 @@ class ArcReader:
             if pages and (rows_left <= 0 or len(pages) >= reads_max):
                 return pages, partition
             try:
-                page = read(replace(get, partition=partition))
+                page = read(partition)
             except (Damaged, DamagedStore):
                 # An incomplete page makes this partition unfit, and the others are still read.
                 page = Page([], None, [], complete=False)
             rows_left -= len(page.rows) + len(page.undecided)
-            bytes_left -= sum([len(record) for _, record in page.rows + page.proposed])
+            for _, record in page.rows + page.proposed:
+                bytes_left -= len(record)
             if page.next_start is not None or bytes_left < 0:
                 # This page does not fit. The first page is sent anyway, so that the scan advances.
                 if partition == get.partition:

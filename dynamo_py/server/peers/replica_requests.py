@@ -23,6 +23,7 @@ import msgspec
 
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView, Placement
+from dynamo_py.coordinator.raw_records import covers_strong_keys
 from dynamo_py.cuts.requests import SnapshotRequests
 from dynamo_py.errors import (
     Damaged,
@@ -36,7 +37,7 @@ from dynamo_py.errors import (
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.index.entries import key_of_entry
 from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX, Index, part_id_of
-from dynamo_py.replica.paging import count_keys, keys_of, read_page
+from dynamo_py.replica.paging import count_keys, keys_of, page_reader
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.process_limits import refusal_of
@@ -273,7 +274,7 @@ class ReplicaRequests:
             reply(self._page(get))
 
     def _get_arc(self, asked: GetArc, reply: OnReply) -> None:
-        pages = self._arcs.pages(self._view(), asked, self._stored_page)
+        pages = self._arcs.pages(self._view(), asked, self._page_reader(asked.first))
         reply(msgspec.structs.replace(pages, has_transactions=self._has_transactions()))
 
     def _count_keys(self, asked: CountKeys | CountShare, reply: OnReply) -> None:
@@ -288,34 +289,43 @@ class ReplicaRequests:
         if other is not None:
             return other
         try:
-            return self._stored_page(get)
+            return self._page_reader(get)(get.partition)
         except DamagedStore as error:
             raise Damaged(error.message) from None  # Other nodes would see a plain `StorageError`.
 
-    def _stored_page(self, get: GetPage) -> Page:
-        """Read one page of a partition, from the store or from the cut that ``get`` names."""
+    def _page_reader(self, get: GetPage) -> Callable[[int], Page]:
+        """Return a function that reads a partition's page, from the store or the cut of ``get``.
+
+        An arc reads many small pages, so the work that they share is done here, once.
+        """
         if get.cut:
-            if self._snapshots is None:
-                raise InvalidRequest("this node takes no snapshots")
-            return self._snapshots.page(get)
-        page = read_page(self._replica, get)
-        is_voting = self._in_sync_replicas.is_voting(get.partition) and not page.damaged_keys
-        # Also report the pending Paxos proposals in the range of keys that this page covers.
-        keys = keys_of(get).after(get.start).until(page.next_start)
-        undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
-        rows = list(page.rows)
-        damaged = list(page.damaged_keys)
-        # Tell the coordinator if this replica may have lost records through damage.
-        has_loss = get.partition in self._replica.unreliable
-        return Page(
-            rows,
-            page.next_start,
-            damaged,
-            is_voting,
-            undecided,
-            has_loss=has_loss,
-            has_transactions=self._has_transactions(),
-        )
+            return partial(self._page_of_cut, get)
+        read_rows, keys = page_reader(self._replica, get), keys_of(get).after(get.start)
+        may_be_strong, has_transactions = covers_strong_keys(get.prefix), self._has_transactions()
+
+        def read(partition: int) -> Page:
+            page = read_rows(partition)
+            undecided = []
+            if may_be_strong:  # Report the pending Paxos proposals among the keys of this page.
+                proposed = self._proposed(keys.until(page.next_start), partition)
+                undecided = [(key, each.number) for key, each in proposed]
+            return Page(
+                list(page.rows),
+                page.next_start,
+                list(page.damaged_keys),
+                self._in_sync_replicas.is_voting(partition) and not page.damaged_keys,
+                undecided,
+                # Tell the coordinator if this replica may have lost records through damage.
+                has_loss=partition in self._replica.unreliable,
+                has_transactions=has_transactions,
+            )
+
+        return read
+
+    def _page_of_cut(self, get: GetPage, partition: int) -> Page:
+        if self._snapshots is None:
+            raise InvalidRequest("this node takes no snapshots")
+        return self._snapshots.page(msgspec.structs.replace(get, partition=partition))
 
     def _proposed(self, keys: KeyRange, partition: int | None) -> list[tuple[bytes, Proposal]]:
         """Return the Paxos proposals for these strong keys that are not in the replica yet.
@@ -373,7 +383,8 @@ class ReplicaRequests:
         """Return the first records of index entries that fit into `ENTRY_RECORDS_BYTES_MAX`."""
         own = view.placement.partitions_of(view.me)
         keys = [bucket + key_of_entry(entry) for entry in entries]
-        addresses = [(at, key) for key in keys if (at := view.partition_of(key)) in own]
+        placed = zip(view.partitions_of_keys(keys), keys, strict=True)
+        addresses = [each for each in placed if each[0] in own]
         # Estimate the sizes from the first record, so that few large records are read needlessly.
         found = self._replica.read_ordinary(addresses[:1])
         if first := next(iter(found.values()), None):
