@@ -12,6 +12,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from dynamo_py.causality import Sibling
 from dynamo_py.client.scans.scanned import Found
 from dynamo_py.replica.index.fields import indexed_fields
@@ -67,7 +69,7 @@ class ResolvedMatches:
             if self._is_after(placed.position, found.position) and self._has_room(placed):
                 self._postpone(placed, found.position)
             else:
-                yield placed._replace(position=found.position)
+                yield replace(placed, position=found.position)
         yield from self._due(end)
 
     def resume(self, found: Found) -> None:
@@ -110,7 +112,7 @@ class ResolvedMatches:
         (entries,) = deque(steps, maxlen=1)  # Only the last step has the result.
         if not entries:
             return None
-        return found._replace(position=entries[0], result=resolution.result)
+        return replace(found, position=entries[0], result=resolution.result)
 
     def _postpone(self, placed: Found, source: bytes) -> None:
         self._postponed[placed.key] = placed

@@ -5,7 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Generic
+
+import msgspec
 
 from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.routing.requests import RequestSender
@@ -14,7 +16,7 @@ from dynamo_py.value_types import V_co
 from dynamo_py.wire.keys import text_or_bytes
 
 
-class Found(NamedTuple):
+class Found(msgspec.Struct, frozen=True):
     """One key in a page of results, with the data that the node returned for it."""
 
     key: bytes
@@ -98,17 +100,14 @@ class Scanned(ABC, Generic[V_co]):
 
     async def __anext__(self) -> V_co:
         """Return the next key, or its `Fetched` if values were requested."""
-        found = await self._next()
-        if found is None:
+        if not (has_ready_item(self) or await self._fill()):
             raise StopAsyncIteration
-        if found.result is not None:
-            return cast(V_co, found.result)
-        return cast(V_co, key_of(found) if self._show is None else self._show(found))
+        return ready_item(self)
 
-    async def _next(self) -> Found | None:
-        """Return the next item, fetching pages as needed, or None at the end or at the limit."""
+    async def _fill(self) -> bool:
+        """Fetch pages as needed for the next item. Return False at the end or at the limit."""
         if self._keys_left == 0:
-            return None
+            return False
         # Buffer one extra item, so that `cursor` knows whether more items follow.
         while len(self._found) < 2 and not self._is_exhausted:
             is_looking_ahead = bool(self._found)
@@ -116,8 +115,9 @@ class Scanned(ABC, Generic[V_co]):
             # With a filter, the extra item could be any number of pages away.
             if is_looking_ahead and self._is_filtered:
                 break
-        if not self._found:
-            return None
+        return bool(self._found)
+
+    def _take(self) -> Found:
         found = self._found.popleft()
         self._last = found.position
         if self._keys_left is not None:
@@ -138,6 +138,19 @@ class Scanned(ABC, Generic[V_co]):
         """Fetch the next page into the buffer."""
 
 
+def has_ready_item(scan: Scanned) -> bool:
+    """Return whether ``scan`` can return its next item without a request."""
+    return len(scan._found) > 1 and scan._keys_left != 0
+
+
+def ready_item(scan: Scanned[V_co]) -> V_co:
+    """Remove and return the next item of ``scan``, which must have been fetched."""
+    found = scan._take()
+    show: Callable[[Found], Any] = scan._show or key_of
+    item: V_co = show(found) if found.result is None else found.result
+    return item
+
+
 def prefix_of(scan: Scanned) -> bytes:
     """Return a prefix of all routing keys that ``scan`` can return. It includes their bucket."""
     return scan._prefix
@@ -148,6 +161,6 @@ async def keys_left(scan: Scanned, timeout_s: float | None) -> list[str | bytes]
     if timeout_s is not None:
         scan._left_s = timeout_s if scan._left_s is None else min(timeout_s, scan._left_s)
     keys = []
-    while (found := await scan._next()) is not None:
-        keys.append(key_of(found))
+    while await scan._fill():
+        keys.append(key_of(scan._take()))
     return keys

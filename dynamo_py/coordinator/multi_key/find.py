@@ -58,7 +58,7 @@ from dynamo_py.wire.bitmaps import add_vote, bitmap_of, members_of
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import BY_CLIENT, Find, FoundPage
 from dynamo_py.wire.client.values import Fetched, Get, Scan, ScanPage
-from dynamo_py.wire.keys import SEPARATOR, split_routing_key
+from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.levels import (
     LEVEL_WITH_CONDITIONS,
     LEVEL_WITH_INDEX,
@@ -109,7 +109,7 @@ class _Source(NamedTuple):
     """Whether the page may be missing acknowledged writes."""
 
 
-class _Result(NamedTuple):
+class _Result(msgspec.Struct, frozen=True, order=True, gc=False):
     """A record that matches, at the index entry ``position``."""
 
     position: bytes
@@ -192,6 +192,8 @@ class _Answers:
         """
         view, bucket = self._view, self._message.bucket
         own = self._records.get(view.me, {})
+        if len(self._records) >= required and all(each == own for each in self._records.values()):
+            return dict(own)  # The usual case if each node has all partitions.
         sent: dict[bytes, list[bytes]] = {}
         for records in self._records.values():
             for key, record in records.items():
@@ -389,11 +391,10 @@ class FindCoordinator:
         found: list[_Result] = []
         now_ms = self._wall_ms()
         is_degraded = False
-        done = 0
+        done = size_bytes = 0
         largest_bytes = 1
         batch_size = min(READ_FIRST, READ_TOGETHER)
         while done < len(candidates):
-            size_bytes = sum(len(each.record) for each in found)
             is_full = len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX
             # Even if time is short, check at least one batch, so that the query makes progress.
             if is_full or (done and match.is_spent):
@@ -408,7 +409,9 @@ class FindCoordinator:
                     if asked.needs_home:  # The get has decided that the value has not expired.
                         record = unexpired(record, now_ms)
                     positions = await match.positions(routing_key, record, now_ms)
-                    found += [_Result(each, routing_key, record) for each in positions]
+                    for position in positions:
+                        found.append(_Result(position, routing_key, record))
+                        size_bytes += len(record)
                     largest_bytes = max(largest_bytes, len(record))
             done += len(keys)
             current_work().rows += len(keys)
@@ -557,6 +560,7 @@ class _Match:
         self.checked_bytes = checked_bytes
         """Total size of the records that this request has checked against its filters."""
         self._reserved_s = reserved_s
+        self._bucket_bytes = len(asked.bucket)
         self._search = FilteredSearch(indexed_fields(properties), asked)
         self.left = self._search.left
         self.selection = self._search.selection
@@ -598,8 +602,7 @@ class _Match:
         client_resolves = len(values) > 1 and self._resolver == BY_CLIENT
         is_filtered = self._has_filters and not client_resolves
         search = self._search.filtered_steps if is_filtered else self._search.steps
-        _, key_in_bucket = split_routing_key(key)
-        steps = search(key_in_bucket, values, limit=LIMIT_MAX + 1)
+        steps = search(key[self._bucket_bytes :], values, limit=LIMIT_MAX + 1)
         # The search yields between steps, so that other tasks can run. Its last result counts.
         found = next(steps)
         for step in steps:  # Only a very long list takes more than one step.
@@ -627,7 +630,7 @@ def _fitting(found: Sequence[_Result]) -> int:
     """Return how many results fit on one page. The first result always fits."""
     size_bytes = 0
     for count, result in enumerate(found):
-        size_bytes += sum(map(len, result))
+        size_bytes += len(result.position) + len(result.key) + len(result.record)
         if count and (count >= LIMIT_MAX or size_bytes > PAGE_BYTES_MAX):
             return count
     return len(found)

@@ -74,27 +74,32 @@ class ArcReplies:
         """Return the replicas' pages of each partition that has any, and the end of the arc."""
         view, route = self._view, self._view.route(self._first.partition)
         order = self._hedging.order(view, route, self._required, self._monotonic())
-        with trio.move_on_after(max(0.0, deadline - self._monotonic())):
-            # A cut needs the snapshots of all primaries that answer, not only of a quorum.
-            wanted = len(order) if self._first.cut else self._required
-            self._ask(order[:wanted], deadline)
-            with trio.move_on_after(self._hedging.hedge_s):
-                while self._waiting:
-                    await self._changed.wait()
-            # Step 2: ask all primaries of the partitions that still have too few votes.
-            lacking = self._lacking(wanted)
-            if lacking:
-                bitmaps = view.placement.bitmaps
-                self._ask([node for node in bitmaps if bitmaps[node] & lacking], deadline)
-            while self._is_open:
-                with trio.move_on_after(VOTE_S):
-                    while self._is_open:
-                        await self._changed.wait()
-                if len(self._votes.keys() & order) >= self._required:
-                    break  # The first partition has enough replies for a degraded page.
+        # A cut needs the snapshots of all primaries that answer, not only of a quorum.
+        wanted = len(order) if self._first.cut else self._required
+        self._ask(order[:wanted], deadline)
+        if self._waiting or self._lacking(wanted):  # This node's own reply may be enough.
+            with trio.move_on_after(max(0.0, deadline - self._monotonic())):
+                await self._complete(order, wanted, deadline)
         # Step 3: the arc ends before the first partition without a quorum.
         stop = lowest_of(self._lacking(self._required), self._stop)
         return [(at, list(self._pages[at])) for at in sorted(self._pages) if at < stop], stop
+
+    async def _complete(self, order: Iterable[bytes], wanted: int, deadline: float) -> None:
+        """Wait for the first replies, and get ``wanted`` votes for the partitions in reach."""
+        with trio.move_on_after(self._hedging.hedge_s):
+            while self._waiting:
+                await self._changed.wait()
+        # Step 2: ask all primaries of the partitions that still have too few votes.
+        lacking = self._lacking(wanted)
+        if lacking:
+            bitmaps = self._view.placement.bitmaps
+            self._ask([node for node in bitmaps if bitmaps[node] & lacking], deadline)
+        while self._is_open:
+            with trio.move_on_after(VOTE_S):
+                while self._is_open:
+                    await self._changed.wait()
+            if len(self._votes.keys() & order) >= self._required:
+                break  # The first partition has enough replies for a degraded page.
 
     @property
     def _is_open(self) -> bool:

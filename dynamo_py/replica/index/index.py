@@ -355,13 +355,14 @@ def _merged(one: EntryPage, other: EntryPage, asked: GetEntries) -> EntryPage:
     earliest = max if asked.reverse else min
     end = earliest(ends, default=None)
     covered = KeyRange(is_reversed=asked.reverse).until(end)
-    found = {entry for entry in (*one.entries, *other.entries) if entry in covered}
+    # Unlike a set, a dict keeps the two sorted runs, which makes sorting them cheap.
+    found = {e: None for e in (*one.entries, *other.entries) if covered.low <= e < covered.high}
     entries = sorted(found, reverse=asked.reverse)
-    size_bytes = 0
+    size_bytes, limit = 0, _limit(asked)
     # Cut only before the last entry, because a page that keeps them all also keeps its end.
     for count, entry in enumerate(entries[:-1], 1):
         size_bytes += len(entry)
-        if count >= _limit(asked) or size_bytes >= PAGE_BYTES_MAX:
+        if count >= limit or size_bytes >= PAGE_BYTES_MAX:
             return EntryPage(entries[:count], entry)
     return EntryPage(entries, end)
 

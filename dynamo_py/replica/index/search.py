@@ -154,6 +154,8 @@ class EntrySearch:
         self.selection = EntrySelection(fields, asked)
         self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
         """The range of entries that follow the previous page."""
+        self._last_element: tuple[object, list[bytes]] = (None, [])
+        """The last argument and result of `_heads_of_element`."""
         self._work = 0
         """Number of elements that were searched since the last pause."""
 
@@ -198,8 +200,16 @@ class EntrySearch:
     def _heads_of_element(self, value: object) -> list[bytes]:
         """Return the head of a field's only element if it is in the range, and otherwise nothing.
 
-        Most fields are not lists, and this computes their term only once.
+        Most fields are not lists, and consecutive matches often have the same element.
         """
+        last, heads = self._last_element
+        # Equal values of other types, such as 1 and True, can have different terms.
+        if type(value) not in (str, int) or type(value) is not type(last) or value != last:
+            heads = self._computed_heads(value)
+            self._last_element = value, heads
+        return heads
+
+    def _computed_heads(self, value: object) -> list[bytes]:
         selection = self.selection
         kinds = selection.kinds[0]
         # Parse a text if the query compares texts as decimal numbers ("D") or as times ("S").
