@@ -62,7 +62,8 @@ WITHOUT_ASYNC = {
 def written() -> str:
     """Return the source of the generated module."""
     imports: dict[str, set[str]] = {
-        "dynamo_py.client.backends.on_threads": {"Runner", "as_async", "original"}
+        "dynamo_py.client.backends.on_threads": {"Runner", "as_async", "original"},
+        "dynamo_py.client.scans.scanned": {"has_ready_item", "ready_item"},
     }
     classes = []
     for path, names in SOURCES.items():
@@ -125,7 +126,7 @@ def _class(node: ast.ClassDef) -> Iterator[str]:
         elif isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
             is_special = member.name in {*WITHOUT_ASYNC, "__aiter__"}
             if is_special or not member.name.startswith("_"):
-                yield from _method(member, is_overloaded=member.name in overloaded)
+                yield from _method(member, node.name, is_overloaded=member.name in overloaded)
 
 
 def _is_overload(node: ast.stmt) -> TypeGuard[ast.FunctionDef | ast.AsyncFunctionDef]:
@@ -143,8 +144,10 @@ def _attribute(member: ast.AnnAssign, name: str, text: ast.stmt) -> Iterator[str
     yield f"        return {_wrapped(kind, f'self._calls.{name}')}\n"
 
 
-def _method(node: ast.FunctionDef | ast.AsyncFunctionDef, *, is_overloaded: bool) -> Iterator[str]:
-    """Yield the source of the blocking method that calls the method ``node``."""
+def _method(
+    node: ast.FunctionDef | ast.AsyncFunctionDef, owner: str, *, is_overloaded: bool
+) -> Iterator[str]:
+    """Yield the source of the blocking method that calls the method ``node`` of ``owner``."""
     result = "None" if node.returns is None else ast.unparse(node.returns)
     if "overload" in map(ast.unparse, node.decorator_list):
         yield f"    @overload\n    def {node.name}({ast.unparse(node.args)}) -> {result}: ..."
@@ -170,6 +173,8 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef, *, is_overloaded: bool
         call += f"({_passed(node.args)})"
     if isinstance(node, ast.AsyncFunctionDef):
         call = f"self._runner.run({call})"
+    if (owner, name) == ("Scanned", "__next__"):  # Starting a call costs as much as an item.
+        yield "        if has_ready_item(self._calls):\n            return ready_item(self._calls)"
     if async_error:
         yield f"        try:\n            return {_wrapped(result, call)}"
         yield f"        except {async_error}:\n            raise {sync_error} from None\n"

@@ -43,6 +43,7 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
 from dynamo_py.client.scans.conditions import ANY
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.scanned import Scanned as AsyncScanned
+from dynamo_py.client.scans.scanned import has_ready_item, ready_item
 from dynamo_py.client.scans.whole_buckets import BucketSizes
 from dynamo_py.client.transactions import D, K
 from dynamo_py.client.transactions import Transaction as AsyncTransaction
@@ -589,6 +590,8 @@ class Scanned(Generic[V_co]):
 
     def __next__(self) -> V_co:
         """Return the next key, or its `Fetched` if values were requested."""
+        if has_ready_item(self._calls):
+            return ready_item(self._calls)
         try:
             return self._runner.run(self._calls.__anext__())
         except StopAsyncIteration:
