@@ -87,7 +87,7 @@ class SingleNodeCommits:
     def _proposed(
         self, steps: Sequence[tuple[int, CommitStep]], wait_s: float
     ) -> list[ReplicaPut] | None:
-        """Return the record of each key after the transaction, or None if there is an obstacle."""
+        """Return the records that the transaction has to store, or None if there is an obstacle."""
         view = self._view()
         if len(view.nodes) > 1 or wait_s <= 0:
             return None
@@ -95,10 +95,10 @@ class SingleNodeCommits:
         for partition, step in steps:
             write = self._planner.strong_write(view, partition, step)
             request = StrongRequest(partition, step.key, write, ignore)
-            put = self._strong.proposal_for_batch(view, request, wait_s)
-            if put is None:
+            proposal = self._strong.proposal_for_batch(view, request, wait_s)
+            if proposal is None:
                 return None
-            puts.append(put)
+            puts += proposal
         return puts
 
     def _submit(self, puts: list[ReplicaPut], wait_s: float) -> AwaitedReply:
