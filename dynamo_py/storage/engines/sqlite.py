@@ -174,7 +174,7 @@ _SCAN_SMALL = for_each_space(
 # This query has no upper bound, so that its reader also sees the keys that follow the range. The
 # unary plus makes SQLite test each row's own partition number.
 _SCAN_REGULAR = for_each_space(
-    "SELECT key, CASE WHEN +partition = ? AND typeof(key) = 'blob'"
+    "SELECT CASE typeof(key) WHEN 'blob' THEN key END, CASE WHEN +partition = ?"
     f" AND length(value) <= {INLINE_BYTES_MAX} THEN value END, checksum"
     " FROM {table} WHERE partition = ? AND key >= ? ORDER BY key"
 )
