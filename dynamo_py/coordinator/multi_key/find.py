@@ -391,8 +391,7 @@ class FindCoordinator:
         found: list[_Result] = []
         now_ms = self._wall_ms()
         is_degraded = False
-        done = size_bytes = 0
-        largest_bytes = 1
+        done, size_bytes, largest_bytes = 0, 0, 1
         batch_size = min(READ_FIRST, READ_TOGETHER)
         while done < len(candidates):
             is_full = len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX
