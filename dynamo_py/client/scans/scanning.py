@@ -25,7 +25,7 @@ from dynamo_py.wire.client import values as wire
 
 PAGE_KEYS_FIRST = 32
 PAGE_KEYS = 200
-"""Number of keys in a page. Pages start small and double, so that the first keys arrive quickly."""
+"""Number of keys in a page. The first page is small, so that the first keys arrive quickly."""
 CONCURRENT_PARTITIONS_MAX = 16
 """Maximum number of partitions that are read concurrently. A scan starts with one partition and
 then four, to find out how large the values are."""
@@ -154,7 +154,7 @@ class BucketScan(Scanned):
         finally:
             if self._left_s is not None:
                 self._left_s = left()
-        self._page_keys = min(PAGE_KEYS, self._page_keys * 2)
+        self._page_keys = self._next_page_keys
         self._adapt_concurrency(is_crowded=2 * queued > pages)
 
     def _unread_arcs(self) -> Iterator[range]:
@@ -174,6 +174,11 @@ class BucketScan(Scanned):
         allowed = max(1, self._concurrency // 2) if is_crowded else self._concurrency_max + 1
         self._concurrency_max = min(CONCURRENT_PARTITIONS_MAX, allowed)
         self._concurrency = min(self._concurrency_max, 4 * self._concurrency, fitting)
+
+    @property
+    def _next_page_keys(self) -> int:
+        """The size of the next round's pages. With a limit, few keys may be missing."""
+        return PAGE_KEYS if self._keys_left is None else min(PAGE_KEYS, 2 * self._page_keys)
 
     @property
     def _has_enough(self) -> bool:
@@ -200,9 +205,9 @@ class BucketScan(Scanned):
         if self._left_s is None and message.with_records:
             timeout_s = RECORDS_PAGE_S
         page = await ask_for(self._requests, message, timeout_s=timeout_s)
-        # Size the next arcs for the next pages, which may hold twice as many keys.
+        # Size the next arcs for the next pages, which may hold more keys.
         if not start:
-            self._width.adapt(arc, advance_of(page, min(PAGE_KEYS, 2 * self._page_keys)))
+            self._width.adapt(arc, advance_of(page, self._next_page_keys))
         self._is_degraded |= page.degraded
         records = records_in(page) if message.with_records else [b""] * len(page.keys)
         prefix_length = len(asked.bucket)
