@@ -109,7 +109,7 @@ class TransactionRegister(StrongRegister):
         if not is_new or self._conflict(write, seen):
             return False
         if write.step.writes:
-            self._apply(write, seen)
+            self._write_value(write, seen)
         return True
 
     def _hold(self, write: Write, step: CommitStep) -> Applied | DynamoError:

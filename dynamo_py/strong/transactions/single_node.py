@@ -3,7 +3,7 @@
 Such a node is the whole majority of every key, so a proposal is chosen as soon as it is on disk.
 Proposals that share a batch are therefore chosen together, and need neither intents nor a mark.
 
-1. Obtain the ballot of each partition.
+1. Obtain the ballot of each partition, unless this node holds it.
 2. Check all keys, and submit their proposals, without an `await`.
 3. After the sync, store the proposals as regular records, and reply.
 
@@ -52,6 +52,7 @@ class SingleNodeCommits:
         self._proposals = proposals
         self._planner = planner
         self._dependencies = dependencies
+        self._monotonic = dependencies.clock.monotonic
         self._view = view
         self._is_voting = is_voting
 
@@ -64,14 +65,16 @@ class SingleNodeCommits:
         if len(view.nodes) > 1:
             return False
         steps = [(view.partition_of(step.key), step) for step in (plan.decision, *plan.holds)]
-        if lacking := {at for at, _ in steps if not self._strong.can_begin(view, at)}:
-            await self._obtain_ballots(sorted(lacking), deadline)
-        wait_s = deadline - self._dependencies.clock.monotonic()
         try:
-            puts = self._proposed(steps, wait_s)
+            puts = self._proposed(steps, deadline)
+            if puts is None and (
+                lacking := {at for at, _ in steps if not self._strong.can_begin(view, at)}
+            ):
+                await self._obtain_ballots(sorted(lacking), deadline)
+                puts = self._proposed(steps, deadline)
             if puts is None:
                 return False
-            reply = self._submit(puts, wait_s)
+            reply = self._submit(puts, deadline - self._monotonic())
         except (DynamoError, MemoryError):
             return False
         await reply.wait()
@@ -85,10 +88,10 @@ class SingleNodeCommits:
         await for_each(partitions, obtain, at_once=KEYS_MAX)
 
     def _proposed(
-        self, steps: Sequence[tuple[int, CommitStep]], wait_s: float
+        self, steps: Sequence[tuple[int, CommitStep]], deadline: float
     ) -> list[ReplicaPut] | None:
         """Return the records that the transaction has to store, or None if there is an obstacle."""
-        view = self._view()
+        view, wait_s = self._view(), deadline - self._monotonic()
         if len(view.nodes) > 1 or wait_s <= 0:
             return None
         puts = []
