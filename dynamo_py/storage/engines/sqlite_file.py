@@ -27,6 +27,7 @@ from dynamo_py.errors import DiskFull, StorageError, SyncFailed
 from dynamo_py.runtime.process_limits import explanation
 from dynamo_py.storage.durable_files import create_private, rewrite
 from dynamo_py.storage.engine import DamagedStore, Space
+from dynamo_py.storage.engines.sqlite_locks import LockKeepingConnection
 
 APPLICATION_ID = 0x64796E6F  # "dyno"
 FORMAT_VERSION = 3
@@ -109,11 +110,14 @@ def open_writer(path: Path, *, opens_malformed: bool) -> sqlite3.Connection:
         writer = _connect(path, mode="rwc", statements_cached=WRITER_STATEMENTS_CACHED)
         try:
             _prepare(writer, path, opens_malformed)
+            writer.keep_locks(path)
         except BaseException:
             writer.close()
             raise
     except sqlite3.Error as error:
         raise translated(error, path) from error
+    except OSError as error:
+        raise StorageError(f"{path} could not be opened ({error.strerror})") from error
     return writer
 
 
@@ -145,11 +149,12 @@ def open_reader(path: Path) -> sqlite3.Connection:
         raise translated(error, path) from error
 
 
-def _connect(path: Path, *, mode: str, statements_cached: int) -> sqlite3.Connection:
+def _connect(path: Path, *, mode: str, statements_cached: int) -> LockKeepingConnection:
     """Open a connection in SQLite's URI ``mode``. Raises `DamagedStore` for a damaged schema."""
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode={mode}",
         uri=True,
+        factory=LockKeepingConnection,
         timeout=BUSY_TIMEOUT_S,
         isolation_level=None,  # Transactions are started and committed explicitly.
         check_same_thread=False,  # Each batch may be written by a different thread.
