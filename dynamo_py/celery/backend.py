@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from math import ceil
 from typing import Any, TypeVar
@@ -31,6 +31,7 @@ from dynamo_py.celery.chords import ChordSummary, ChordTracker
 from dynamo_py.celery.results import TaskResults
 from dynamo_py.client.urls import parse_url, without_secrets
 from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.wire.client.buckets import STRONG
 
 T = TypeVar("T")
@@ -41,6 +42,8 @@ JOIN_POLL_S = 0.1
 """Delay between attempts to read a chord's results that are still being replicated."""
 JOIN_S = 3.0
 """Time limit for those attempts if ``result_chord_join_timeout`` sets none."""
+WAIT_RETRY_S = 0.5
+"""Pause after a temporary error while a caller waits for results."""
 _EXPOSED_PASSWORD = re.compile(
     r"(?i:dynamos?)://.*([,;].*@|[?&]credential=(?!(file|cert)(:|%3[Aa]))[^&])"
 )
@@ -106,6 +109,47 @@ class ResultBackend(KeyValueStoreBackend):
 
         result: T = retry_over_time(call, DynamoError, errback=pause_s, **self._retry_policy)
         return result
+
+    # --- waiting for results ----------------------------------------------------------------------
+
+    def wait_for(
+        self, task_id: str, timeout: float | None = None, *arguments: Any, **options: Any
+    ) -> Any:
+        """Poll until a task has ended. Temporary errors are retried until ``timeout``."""
+        started_s = RealClock.monotonic()
+        left_s = timeout
+        while True:
+            try:
+                return super().wait_for(task_id, left_s, *arguments, **options)
+            except DynamoError as error:
+                left_s = self._pause_after(error, started_s, timeout)
+
+    def get_many(
+        self, task_ids: Iterable[str], timeout: float | None = None, *arguments: Any, **options: Any
+    ) -> Iterator[tuple[str, Any]]:
+        """Like `wait_for`, but yield the id and the result of each task as it ends."""
+        started_s = RealClock.monotonic()
+        left_s, pending = timeout, set(task_ids)
+        while True:
+            try:
+                for task_id, meta in super().get_many(list(pending), left_s, *arguments, **options):
+                    pending.discard(task_id)
+                    yield task_id, meta
+                return
+            except DynamoError as error:
+                left_s = self._pause_after(error, started_s, timeout)
+
+    def _pause_after(
+        self, error: DynamoError, started_s: float, timeout_s: float | None
+    ) -> float | None:
+        """Pause, and return the rest of ``timeout_s``. Raises ``error`` if the wait has to end."""
+        waited_s = RealClock.monotonic() - started_s + WAIT_RETRY_S
+        left_s = None if timeout_s is None else timeout_s - waited_s
+        if not self.exception_safe_to_retry(error) or (left_s is not None and left_s <= 0):
+            raise error
+        log.warning("The result backend will retry: %s", error)
+        self._sleep(WAIT_RETRY_S)
+        return left_s
 
     # --- results and groups -----------------------------------------------------------------------
 

@@ -230,6 +230,31 @@ def test_only_retryable_errors_are_retried(app, monkeypatch, kind, attempts):
     assert next(calls) == attempts
 
 
+def test_waiting_for_results_outlasts_temporary_errors_until_its_timeout(app, monkeypatch):
+    errors, payload = [], results.TaskResults._payload
+
+    def fail_first(*arguments):
+        if errors:
+            raise errors.pop()("no", outcome="not_applied")
+        return payload(*arguments)
+
+    app.backend.mark_as_done("a", 1)
+    monkeypatch.setattr(results.TaskResults, "_payload", fail_first)
+    monkeypatch.setattr(app.backend, "_sleep", lambda _: None)
+    for kind, timeout in [(sync.DeadlineExceeded, 0.1), (sync.PermissionDenied, None)]:
+        errors.append(kind)
+        with pytest.raises(kind):
+            app.AsyncResult("a").get(timeout=timeout)
+    errors += [sync.DeadlineExceeded, sync.NodeUnavailable]
+    assert app.AsyncResult("a").get(timeout=DAY_S) == 1
+    ended = app.backend.get_many(["a", "b"], interval=0)
+    assert next(ended)[0] == "a"
+    app.backend.mark_as_done("b", 2)
+    errors.append(sync.DeadlineExceeded)
+    assert [task_id for task_id, _ in ended] == ["b"]
+    assert not errors
+
+
 @pytest.mark.parametrize("setting", ["dynamo", "dynamo://", "dynamos://al:secret@[::1]:1,[::1]:2"])
 def test_the_password_is_in_neither_the_uri_nor_a_pickle(setting, monkeypatch):
     monkeypatch.setenv("DYN_URL", "dynamos://al:secret@[::1]:1,[::1]:2")
