@@ -1,4 +1,4 @@
-"""Opens an existing store for a tool such as `dyn-cli`, which knows only the directory."""
+"""Opens a store for a tool such as `dyn-cli`, which knows only the directory."""
 
 from __future__ import annotations
 
@@ -19,18 +19,21 @@ from dynamo_py.storage.directory import (
 
 _OF_PORTS = ("listen", "advertise", "peer_", "http", "security.")
 """The prefixes of the settings that concern ports. A guest opens no port."""
-_CREATE = "To restore into a new store, create it with open_node first"
+_ADVICE = "Check the path: this command needs an existing store"
 
 
-def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
+def open_as_guest(directory: Path, open_s: float, *, may_create: bool = False) -> SharedDirectory:
     """Open a store, with a timeout of ``open_s`` for the first connection.
 
     If this process has to run the node, it uses the settings of the most recent owner. Raises
-    `WrongState` if ``directory`` holds no store, and `StorageError` if it cannot be read.
+    `WrongState` if ``directory`` holds no store, unless ``may_create`` is set, and `StorageError`
+    if it cannot be read.
     """
     directory = Path(data_directory(str(directory))).absolute()
     if not directory.is_dir():
-        raise WrongState(f"there is no directory {directory}. {_CREATE}")
+        if may_create:
+            return _new_store(directory, open_s)
+        raise WrongState(f"there is no directory {directory}. {_ADVICE}")
     # A new node writes its identity before its tables. Checking in the opposite order keeps a node
     # that is just starting from looking as if it had lost its identity.
     has_tables = os.path.exists(directory / DATABASE_FILE)
@@ -38,7 +41,9 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
     if identity is None and has_tables:
         refuse_lost_identity(directory)
     if identity is None or identity.cluster_id is None:
-        raise WrongState(f"{directory} holds no store: name the data_dir of open_node. {_CREATE}")
+        if may_create:
+            return _new_store(directory, open_s)
+        raise WrongState(f"{directory} holds no store. {_ADVICE}")
     if identity.engine != "sqlite":
         raise WrongState(
             f"{directory} uses the engine {identity.engine}, which only a server node can open:"
@@ -52,3 +57,8 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
     }
     config = shared_config(directory, (), {**settings, "cluster": identity.cluster_name})
     return SharedDirectory(config, is_guest=True, open_s=open_s)
+
+
+def _new_store(directory: Path, open_s: float) -> SharedDirectory:
+    """Create the same store as a ``file:`` URL does."""
+    return SharedDirectory(shared_config(directory, (), {}), is_guest=False, open_s=open_s)

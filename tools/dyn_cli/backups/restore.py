@@ -106,4 +106,5 @@ def restore(
         raise usage_error("--dry-run and --verify exclude each other")
     if rename_to and len(buckets) != 1:
         raise usage_error("--as needs one --bucket, whose keys go there")
+    settings = settings._replace(may_create_store=not (chosen.dry_run or chosen.verify))
     return run_restore(settings, directory, Scope(buckets, prefix), rename_to or "", at, chosen)

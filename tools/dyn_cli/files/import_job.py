@@ -103,7 +103,7 @@ def _run(
             await importer.run(lambda: show(f"{counted(ledger.done.rows, unit)} read"))
 
     with as_os_errors(), closing(ledger):
-        with_store(settings, run, timeout_s=None)
+        with_store(settings._replace(may_create_store=True), run, timeout_s=None)
 
 
 def _summary(ledger: Ledger, skipped_lines: list[int]) -> Answer:

@@ -6,7 +6,6 @@ import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from math import inf
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
@@ -73,7 +72,7 @@ def with_store(
         else:
             from dynamo_py.sync.node import shared_requests
 
-            directory = _embedded_store(settings.data, timeout_s)
+            directory = _embedded_store(settings, timeout_s)
             cleanup.callback(directory.close)
             requests = shared_requests(directory)
         cleanup.callback(requests.close)
@@ -130,16 +129,17 @@ def blocking_store(settings: Settings) -> Iterator[BlockingStore]:
     else:
         from dynamo_py.sync.node import open_shared
 
-        with open_shared(_embedded_store(settings.data, settings.timeout_s), None) as node:
+        with open_shared(_embedded_store(settings, settings.timeout_s), None) as node:
             yield node.store
 
 
-def _embedded_store(data: Path, timeout_s: float | None) -> SharedDirectory:
+def _embedded_store(settings: Settings, timeout_s: float | None) -> SharedDirectory:
     """Open the directory from ``--data``. The timeout limits the wait for its owner's answer."""
     from dynamo_py.embedded.sharing.directory import OPEN_S
     from dynamo_py.embedded.sharing.guest import open_as_guest
 
-    return open_as_guest(data, timeout_s or OPEN_S)
+    assert settings.data is not None
+    return open_as_guest(settings.data, timeout_s or OPEN_S, may_create=settings.may_create_store)
 
 
 def with_store_in_trio(
@@ -161,7 +161,7 @@ def with_store_in_trio(
 
     call = _Call(work, timeout_s)
     if settings.data is not None:
-        return trio.run(_with_embedded_store, settings.data, call, timeout_s)
+        return trio.run(_with_embedded_store, settings, call, timeout_s)
 
     async def connected() -> T:
         is_connected = False
@@ -207,12 +207,12 @@ def _no_node_answered(nodes: tuple[str, ...], timeout_s: float) -> Exception:
     return with_cause(error, Cause.NO_NODE_ANSWERED)
 
 
-async def _with_embedded_store(data: Path, call: _Call[T], timeout_s: float | None) -> T:
+async def _with_embedded_store(settings: Settings, call: _Call[T], timeout_s: float | None) -> T:
     import trio
 
     from dynamo_py.embedded.sharing.on_trio import shared_store
 
-    async with shared_store(_embedded_store(data, timeout_s), None) as store:
+    async with shared_store(_embedded_store(settings, timeout_s), None) as store:
         with trio.move_on_after(inf if timeout_s is None else timeout_s + GRACE_S):
             return await call.run(store.low_level.requests)
     raise call.timed_out()

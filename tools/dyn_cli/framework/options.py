@@ -37,6 +37,8 @@ class Settings(NamedTuple):
     """The cluster in ``DYN_URL``, if `nodes` comes from there."""
     url_problem: str = ""
     """The reason why ``DYN_URL`` is unusable. It stops only the commands that need a store."""
+    may_create_store: bool = False
+    """Whether the command creates a store if `data` holds none."""
 
     def connect_options(self) -> dict[str, Any]:
         """Return the keywords of `connect` from ``DYN_URL``. Raise a usage error if it is bad."""
