@@ -15,9 +15,14 @@ from collections.abc import Callable, Hashable
 from datetime import datetime
 from typing import Literal, TextIO
 
+from dynamo_py.observability.deferred_log import (
+    deferring_logger,
+    record_of_loss,
+)
 from dynamo_py.observability.output import output_of, write_in_threads
 from dynamo_py.observability.printable import printable_lines
 from dynamo_py.observability.repeated_lines import HeldBackLines, RepeatedLines
+from dynamo_py.runtime.application.node_threads import this_thread
 
 Level = Literal["debug", "info", "warning", "error"]
 Format = Literal["text", "json"]
@@ -27,7 +32,7 @@ class Logger:
     """Logs events with named fields, for example ``log.info("node started", node="n1")``."""
 
     def __init__(self, name: str) -> None:
-        self._logger = logging.getLogger(name)
+        self._logger = deferring_logger(name)
 
     def debug(self, event: str, **facts: object) -> None:
         self._log(logging.DEBUG, event, facts)
@@ -45,11 +50,18 @@ class Logger:
     def _log(
         self, level: int, event: str, facts: dict[str, object], error: Exception | None = None
     ) -> None:
-        if self._logger.isEnabledFor(level):
+        logger = self._logger
+        # `isEnabledFor` may need a lock that `logging.config` holds while it creates a handler, and
+        # that handler may be waiting for an embedded node to start.
+        if this_thread.serves_node:
+            is_enabled = level >= logger.getEffectiveLevel() and level > logger.manager.disable
+        else:
+            is_enabled = logger.isEnabledFor(level)
+        if is_enabled:
             text = " ".join([event, *(f"{key}={_quoted(fact)}" for key, fact in facts.items())])
             # `stacklevel` attributes the record to the code that called this class.
             extra = {"event": event, "facts": facts}
-            self._logger.log(level, text, extra=extra, exc_info=error, stacklevel=3)
+            logger._log(level, text, (), extra=extra, exc_info=error, stacklevel=3)
 
 
 def get_logger(name: str) -> Logger:
@@ -57,7 +69,6 @@ def get_logger(name: str) -> Logger:
     return Logger(name)
 
 
-_LOST = "lines are missing here, since they could not be written"
 _PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6), (logging.NOTSET, 7))
 """The syslog priority for the records from each level upwards."""
 
@@ -111,11 +122,7 @@ class _Handler(logging.StreamHandler[TextIO]):
 
     def text_of_loss(self, lines: int) -> str:
         """Return a log line that reports how many lines could not be written."""
-        record = logging.LogRecord(
-            __name__, logging.WARNING, __file__, 0, f"{_LOST} lines={lines}", None, None
-        )
-        record.event, record.facts = _LOST, {"lines": lines}
-        return f"{self.format(record)}\n"
+        return f"{self.format(record_of_loss(__name__, lines))}\n"
 
     def _write(self, repeated: list[HeldBackLines[logging.LogRecord]]) -> None:
         for counted in repeated:
