@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -58,17 +58,25 @@ def embedded_config(
     if config.processes != 1:
         raise InvalidRequest("processes: a program runs one node; `dyn-cli node run` runs several")
     import_for_embedded_node(config)
-    return config
+    # The program may change its working directory while the node runs.
+    return _with_paths(config, lambda path: str(Path(path).absolute()))
+
+
+def has_ports(config: NodeConfig) -> bool:
+    """Return whether the node listens for clients, peers or HTTP requests."""
+    return bool(config.listen or config.peer_listen or config.http_listen)
+
+
+def _with_paths(config: NodeConfig, convert: Callable[[str], str]) -> NodeConfig:
+    paths = {"data_dir": config.data_dir, "security.directory": config.security.directory}
+    converted = {name: convert(path) for name, path in paths.items() if path and path != IN_MEMORY}
+    return with_values(config, converted)
 
 
 def shared_config(
     data_dir: str | Path | None, seeds: Iterable[str], fields: Mapping[str, Any]
 ) -> NodeConfig:
-    """Like `embedded_config`, for ``shared=True``.
-
-    Paths become absolute, because the node may start again after the program has changed its
-    working directory.
-    """
+    """Like `embedded_config`, for ``shared=True``. Symbolic links in paths are resolved."""
     config = embedded_config(data_dir, seeds, fields)
     if config.data_dir == IN_MEMORY:
         raise InvalidRequest("shared: processes can share only a store that has a data_dir")
@@ -77,8 +85,7 @@ def shared_config(
             "shared: a shared store is a single node, without seeds or peer_listen; to use a"
             " cluster from several processes, run `dyn-cli node run` and connect to it"
         )
-    paths = {"data_dir": config.data_dir, "security.directory": config.security.directory}
-    config = with_values(config, {n: os.path.realpath(path) for n, path in paths.items() if path})
+    config = _with_paths(config, os.path.realpath)
     # `given` lists the settings that the user has chosen. Remove a default name from it, because
     # that name depends on the path, which may differ between the processes.
     given = {n: origin for n, origin in config.given.items() if n != "name" or n in fields}

@@ -11,7 +11,6 @@ is the number of partitions after the first. Arcs save requests if a bucket has 
 from __future__ import annotations
 
 import sys
-import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, suppress
@@ -29,6 +28,7 @@ from dynamo_py.client.scans.scan_ranges import ScanRange
 from dynamo_py.client.scans.scanned import Found, key_of
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import InvalidRequest, UnreadableValue
+from dynamo_py.runtime.application.exiting import close_with
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client.values import ScanPage
 
@@ -315,7 +315,7 @@ class _Reader:
     def _open(self) -> WorkerRequests | LocalSource:
         if self._requests is None:
             requests = open_source(self._selection.bucket.source)
-            weakref.finalize(self, requests.close)
+            close_with(self, requests.close)
             self._bucket = self._selection.bucket.on(requests)
             self._requests = requests
         return self._requests

@@ -7,7 +7,6 @@ cannot block health probes.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -29,6 +28,9 @@ from dynamo_py.http.serving.failures import response_to
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.net.tcp.sockets import HandshakeRefused
+from dynamo_py.observability.deferred_log import (
+    deferring_logger,
+)
 from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload
 from dynamo_py.server.access.access_control import REMOTE
 from dynamo_py.server.clients.upload_quota import UploadQuota
@@ -43,7 +45,7 @@ INLINE_COMPRESSION_BYTES_MAX = 64 * 1024
 """Maximum size of a body that is compressed on the event loop, which takes about a millisecond.
 Larger bodies are compressed in a thread."""
 
-log = logging.getLogger(__name__)
+log = deferring_logger(__name__)
 
 
 class Check(Protocol):

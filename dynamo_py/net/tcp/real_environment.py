@@ -10,6 +10,7 @@ import errno
 import random
 import socket
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -21,6 +22,7 @@ from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import (
     CONNECT_S,
     LOOK_UP_S,
+    NO_SIGPIPE,
     STALLED_S,
     Endpoint,
     not_found_in_time,
@@ -33,6 +35,7 @@ from dynamo_py.net.tcp.sockets import (
     unacknowledged_bytes,
 )
 from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.application.node_threads import for_node, this_thread
 from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening, PathStats
 from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
 from dynamo_py.runtime.loop.read_threads import ReadThreads
@@ -102,11 +105,15 @@ async def in_thread(work: Callable[[], T]) -> T:
         return trio.lowlevel.Abort.FAILED
 
     try:
-        trio.lowlevel.start_thread_soon(work, deliver)
+        if this_thread.serves_node:
+            trio.lowlevel.start_thread_soon(for_node(work), for_node(deliver))
+        else:
+            trio.lowlevel.start_thread_soon(work, deliver)
     except (RuntimeError, MemoryError) as error:
         # No thread can be started, and a commit might wait for one forever. So run the work in the
-        # event loop, even though that delays requests.
-        log.warning(explanation(error) or str(error))
+        # event loop, even though that delays requests. In Python 3.12, this is normal at exit.
+        if threading.main_thread().is_alive():
+            log.warning(explanation(error) or str(error))
         deliver(outcome.capture(work))
     try:
         done: T = await trio.lowlevel.wait_task_rescheduled(abort)
@@ -175,7 +182,7 @@ class TcpConnection:
         Errors are ignored here. The next `send_all` reports them.
         """
         try:
-            sent = self._socket.send(data)
+            sent = self._socket.send(data, NO_SIGPIPE)
         except OSError:
             sent = 0
         if sent < len(data):
@@ -280,7 +287,7 @@ class TcpConnection:
 
     def _send_some(self, data: bytes | bytearray | memoryview) -> int:
         try:
-            return self._socket.send(data)
+            return self._socket.send(data, NO_SIGPIPE)
         except BlockingIOError:
             return 0
 

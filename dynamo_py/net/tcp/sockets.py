@@ -18,6 +18,8 @@ from dynamo_py.errors import InvalidRequest, NodeUnavailable
 from dynamo_py.runtime.environment import PathStats
 from dynamo_py.runtime.process_limits import explanation
 
+NO_SIGPIPE = int(getattr(socket, "MSG_NOSIGNAL", 0))
+"""A flag for ``send``. Without it, a lost connection kills a program that has enabled SIGPIPE."""
 CONNECT_S = 2.0
 """Timeout for opening a TCP connection.
 

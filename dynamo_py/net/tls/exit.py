@@ -7,13 +7,13 @@ process that had finished its work successfully.
 
 from __future__ import annotations
 
-import atexit
 import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from dynamo_py.runtime.application.exiting import after_exit_handlers
 from dynamo_py.runtime.loop.real_clock import RealClock
 
 EXIT_WAIT_S = 10.0
@@ -34,7 +34,7 @@ class BackgroundThread(threading.Thread):
 def end_thread() -> None:
     """End the current thread if it is a `BackgroundThread`. Call this only if `is_near` is True.
 
-    Other threads keep running, because the program's exit handlers may still need them.
+    Other threads keep running, because an embedded node may still have to stop.
     """
     if isinstance(threading.current_thread(), BackgroundThread):
         raise SystemExit
@@ -45,7 +45,7 @@ def keep_out_of(module: dict[str, Any]) -> None:
 
     ``module`` is the module's ``globals()``. Its functions must call `end_thread`.
     """
-    atexit.register(_wait_for_threads, module)
+    after_exit_handlers(lambda: _wait_for_threads(module))
 
 
 def _wait_for_threads(module: dict[str, Any]) -> None:

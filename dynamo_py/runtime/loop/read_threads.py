@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 
+from dynamo_py.runtime.application.node_threads import for_node, this_thread
 from dynamo_py.runtime.environment import READS_MAX
 from dynamo_py.runtime.loop.event_loop import event_loop
 
@@ -58,9 +59,8 @@ class ReadThreads:
             os.set_blocking(self._pipe[0], False)
         read_end, write_end = self._pipe
         event_loop().watch(read_end, self._deliver, finish=self._stop_threads)
-        thread = threading.Thread(
-            target=self._serve, name="disk reads", args=(write_end,), daemon=True
-        )
+        serve = for_node(self._serve) if this_thread.serves_node else self._serve
+        thread = threading.Thread(target=serve, name="disk reads", args=(write_end,), daemon=True)
         thread.start()
         self._threads.append(thread)
 

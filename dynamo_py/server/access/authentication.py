@@ -20,7 +20,6 @@ import sys
 import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from hashlib import blake2b, scrypt, sha256
 from ipaddress import IPv6Address, IPv6Network
@@ -369,6 +368,9 @@ def _scrypt(password: str, salt: bytes, cost: tuple[int, int, int], niceness: in
     memory = SCRYPT_BYTES_MAX
     work = partial(scrypt, presented, salt=salt, n=2**n, r=r, p=p, maxmem=memory, dklen=32)
     # Use a dedicated thread, so that no other work inherits its lowered priority.
+    # This import fails once the main thread has ended, when a program may still open a store.
+    from concurrent.futures import ThreadPoolExecutor
+
     with ThreadPoolExecutor(1, initializer=_lower_priority, initargs=(niceness,)) as thread:
         return thread.submit(work).result()
 

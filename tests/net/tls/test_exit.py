@@ -10,7 +10,8 @@ import pytest
 PLENTY_S = 60.0
 
 REPORT = """
-import atexit, threading
+import threading
+from dynamo_py.runtime.application.exiting import after_exit_handlers
 
 def report():  # Registered first, so it is called last.
     ours = [each for each in threading.enumerate() if each.name.startswith("dynamo_py")]
@@ -18,7 +19,7 @@ def report():  # Registered first, so it is called last.
         thread.join(5)
     print("still there:", *(thread.name for thread in ours if thread.is_alive()))
 
-atexit.register(report)
+after_exit_handlers(report)
 """
 HANDSHAKES = """
 import ssl
