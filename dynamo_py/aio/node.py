@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NoReturn, Self, cast
 
 from dynamo_py.aio import Opening, Store, connected
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.asyncio_links import Connect
+from dynamo_py.client.backends.in_threads import in_background
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.embedded.dropping import stop_when_dropped
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
@@ -28,6 +32,7 @@ from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.tcp.sockets import CONNECT_S
 from dynamo_py.node.node import Node
+from dynamo_py.runtime.application.exiting import when_dropped
 from dynamo_py.runtime.environment import as_given
 from dynamo_py.runtime.loop.real_clock import RealClock
 
@@ -38,9 +43,16 @@ class EmbeddedNode:
 
     store: Store
 
-    def __init__(self, node: NodeThread | SharedDirectory, store: Store) -> None:
+    def __init__(
+        self,
+        node: NodeThread | SharedDirectory,
+        requests: AsyncioRequests,
+        codec: str | ValueCodec | None,
+    ) -> None:
         self._node = node
-        self.store = store
+        self._requests = cast(AsyncioRequests, _Handle(requests))
+        self.store = Store(self._requests, codec=codec)
+        stop_when_dropped(self._requests, node)
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -58,7 +70,7 @@ class EmbeddedNode:
     async def aclose(self) -> None:
         """Close the store, and stop the node after it has replied to the requests in flight."""
         await self.store.aclose()
-        await asyncio.to_thread(self._node.close)
+        await _in_thread(self._node.close)
 
     async def __aenter__(self) -> Self:
         """Return the node, which is closed at the end of the block."""
@@ -73,10 +85,50 @@ class StoreWithNode(Store):
     """An embedded store from `open_store`, whose caller has no other way to close the node."""
 
     def __init__(self, node: EmbeddedNode, codec: str | ValueCodec | None) -> None:
-        requests = node.store.low_level.requests
-        assert isinstance(requests, AsyncioRequests)
-        super().__init__(requests, codec=codec)
+        super().__init__(node._requests, codec=codec)
         self._close = node.aclose
+
+
+class _Handle:
+    """Stands in for a client in its store and buckets, to show when the program has dropped them.
+
+    The client itself is never garbage, because the event loop refers to its tasks.
+    """
+
+    # Every get or put reads these, and `__getattr__` is slow.
+    ring_digest = property(attrgetter("_requests.ring_digest"))
+    writes = property(attrgetter("_requests.writes"))
+
+    def __init__(self, requests: AsyncioRequests) -> None:
+        self._requests = requests
+        when_dropped(self, requests.close_soon)
+
+    def __getattr__(self, name: str) -> object:
+        found = getattr(self._requests, name)
+        if callable(found):
+            setattr(self, name, found)
+        return found
+
+    def __reduce__(self) -> NoReturn:
+        self._requests.__reduce__()
+
+
+async def _in_thread(work: Callable[[], None]) -> None:
+    """Like `asyncio.to_thread`, whose executor accepts no work after the main thread has ended."""
+    done: Future[None] = Future()
+    done.set_running_or_notify_cancel()  # A cancelled caller does not stop the work.
+
+    def run() -> None:
+        try:
+            work()
+        except BaseException as error:  # noqa: ASYNC103 - the caller raises it
+            done.set_exception(error)
+        else:
+            done.set_result(None)
+
+    if in_background(run) is None:
+        run()
+    await asyncio.wrap_future(done)
 
 
 class _OneNode(RequestsToOneNode, AsyncioRequests):
@@ -154,11 +206,12 @@ def open_node(
             return to_node
 
         try:
-            await asyncio.to_thread(node.wait_started)
+            await _in_thread(node.wait_started)
             requests = _OneNode("this process", connect, node.node, node.source)
-            return EmbeddedNode(node, await connected(requests, codec))
+            await connected(requests, codec)
+            return EmbeddedNode(node, requests, codec)
         except BaseException:
-            await asyncio.to_thread(node.close)
+            await _in_thread(node.close)
             raise
 
     return Opening(open_it)
@@ -167,10 +220,10 @@ def open_node(
 async def _open_shared(directory: SharedDirectory, codec: str | ValueCodec | None) -> EmbeddedNode:
     """Connect to the node of ``directory``. Closing the result also closes ``directory``."""
     async with AsyncExitStack() as on_failure:
-        on_failure.push_async_callback(asyncio.to_thread, directory.close)
+        on_failure.push_async_callback(_in_thread, directory.close)
         requests = _SharedRequests(directory)
         on_failure.push_async_callback(requests.aclose)
-        store = Store(requests, codec=codec)
+        node = EmbeddedNode(directory, requests, codec)
         while True:
             try:
                 await requests.connect()
@@ -181,4 +234,4 @@ async def _open_shared(directory: SharedDirectory, codec: str | ValueCodec | Non
             await asyncio.sleep(PAUSE_S)
         directory.check_opened(requests.cluster)
         on_failure.pop_all()
-    return EmbeddedNode(directory, store)
+    return node

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import math
 import socket
 import threading
@@ -16,10 +15,15 @@ import trio
 
 from dynamo_py.embedded.direct.sources import RecordSource
 from dynamo_py.embedded.node import unshared_node
-from dynamo_py.embedded.settings import embedded_config
+from dynamo_py.embedded.settings import embedded_config, has_ports
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.real_environment import TcpConnection
 from dynamo_py.node.node import Node
+from dynamo_py.observability.deferred_log import (
+    flush_log,
+)
+from dynamo_py.runtime.application.exiting import after_exit_handlers, cancel_at_exit
+from dynamo_py.runtime.application.node_threads import for_node
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, RealTrioClock, event_loop
@@ -42,6 +46,7 @@ class NodeThread:
         self.addresses: dict[str, str] = {}
         """See `EmbeddedNode.addresses`."""
         self._config = embedded_config(data_dir, seeds, fields)
+        self.has_ports = has_ports(self._config)
         self._process = process_id()
         self.node: Node | None = None
         """The node, once it has started."""
@@ -60,14 +65,19 @@ class NodeThread:
         # Other threads need the new event loop's token to call into it, so wait for that.
         tokens: _Tokens = SimpleQueue()
         self._thread = threading.Thread(
-            target=self._run, args=(tokens,), name="dynamo_py node", daemon=True
+            target=for_node(self._run), args=(tokens,), name="dynamo_py node", daemon=True
         )
         self._thread.start()
         token = tokens.get()
         if isinstance(token, BaseException):
             raise token
         self._token = token
-        atexit.register(self.close)  # Otherwise the thread would keep running during exit.
+        after_exit_handlers(self.close)  # Otherwise the thread would keep running during exit.
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the node has stopped, or runs in the process that this one was forked from."""
+        return self._process != process_id() or not self._thread.is_alive()
 
     def wait_started(self) -> None:
         """Block until the node is serving. If it has failed to start, raise that exception."""
@@ -99,10 +109,11 @@ class NodeThread:
         # A forked child does not have the node's thread, so it has nothing to stop.
         if self._process != process_id():
             return
-        atexit.unregister(self.close)
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._end)
         self._thread.join()
+        cancel_at_exit(self.close)
+        flush_log()
         if self.node is not None and self._failure is not None:
             raise self._failure
 

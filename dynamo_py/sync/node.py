@@ -12,11 +12,13 @@ from typing import Any, Self
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.blocking_sockets import Connect
 from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
+from dynamo_py.client.backends.waits import ReplyWait
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S, RING_S, ClosedLinks
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.embedded.dropping import stop_when_dropped
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
@@ -26,6 +28,10 @@ from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, Endpoint
 from dynamo_py.node.node import Node
+from dynamo_py.observability.deferred_log import (
+    flush_log,
+)
+from dynamo_py.runtime.application.node_threads import this_thread
 from dynamo_py.sync import Store, connected
 
 
@@ -38,6 +44,7 @@ class EmbeddedNode:
     def __init__(self, node: NodeThread | SharedDirectory, store: Store) -> None:
         self._node = node
         self.store = store
+        stop_when_dropped(store._runner, node)  # Each bucket, scan and lease has the runner too.
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -54,6 +61,7 @@ class EmbeddedNode:
 
     def close(self) -> None:
         """Close the store, and stop the node after it has replied to the requests in flight."""
+        flush_log()  # A log handler may write to this store.
         self.store.close()
         self._node.close()
 
@@ -99,6 +107,15 @@ class _OneNode(RequestsToOneNode, ThreadedRequests):
             look_up=lambda address, *_: [Endpoint(address, "")],
             connect=connect,
         )
+
+    def _answer(self) -> ReplyWait:
+        if this_thread.serves_node:
+            raise WrongState(
+                "this call has interrupted a thread of the store's own node, which therefore cannot"
+                " answer it: pass the work to another thread",
+                outcome="not_applied",
+            )
+        return super()._answer()
 
 
 class _OwnNode(_OneNode):

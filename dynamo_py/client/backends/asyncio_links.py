@@ -66,9 +66,12 @@ async def look_up(address: str) -> Sequence[str]:
     try:
         async with asyncio.timeout(LOOK_UP_S):
             with translated_errors(host):
-                found = await asyncio.get_running_loop().getaddrinfo(
-                    host, port, type=socket.SOCK_STREAM
-                )
+                try:
+                    found = await asyncio.get_running_loop().getaddrinfo(
+                        host, port, type=socket.SOCK_STREAM
+                    )
+                except RuntimeError:  # The loop's executor ends with the main thread.
+                    return places(address, socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
     except TimeoutError:
         raise not_found_in_time(host) from None
     return places(address, found)

@@ -21,7 +21,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from contextvars import ContextVar, Token
+from contextvars import ContextVar, Token, copy_context
 from functools import partial
 from random import Random
 
@@ -82,6 +82,9 @@ class Call:
         time has to be computed again."""
         self.is_simple = is_simple
         """Whether the call always waits for all of its outstanding replies together."""
+        # Python 3.11 can run a finalizer in the middle of `set` or `reset`. If the finalizer makes
+        # a call too, Python frees the variables that it is still reading, unless a copy has them.
+        _variables = copy_context()
         self._outer = current_call.set(self)
 
     def may_share(self, message: Message) -> bool:
@@ -104,6 +107,7 @@ class Call:
 
     def end(self) -> None:
         """Return all borrowed links to the pool."""
+        _variables = copy_context()  # See `__init__`.
         current_call.reset(self._outer)
         for address, link in self.links.items():
             self.pool.give_back(address, link)
@@ -448,7 +452,10 @@ class Pool:
             return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
         # Dial in the background, unless a dial is running or backing off after a failure.
         if not (destination.is_dialing or destination.pause_s):
-            self._start_redial(address, destination)
+            thread = self._start_redial(address, destination)
+            # Python 3.12 starts no thread while the program exits.
+            if thread is None and not self._has_working_link(others):
+                return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
         raise no_connection(address, destination.reason or "connecting")
 
     def _has_working_link(self, borrowed: Mapping[str, BlockingLink]) -> bool:

@@ -17,6 +17,7 @@ from dynamo_py.net.links.handshake import Handshake, Incoming
 from dynamo_py.net.links.link import LinkCore, LinkOwner
 from dynamo_py.net.tcp.sockets import (
     CLIENT_READ_BYTES,
+    NO_SIGPIPE,
     Endpoint,
     not_found_in_time,
     places,
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 RECEIVE_S = 0.05
 """Maximum time that a thread blocks in one receive, before it checks timeouts and other links."""
 _RECEIVE_TIME = struct.pack("@ll", 0, int(RECEIVE_S * 1e6))
+_SEND_FLAGS = int(socket.MSG_DONTWAIT) | NO_SIGPIPE
 
 LookUp = Callable[[str, float, Callable[[], float]], Sequence[Endpoint]]
 """Resolves an address to at least one endpoint, given a timeout in seconds and a clock. Raises
@@ -85,10 +87,10 @@ def shake_hands(
         return connected
 
     try:
-        limited().sendall(handshake.first_bytes())
+        limited().sendall(handshake.first_bytes(), NO_SIGPIPE)
         while not handshake.is_over:
             if answer := handshake.receive(limited().recv(HANDSHAKE_BYTES_MAX)):
-                limited().sendall(answer)
+                limited().sendall(answer, NO_SIGPIPE)
     except OSError as error:
         handshake.lost(error)
     return handshake.incoming
@@ -135,7 +137,7 @@ class Socket:
 
     def _send(self, data: bytes | memoryview) -> int:
         try:
-            return self.socket.send(data, socket.MSG_DONTWAIT)
+            return self.socket.send(data, _SEND_FLAGS)
         except OSError:
             return 0
 

@@ -150,10 +150,24 @@ class AsyncioRequests(RemoteRequests):
             self._check_loop()
         self._links = ClosedLinks()
         if not self._loop.is_closed():
-            tasks = [*self._open_links.close(), *self._repeating]
-            if self._refreshing is not None:
-                tasks.append(self._refreshing)
-            await cancel(tasks)
+            await cancel(self._close_links())
+
+    def close_soon(self) -> None:
+        """Make the event loop close all connections. Any thread may call this."""
+
+        def close() -> None:
+            for task in self._close_links():
+                task.cancel()
+
+        if self._process == process_id() and not self.is_closed:
+            with suppress(RuntimeError):  # The event loop has closed.
+                self._loop.call_soon_threadsafe(close)
+
+    def _close_links(self) -> list[asyncio.Task[None]]:
+        """Close all connections, and return the background tasks."""
+        self._links = ClosedLinks()
+        tasks = [*self._open_links.close(), *self._repeating]
+        return tasks if self._refreshing is None else [*tasks, self._refreshing]
 
     def _answer(self) -> _Answer:
         self._check_loop()

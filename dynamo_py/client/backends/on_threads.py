@@ -23,7 +23,6 @@ from __future__ import annotations
 import math
 import queue
 import threading
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from functools import partial
@@ -48,6 +47,7 @@ from dynamo_py.client.routing.requests import (
 )
 from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable
 from dynamo_py.observability.tracing import recorder
+from dynamo_py.runtime.application.exiting import close_with
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cluster import Ring
@@ -354,7 +354,7 @@ class Runner:
     def __init__(self, requests: ThreadedRequests) -> None:
         self.run = requests.run
         """Run the coroutine of a call in this thread, and return its result."""
-        self.close = weakref.finalize(self, requests.close)
+        self.close = close_with(self, requests.close)
         """Close all connections. Safe to call more than once."""
 
 

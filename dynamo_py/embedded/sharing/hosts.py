@@ -1,11 +1,12 @@
 """The places where a process can run the node of a shared directory: a thread, or a subprocess.
 
-A thread is the normal place. A subprocess is used in two cases:
+A thread is the normal place. A subprocess is used in three cases:
 
 - Root opens another user's store. The subprocess runs as that user, so all files stay that user's,
   and root never writes to a path that the user controls.
 - C code has forked this process while the node was running. SQLite's state for the store's file was
   then copied in use, and opening the file again in this process could corrupt it.
+- No thread can be started, as in the exit handlers of Python 3.12.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ import msgspec
 from dynamo_py.config import NodeConfig
 from dynamo_py.embedded.sharing.owner import own
 from dynamo_py.errors import DynamoError, StorageError, WrongState
+from dynamo_py.net.tcp.sockets import NO_SIGPIPE
 from dynamo_py.node.optional_modules import import_for_embedded_node, import_regions
+from dynamo_py.runtime.application.node_threads import for_node
 
 _SERVING = b"+"
 """The first byte of a subprocess's output, if its node has started."""
@@ -64,7 +67,7 @@ class OwnerThread:
         # `stop` writes a byte to our end. The node runs until the other end becomes readable.
         self._ours, self._theirs = socket.socketpair()
         self.thread = threading.Thread(
-            target=self._run, args=(config,), name="dynamo_py node", daemon=True
+            target=for_node(self._run), args=(config,), name="dynamo_py node", daemon=True
         )
         try:
             self.thread.start()
@@ -85,7 +88,7 @@ class OwnerThread:
 
     def stop(self) -> Exception | None:
         """See `NodeHost.stop`."""
-        self._ours.send(b".")
+        self._ours.send(b".", NO_SIGPIPE)
         self.thread.join()
         self.abandon()
         return self._failure
@@ -153,7 +156,7 @@ class OwnerProcess:
         """See `NodeHost.stop`."""
         # Any byte tells the subprocess to stop. It may have exited already.
         with suppress(ConnectionError):
-            self._ours.send(b".")
+            self._ours.send(b".", NO_SIGPIPE)
         status = self._process.wait()
         self._read()
         self._ours.close()
