@@ -20,8 +20,8 @@ from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S
 from dynamo_py.client.values.codecs import ValueCodec
-from dynamo_py.embedded.direct.sources import RecordSource
 from dynamo_py.embedded.dropping import stop_when_dropped
+from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config

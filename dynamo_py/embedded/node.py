@@ -15,15 +15,15 @@ from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.config import NodeConfig
-from dynamo_py.embedded.direct.publishing import own_source
-from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.embedded.inline.publishing import own_source
+from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.embedded.memory import (
     MovableClock,
     advance_clock,
     client_environment,
     memory_storage,
 )
-from dynamo_py.embedded.requests import DirectEmbeddedRequests
+from dynamo_py.embedded.requests import InlineEmbeddedRequests
 from dynamo_py.embedded.running import open_directory, running_node
 from dynamo_py.embedded.settings import embedded_config, shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
@@ -73,7 +73,7 @@ class EmbeddedNode:
         advance_clock(self._node if isinstance(self._node, Node) else None, seconds)
 
 
-class _MemoryRequests(DirectEmbeddedRequests):
+class _MemoryRequests(InlineEmbeddedRequests):
     """The requests to an in-memory node, whose clock jumps with `EmbeddedNode.advance_clock`."""
 
     def __init__(self, node: Node, source: RecordSource | None) -> None:
@@ -120,7 +120,7 @@ async def open_node(
         return
     config = embedded_config(data_dir, seeds, fields)
     async with unshared_node(config, has_own_thread=False) as (node, source):
-        kind = _MemoryRequests if config.data_dir == IN_MEMORY else DirectEmbeddedRequests
+        kind = _MemoryRequests if config.data_dir == IN_MEMORY else InlineEmbeddedRequests
         requests = kind(node, source)
         try:
             yield EmbeddedNode(node, Store(requests, codec=codec))  # noqa: ASYNC119 - `for_trio`
@@ -132,7 +132,7 @@ async def open_node(
 async def unshared_node(
     config: NodeConfig, *, has_own_thread: bool
 ) -> AsyncIterator[tuple[Node, RecordSource | None]]:
-    """Run a node during the block. Provide it, and the source for its clients' direct reads."""
+    """Run a node during the block. Provide it, and the source for its clients' inline reads."""
     environment = real_environment()
     # Leave the program's logging alone, unless the caller has chosen a level.
     if "log_level" in config.given:

@@ -19,13 +19,13 @@ from dynamo_py.client.routing.requests import (
     opened_before_fork,
     store_closed,
 )
-from dynamo_py.embedded.direct.requests import (
+from dynamo_py.embedded.inline.requests import (
     GETS_BETWEEN_YIELDS,
-    DirectRequests,
-    fetch_directly,
-    fetch_many_directly,
+    InlineRequests,
+    fetch_inline,
+    fetch_many_inline,
 )
-from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
@@ -173,14 +173,14 @@ class EmbeddedRequests:
         return await self._node.requests.ask(message, timeout_s=timeout_s)
 
 
-class DirectEmbeddedRequests(EmbeddedRequests):
-    """Like `DirectRequests`, for a node in the same event loop."""
+class InlineEmbeddedRequests(EmbeddedRequests):
+    """Like `InlineRequests`, for a node in the same event loop."""
 
     def __init__(self, node: Node, source: RecordSource | None) -> None:
         super().__init__(node)
         self._source = source
         self._thread = get_ident()
-        self._direct_gets = 0
+        self._inline_gets = 0
 
     @property
     def _is_usable_here(self) -> bool:
@@ -189,10 +189,10 @@ class DirectEmbeddedRequests(EmbeddedRequests):
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """See `EmbeddedRequests.ask`."""
         if type(message) is Get and self._source and self._is_usable_here:
-            self._direct_gets += 1
-            if is_cancelled() or not self._direct_gets % GETS_BETWEEN_YIELDS:
+            self._inline_gets += 1
+            if is_cancelled() or not self._inline_gets % GETS_BETWEEN_YIELDS:
                 await trio.lowlevel.checkpoint()
-            if (reply := fetch_directly(self._source, message, timeout_s)) is not None:
+            if (reply := fetch_inline(self._source, message, timeout_s)) is not None:
                 return reply
         return await super().ask(message, timeout_s=timeout_s)
 
@@ -200,11 +200,11 @@ class DirectEmbeddedRequests(EmbeddedRequests):
         """See `Requests.get_each`."""
         if self._source and self._is_usable_here:
             ring = self.ring_digest
-            gets = await fetch_many_directly(self._source, gets, ring, trio.lowlevel.checkpoint)
+            gets = await fetch_many_inline(self._source, gets, ring, trio.lowlevel.checkpoint)
         await super().get_each(gets)
 
 
-class RequestsToOneNode(DirectRequests):
+class RequestsToOneNode(InlineRequests):
     """A mixin for a client that uses only its embedded node, even if the ring has addresses."""
 
     def contact(self) -> NoReturn:

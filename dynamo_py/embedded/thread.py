@@ -13,15 +13,13 @@ from typing import Any
 
 import trio
 
-from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.embedded.node import unshared_node
 from dynamo_py.embedded.settings import embedded_config, has_ports
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.real_environment import TcpConnection
 from dynamo_py.node.node import Node
-from dynamo_py.observability.deferred_log import (
-    flush_log,
-)
+from dynamo_py.observability.deferred_log import flush_log
 from dynamo_py.runtime.application.exiting import after_exit_handlers, cancel_at_exit
 from dynamo_py.runtime.application.node_threads import for_node
 from dynamo_py.runtime.environment import Connection
@@ -51,7 +49,7 @@ class NodeThread:
         self.node: Node | None = None
         """The node, once it has started."""
         self.source: RecordSource | None = None
-        """The source for direct reads, once the node has started, unless it may have peers."""
+        """The source for inline reads, once the node has started, if it allows them."""
         self._failure: BaseException | None = None
         """The exception that stopped the node, if any."""
         self._started: SimpleQueue[BaseException | None] = SimpleQueue()

@@ -15,10 +15,7 @@ from collections.abc import Callable, Hashable
 from datetime import datetime
 from typing import Literal, TextIO
 
-from dynamo_py.observability.deferred_log import (
-    deferring_logger,
-    record_of_loss,
-)
+from dynamo_py.observability.deferred_log import deferring_logger, record_of_loss
 from dynamo_py.observability.output import output_of, write_in_threads
 from dynamo_py.observability.printable import printable_lines
 from dynamo_py.observability.repeated_lines import HeldBackLines, RepeatedLines

@@ -26,18 +26,9 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.config import SecurityConfig
-from dynamo_py.errors import (
-    InvalidRequest,
-    WrongState,
-)
+from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.observability.log import get_logger
-from dynamo_py.runtime.environment import (
-    Certificate,
-    Connection,
-    Environment,
-    Listening,
-    Offload,
-)
+from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening, Offload
 from dynamo_py.security.exposure import exposure, remedy
 from dynamo_py.wire.client.vitals import Concern
 from dynamo_py.wire.handshake import PEER

@@ -7,13 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dynamo_py.config import has_host_name
-from dynamo_py.errors import (
-    NodeUnavailable,
-    ProtocolError,
-    WrongState,
-    stated_cause,
-    with_cause,
-)
+from dynamo_py.errors import NodeUnavailable, ProtocolError, WrongState, stated_cause, with_cause
 from dynamo_py.net.tcp.sockets import numeric_address
 from dynamo_py.net.tls.connection import (
     PEER_QUEUE_S,
@@ -25,11 +19,7 @@ from dynamo_py.net.tls.connection import (
 )
 from dynamo_py.net.tls.core import NoTls
 from dynamo_py.observability.log import get_logger
-from dynamo_py.runtime.environment import (
-    Connection,
-    Environment,
-    Listening,
-)
+from dynamo_py.runtime.environment import Connection, Environment, Listening
 from dynamo_py.wire.handshake import PEER
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@
     audit.log        with security enabled: records who did what
 
     OWNER, owner.json, node.sock    with ``shared=True``: see `dynamo_py.embedded.sharing`
-    log.index        while an embedded node runs: see `dynamo_py.storage.direct_reads`
+    log.index        while an embedded node runs: see `dynamo_py.storage.inline_reads`
 
 Invariants:
 

@@ -17,8 +17,8 @@ from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S, RING_S, ClosedLinks
 from dynamo_py.client.values.codecs import ValueCodec
-from dynamo_py.embedded.direct.sources import RecordSource
 from dynamo_py.embedded.dropping import stop_when_dropped
+from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
@@ -28,9 +28,7 @@ from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, Endpoint
 from dynamo_py.node.node import Node
-from dynamo_py.observability.deferred_log import (
-    flush_log,
-)
+from dynamo_py.observability.deferred_log import flush_log
 from dynamo_py.runtime.application.node_threads import this_thread
 from dynamo_py.sync import Store, connected
 

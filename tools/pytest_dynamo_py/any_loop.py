@@ -18,7 +18,7 @@ from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests, AsyncioWakeup
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.requests import opened_before_fork, store_closed
-from dynamo_py.embedded.direct.requests import DirectRequests
+from dynamo_py.embedded.inline.requests import InlineRequests
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.sockets import Endpoint
 from dynamo_py.runtime.loop.real_clock import RealClock
@@ -87,7 +87,7 @@ class _AnyLoopRequests(AsyncioRequests):
             ) from None
 
 
-class _MemoryRequests(DirectRequests, _AnyLoopRequests):
+class _MemoryRequests(InlineRequests, _AnyLoopRequests):
     """Answers ordinary gets in the caller's loop, and forwards the other requests."""
 
     def __init__(self, node: MemoryNode) -> None:

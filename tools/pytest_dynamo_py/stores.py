@@ -12,7 +12,7 @@ from dynamo_py.client.backends import asyncio_links, blocking_sockets
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
-from dynamo_py.embedded.direct.requests import DirectRequests
+from dynamo_py.embedded.inline.requests import InlineRequests
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import WrongState
@@ -40,7 +40,7 @@ class MemoryNode:
         """The node's ``host:port``, or None if it has no port."""
         self.endpoint = Endpoint(self.address or "this process", HOST)
         self.source = self._thread.source
-        """The source for its clients' direct reads."""
+        """The source for its clients' inline reads."""
 
     def client_environment(self) -> ClockAndRandom:
         """Return the clock and a new random generator for a client of this node."""
@@ -102,7 +102,7 @@ class _OfMemoryNode:
         self._node.advance_clock(seconds)
 
 
-class _MemoryRequests(DirectRequests, ThreadedRequests):
+class _MemoryRequests(InlineRequests, ThreadedRequests):
     def __init__(self, node: MemoryNode) -> None:
         """Connect to ``node`` without a credential or TLS (`OPEN`), and without DNS lookups."""
         self._source = node.source

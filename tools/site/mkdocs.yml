@@ -137,7 +137,7 @@ nav:
       - Tail latency: docs/design/tail-latency.md
       - Clients: docs/design/clients.md
       - Shared directories: docs/design/shared-directories.md
-      - Direct reads: docs/design/direct-reads.md
+      - Inline reads: docs/design/inline-reads.md
       - Wire format: docs/design/wire-format.md
       - Contexts and retries: docs/design/contexts.md
       - CRDTs: docs/design/data-types.md

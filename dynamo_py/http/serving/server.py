@@ -28,9 +28,7 @@ from dynamo_py.http.serving.failures import response_to
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.net.tcp.sockets import HandshakeRefused
-from dynamo_py.observability.deferred_log import (
-    deferring_logger,
-)
+from dynamo_py.observability.deferred_log import deferring_logger
 from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload
 from dynamo_py.server.access.access_control import REMOTE
 from dynamo_py.server.clients.upload_quota import UploadQuota

@@ -128,7 +128,7 @@ class _Segment:
         self.path = path
         suffix = path.suffix[1:]
         self.number = int(suffix) % 2**32 if suffix.isdecimal() else 0
-        """The number in the file's name. A renamed file only makes direct reads ask the node."""
+        """The number in the file's name. A renamed file only makes inline reads ask the node."""
         self.file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         self.size_bytes = 0
         """The offset at which the next record will be written."""

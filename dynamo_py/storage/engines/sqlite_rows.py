@@ -1,6 +1,6 @@
 """The queries that look up one row in the SQLite file, and the checks of their results.
 
-The node's own reads (`sqlite`) and the direct reads of its clients (`direct_reads`) share them.
+The node's own reads (`sqlite`) and the inline reads of its clients (`inline_reads`) share them.
 """
 
 from __future__ import annotations

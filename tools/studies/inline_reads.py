@@ -1,4 +1,4 @@
-"""`python -m studies.direct_reads`: checks the gets of a shared directory under faults.
+"""`python -m studies.inline_reads`: checks the gets of a shared directory under faults.
 
 Four workers read all keys, in two threads each. Each key has one writer, which stores increasing
 numbers. Meanwhile, the owner is killed, made to fork, or interrupted with Ctrl-C. Checkpoints run
@@ -36,7 +36,7 @@ import click
 from dynamo_py import sync
 from dynamo_py.embedded.sharing.owner_file import read_owner
 from dynamo_py.storage import checkpoints
-from dynamo_py.storage.direct_reads import publisher, reader, table_file
+from dynamo_py.storage.inline_reads import publisher, reader, table_file
 
 WORKERS = 4
 KEYS, HOT_KEYS = 20_000, 16

@@ -1,4 +1,4 @@
-"""The node's part in direct reads: it admits readers only while a record alone decides a get."""
+"""The node's part in inline reads: it admits readers only while a record alone decides a get."""
 
 from __future__ import annotations
 
@@ -8,27 +8,32 @@ from pathlib import Path
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
-from dynamo_py.embedded.direct.sources import DirectorySource, MemorySource, RecordSource
+from dynamo_py.embedded.inline.sources import DirectorySource, MemorySource, RecordSource
 from dynamo_py.node.node import Node
 from dynamo_py.observability.log import get_logger
-from dynamo_py.storage.direct_reads.publisher import IndexPublisher
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engine import Engine
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.inline_reads.publisher import IndexPublisher
 
 log = get_logger(__name__)
+
+
+def _allows_inline_reads(config: NodeConfig) -> bool:
+    """Return False if peers may have newer records, or if ``/metrics`` must count all gets."""
+    return config.peer_listen is None and config.http_listen is None
 
 
 @contextmanager
 def indexing(config: NodeConfig, engine: Engine) -> Iterator[IndexPublisher | None]:
     """Maintain the index of an engine's log during the block, which must enclose the node's run.
 
-    Provides None if the node may have peers, or if the index cannot be created.
+    Provides None if the settings rule out inline reads, or if the index cannot be created.
     """
     with ExitStack() as opened:
         publisher = None
-        if config.peer_listen is None and isinstance(engine, LoggedEngine):
+        if _allows_inline_reads(config) and isinstance(engine, LoggedEngine):
             try:
                 publisher = IndexPublisher(Path(config.data_dir, DATABASE_FILE))
             except OSError as error:  # A store on a full disk must open, so that keys can go.
@@ -41,7 +46,7 @@ def indexing(config: NodeConfig, engine: Engine) -> Iterator[IndexPublisher | No
 
 @contextmanager
 def admitting(node: Node, publisher: IndexPublisher | MemorySource) -> Iterator[None]:
-    """During the block, admit direct readers whenever the node's state allows that."""
+    """During the block, admit inline readers whenever the node's state allows that."""
     is_open = True
 
     def update(*event: object) -> None:
@@ -60,9 +65,9 @@ def admitting(node: Node, publisher: IndexPublisher | MemorySource) -> Iterator[
 
 @contextmanager
 def own_source(node: Node) -> Iterator[RecordSource | None]:
-    """Provide the source for the clients of an unshared node, or None if it may have peers."""
+    """Provide the source for the clients of an unshared node, if its settings allow one."""
     engine = node.committer.engine
-    if node.config.peer_listen is not None:
+    if not _allows_inline_reads(node.config):
         yield None
     elif isinstance(engine, MemoryEngine):
         in_memory = MemorySource(engine, node.environment.clock.wall_ms)

@@ -13,8 +13,8 @@ import dynamo_py
 from dynamo_py import aio, sync
 from dynamo_py.coordinator.get import GetGroup
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest, WrongState
-from dynamo_py.storage.direct_reads.publisher import IndexPublisher
-from studies import direct_reads
+from dynamo_py.storage.inline_reads.publisher import IndexPublisher
+from studies import inline_reads
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def options(request, tmp_path):
     return {"data_dir": data_dir, "shared": request.param == "shared", "partitions": 4}
 
 
-def test_a_direct_get_equals_the_nodes_answer(options, asked):
+def test_an_inline_get_equals_the_nodes_answer(options, asked):
     with sync.open_node(**options) as node:
         for bucket in map(node.store.bucket, ("b", "sorted/b")):
             keys = ["g/one", "g/two", "g/deleted", "g/counter", "g/missing"]
@@ -81,7 +81,7 @@ def test_an_asyncio_task_that_polls_lets_others_run(options, asked):
     assert asked == []
 
 
-def test_the_fixtures_read_directly_and_follow_the_clock(dynamo_store, dynamo_aio_store, asked):
+def test_the_fixtures_read_inline_and_follow_the_clock(dynamo_store, dynamo_aio_store, asked):
     bucket = dynamo_store.bucket("b")
     bucket.put("k", b"value", ttl=60)
     assert bucket.get("k")
@@ -112,8 +112,9 @@ async def test_the_node_answers_while_a_replica_is_distrusted(tmp_path, asked):
         assert (await bucket.get("k"), len(asked)) == (found, 1)
 
 
-def test_a_node_that_may_have_peers_answers_all_gets(tmp_path, asked):
-    with sync.open_node(tmp_path, peer_listen="127.0.0.1:0", partitions=4) as node:
+@pytest.mark.parametrize("port", ["peer_listen", "http_listen"])
+def test_a_node_with_peers_or_metrics_answers_all_gets(tmp_path, asked, port):
+    with sync.open_node(tmp_path, partitions=4, **{port: "127.0.0.1:0"}) as node:
         assert not node.store.bucket("b").get("k")
     assert len(asked) == 1
 
@@ -130,11 +131,11 @@ def test_a_store_opens_without_room_for_its_index(tmp_path, monkeypatch, asked):
 
 @pytest.mark.long
 def test_no_get_is_stale_while_owners_are_killed_forked_and_interrupted(tmp_path):
-    counts, faults = direct_reads.run(tmp_path, None, seconds=0, rounds_min=1)
+    counts, faults = inline_reads.run(tmp_path, None, seconds=0, rounds_min=1)
     assert (faults, min(counts.values()) > 0) == ("", True)
 
 
 @pytest.mark.long
 def test_that_check_finds_a_reader_that_trusts_a_dead_owner(tmp_path):
-    _, faults = direct_reads.run(tmp_path, "dead-owner", seconds=0, rounds_min=10)
+    _, faults = inline_reads.run(tmp_path, "dead-owner", seconds=0, rounds_min=10)
     assert "is stale" in faults

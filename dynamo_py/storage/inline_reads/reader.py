@@ -21,11 +21,11 @@ from zlib import crc32
 from mmh3 import mmh3_x64_128_utupledigest as hash_pair
 
 from dynamo_py.ring import partition_of, position_of
-from dynamo_py.storage.direct_reads import index_file as layout
-from dynamo_py.storage.direct_reads.index_file import GENERATION, RING, UNKNOWN, Unknown
-from dynamo_py.storage.direct_reads.table_file import TableFile
 from dynamo_py.storage.directory import INDEX_FILE
 from dynamo_py.storage.engines.commit_log import decode_row, segment_path
+from dynamo_py.storage.inline_reads import index_file as layout
+from dynamo_py.storage.inline_reads.index_file import GENERATION, RING, UNKNOWN, Unknown
+from dynamo_py.storage.inline_reads.table_file import TableFile
 
 CHAIN_ENTRIES_MAX = 64
 """Maximum number of entries that one read follows. Beyond that, asking the node is cheaper."""

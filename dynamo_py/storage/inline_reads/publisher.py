@@ -21,10 +21,10 @@ from zlib import crc32
 from mmh3 import mmh3_x64_128_utupledigest as hash_pair
 
 from dynamo_py.storage import process_lock
-from dynamo_py.storage.direct_reads import index_file as layout
 from dynamo_py.storage.directory import INDEX_FILE
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import LogPosition, encoded_rows
+from dynamo_py.storage.inline_reads import index_file as layout
 
 
 class IndexPublisher:

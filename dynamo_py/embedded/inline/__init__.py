@@ -5,5 +5,5 @@
     requests      the clients use a source for each ordinary get
 
 A source returns the reply that the node would have sent, so contexts, siblings, expiry and
-resolvers need no second implementation. (docs/design/direct-reads.md)
+resolvers need no second implementation. (docs/design/inline-reads.md)
 """

@@ -1,4 +1,4 @@
-"""Direct reads of an engine's files, compared with a dictionary."""
+"""Inline reads of an engine's files, compared with a dictionary."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from contextlib import ExitStack, closing
 import pytest
 
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.storage.direct_reads import index_file, publisher, reader, table_file
-from dynamo_py.storage.direct_reads.index_file import UNKNOWN
-from dynamo_py.storage.direct_reads.publisher import IndexPublisher
-from dynamo_py.storage.direct_reads.reader import StoreReader
 from dynamo_py.storage.engine import ALL_KEYS, Erasure, RowChange, Space
 from dynamo_py.storage.engines import logged
 from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.inline_reads import index_file, publisher, reader, table_file
+from dynamo_py.storage.inline_reads.index_file import UNKNOWN
+from dynamo_py.storage.inline_reads.publisher import IndexPublisher
+from dynamo_py.storage.inline_reads.reader import StoreReader
 
 RING = 7
 

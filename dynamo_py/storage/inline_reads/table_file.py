@@ -14,7 +14,6 @@ from _thread import RLock, get_ident
 from pathlib import Path
 
 from dynamo_py.runtime.process_id import process_id
-from dynamo_py.storage.direct_reads.index_file import UNKNOWN, Unknown
 from dynamo_py.storage.engine import ALL_KEYS, Space
 from dynamo_py.storage.engines.sqlite_rows import (
     LARGE_VALUE,
@@ -24,6 +23,7 @@ from dynamo_py.storage.engines.sqlite_rows import (
     is_harmless_neighbour,
     is_intact,
 )
+from dynamo_py.storage.inline_reads.index_file import UNKNOWN, Unknown
 
 CONNECTIONS_MAX = 7
 """Maximum number of connections per store. It is prime, because a thread's id selects one."""

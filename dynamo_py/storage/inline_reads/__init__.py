@@ -10,5 +10,5 @@ the store maintains an index of the log, which tells readers where to look.
 
 A reader changes no file, and holds no lock that the writer needs. It may therefore be suspended,
 interrupted or killed at any moment. It never reports an error either: if anything is unusual, it
-returns `UNKNOWN`, and its caller asks the node. (docs/design/direct-reads.md)
+returns `UNKNOWN`, and its caller asks the node. (docs/design/inline-reads.md)
 """

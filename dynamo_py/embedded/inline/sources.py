@@ -12,10 +12,10 @@ from typing import Protocol
 from dynamo_py.ring import partition_of, position_of
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.runtime.process_id import process_id
-from dynamo_py.storage.direct_reads.index_file import UNKNOWN
-from dynamo_py.storage.direct_reads.reader import StoreReader
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.inline_reads.index_file import UNKNOWN
+from dynamo_py.storage.inline_reads.reader import StoreReader
 from dynamo_py.wire.client.values import Fetched
 
 

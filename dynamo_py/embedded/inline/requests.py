@@ -1,31 +1,26 @@
-"""The clients' part in direct reads: which gets may skip the node, and when other tasks run."""
+"""The clients' part in inline reads: which gets may skip the node, and when other tasks run."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from itertools import islice
 
-from dynamo_py.client.routing.many_gets import (
-    GETS_IN_FLIGHT_MAX,
-    KeyReply,
-    ManyGets,
-    WantedKey,
-)
+from dynamo_py.client.routing.many_gets import GETS_IN_FLIGHT_MAX, KeyReply, ManyGets, WantedKey
 from dynamo_py.client.routing.requests import ClosedLinks, RemoteRequests
-from dynamo_py.embedded.direct.sources import RecordSource
+from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
 from dynamo_py.wire.messages import Message
 
 GETS_BETWEEN_YIELDS = 16
-"""Number of direct gets after which other tasks run. A loop that polls a key would otherwise starve
+"""Number of inline gets after which other tasks run. A loop that polls a key would otherwise starve
 them, and yielding after each get would cost several times as much as the get."""
 
 _DEFAULT = Quorum()
 _NUMBERS = (float, int)
 
 
-def fetch_directly(source: RecordSource, get: Get, timeout_s: object) -> Fetched | None:
+def fetch_inline(source: RecordSource, get: Get, timeout_s: object) -> Fetched | None:
     """Return the reply to ``get``, or None if it must be sent to the node."""
     if (
         get.quorum == _DEFAULT
@@ -39,7 +34,7 @@ def fetch_directly(source: RecordSource, get: Get, timeout_s: object) -> Fetched
     return None
 
 
-async def fetch_many_directly(
+async def fetch_many_inline(
     source: RecordSource,
     gets: ManyGets,
     ring_digest: int,
@@ -52,7 +47,7 @@ async def fetch_many_directly(
         timeout_s = gets.left()
         replies: list[KeyReply] = []
         for key, routing_key in keys:
-            reply = fetch_directly(source, Get(routing_key, gets.quorum, ring_digest), timeout_s)
+            reply = fetch_inline(source, Get(routing_key, gets.quorum, ring_digest), timeout_s)
             if reply is None:
                 rest.append((key, routing_key))
             else:
@@ -61,19 +56,19 @@ async def fetch_many_directly(
     return gets._replace(keys=iter(rest))
 
 
-class DirectRequests(RemoteRequests):
+class InlineRequests(RemoteRequests):
     """A mixin for a client that reads from a `RecordSource` before it asks its node."""
 
     _source: RecordSource | None
-    _direct_gets = 0
+    _inline_gets = 0
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """See `RemoteRequests.ask`."""
         if type(message) is Get and self._source and type(self._links) is not ClosedLinks:
-            self._direct_gets += 1
-            if self._must_yield() or not self._direct_gets % GETS_BETWEEN_YIELDS:
+            self._inline_gets += 1
+            if self._must_yield() or not self._inline_gets % GETS_BETWEEN_YIELDS:
                 await self._let_others_run()
-            if (reply := fetch_directly(self._source, message, timeout_s)) is not None:
+            if (reply := fetch_inline(self._source, message, timeout_s)) is not None:
                 return reply
         return await super().ask(message, timeout_s=timeout_s)
 
@@ -82,5 +77,5 @@ class DirectRequests(RemoteRequests):
         if self._source and not self.is_closed:
             self._must_yield()
             ring = self.ring_digest
-            gets = await fetch_many_directly(self._source, gets, ring, self._let_others_run)
+            gets = await fetch_many_inline(self._source, gets, ring, self._let_others_run)
         await super().get_each(gets)
