@@ -19,12 +19,14 @@ import trio
 
 import dynamo_py
 from dynamo_py.node.salvage import salvage
+from dynamo_py.strong.transactions.single_node import SingleNodeCommits
 from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.strong.transactions.unfinished import UnfinishedKeys
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import RELEASES
 from feeds import cursor_now, read_all
 from ports import free_ports
+from stalled_commits import meet_obstacle
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASED = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a", "bc3fa1cd")
@@ -567,6 +569,7 @@ async def test_a_released_client_waits_for_held_keys(released, tmp_path, monkeyp
         store = node.store
         await write_together(store, b"old")
         monkeypatch.setattr(StepRunner, "run", apply_when_awaited)
+        monkeypatch.setattr(SingleNodeCommits, "commit", meet_obstacle)
         monkeypatch.setattr(UnfinishedKeys, "wait_released", note_waiting)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write_together, store, b"new")

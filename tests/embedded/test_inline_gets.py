@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 
 import pytest
 import trio
@@ -12,7 +13,10 @@ from msgspec.structs import replace
 import dynamo_py
 from dynamo_py import aio, sync
 from dynamo_py.coordinator.get import GetGroup
+from dynamo_py.embedded.inline import interpreter_lock
+from dynamo_py.embedded.inline.requests import GETS_BETWEEN_YIELDS
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest, WrongState
+from dynamo_py.storage.inline_reads import reader
 from dynamo_py.storage.inline_reads.publisher import IndexPublisher
 from studies import inline_reads
 
@@ -20,6 +24,7 @@ from studies import inline_reads
 @pytest.fixture
 def asked(monkeypatch):
     """The keys of the gets that have reached a node."""
+    monkeypatch.setattr(reader, "SLOW_READ_S", math.inf)
     keys, add = [], GetGroup.add
     monkeypatch.setattr(GetGroup, "add", lambda *given: (keys.append(given[1].key), add(*given)))
     return keys
@@ -88,6 +93,16 @@ def test_the_fixtures_read_inline_and_follow_the_clock(dynamo_store, dynamo_aio_
     asyncio.run(poll(dynamo_aio_store.bucket("b")))
     dynamo_store.advance_clock(60)
     assert (bucket.get("k").exists, asked) == (False, [])
+
+
+def test_readers_pause_while_their_node_serves_another_client(tmp_path, monkeypatch):
+    pauses = []
+    monkeypatch.setattr(interpreter_lock, "sleep", pauses.append)
+    monkeypatch.setattr(interpreter_lock, "BUSY_S", math.inf)
+    with sync.open_store(f"file:{tmp_path}") as first, sync.open_store(f"file:{tmp_path}") as other:
+        other.bucket("b").put("k", b"value")
+        assert all(first.bucket("b").get("k") for _ in range(GETS_BETWEEN_YIELDS))
+    assert pauses == [interpreter_lock.PAUSE_S]
 
 
 def test_a_process_that_only_reads_learns_of_new_properties(tmp_path):

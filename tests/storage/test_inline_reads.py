@@ -21,6 +21,7 @@ from dynamo_py.storage.inline_reads.publisher import IndexPublisher
 from dynamo_py.storage.inline_reads.reader import StoreReader
 
 RING = 7
+ZEROED, FLIPPED = bytes(256), bytes(byte ^ 4 for byte in range(256))
 
 
 def rows(values):
@@ -33,6 +34,7 @@ class Store(ExitStack):
     def __init__(self, directory, durability="none"):
         super().__init__()
         self.path, self._durability = directory / "store.sqlite3", durability
+        self.now_s = 0.0
         self.restart()
 
     def restart(self):
@@ -43,7 +45,7 @@ class Store(ExitStack):
         self.enter_context(self.engine.observed_by(self.index))
         self.index.describe("n", 1)
         self.index.admit(RING)
-        self.reader = StoreReader(self.path)
+        self.reader = StoreReader(self.path, lambda: self.now_s)
 
     def write(self, values):
         self.engine.apply([RowChange(Space.META, 0, b"k", b"no record"), *rows(values)])
@@ -69,6 +71,7 @@ def no_space(*arguments):
 @pytest.mark.parametrize("is_cramped", [False, True])
 def test_a_reader_agrees_with_a_dictionary(tmp_path, monkeypatch, is_cramped):
     monkeypatch.setattr(index_file, "SLOTS", 8)
+    monkeypatch.setattr(index_file, "MAPPED_BYTES", 8 * (index_file.FIRST_SLOT + 8))
     if is_cramped:  # Entries are overwritten, tags collide, and starts skip the log.
         monkeypatch.setattr(index_file, "ENTRIES_MAX", 16)
         monkeypatch.setattr(index_file, "TAG_SHIFT", 62)
@@ -166,6 +169,27 @@ def test_a_damaged_key_or_value_is_left_to_the_node(store, text, is_in_tables):
     assert [store.read(key) for key in (b"a", b"first", b"middle")] == [None, b"1", UNKNOWN]
 
 
+@pytest.mark.parametrize("start", [8 * index_file.FIRST_SLOT, index_file.MAPPED_BYTES])
+@pytest.mark.parametrize("damage", [ZEROED, FLIPPED], ids=["zeroed", "flipped"])
+def test_a_damaged_index_hides_no_write(store, start, damage):
+    store.write({b"k": b"old"})
+    store.checkpoint()
+    store.write({b"k": b"new", b"added": b"new"})
+    with store.path.with_name("log.index").open("r+b") as file:
+        os.pwrite(file.fileno(), file.read()[start:].translate(damage), start)
+    assert (store.read(b"k"), store.read(b"added")) == (UNKNOWN, UNKNOWN)
+
+
+def test_a_slow_disk_is_left_to_the_node_for_a_while(store, monkeypatch):
+    def slow(*arguments):
+        store.now_s += 1
+
+    monkeypatch.setattr(table_file._Connection, "look_up", slow)
+    assert [store.read(key) for key in (b"a", b"b", b"a")] == [None, UNKNOWN, None]
+    store.now_s += reader.SLOW_DISK_S
+    assert store.read(b"b") is None
+
+
 def test_a_reader_needs_admission_the_ring_and_a_running_node(store):
     store.write({b"k": b"value"})
     assert (store.read(b"k"), store.reader.read(b"k", RING + 1)) == (b"value", UNKNOWN)
@@ -181,7 +205,7 @@ def test_an_index_without_its_lock_is_not_trusted(store, tmp_path_factory):
     """A kill leaves such an index, and an older release that takes over does not remove it."""
     store.write({b"k": b"value"})
     copy = shutil.copytree(store.path.parent, tmp_path_factory.mktemp("copy"), dirs_exist_ok=True)
-    assert StoreReader(copy / store.path.name).read(b"k", RING) is UNKNOWN
+    assert StoreReader(copy / store.path.name, float).read(b"k", RING) is UNKNOWN
 
 
 def test_a_new_node_invalidates_an_index_that_is_still_locked(store):

@@ -8,9 +8,11 @@ from pathlib import Path
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
+from dynamo_py.embedded.inline.interpreter_lock import serving
 from dynamo_py.embedded.inline.sources import DirectorySource, MemorySource, RecordSource
 from dynamo_py.node.node import Node
 from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.loop.event_loop import event_loop
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engine import Engine
 from dynamo_py.storage.engines.logged import LoggedEngine
@@ -57,7 +59,8 @@ def admitting(node: Node, publisher: IndexPublisher | MemorySource) -> Iterator[
     node.in_sync_replicas.on_doubt.subscribe(update)
     node.membership.observe(update)
     try:
-        yield
+        with serving(event_loop().phases):
+            yield
     finally:
         is_open = False
         update()

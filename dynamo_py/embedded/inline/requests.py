@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from itertools import islice
 
 from dynamo_py.client.routing.many_gets import GETS_IN_FLIGHT_MAX, KeyReply, ManyGets, WantedKey
 from dynamo_py.client.routing.requests import ClosedLinks, RemoteRequests
+from dynamo_py.embedded.inline.interpreter_lock import ReaderPauses
 from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
@@ -67,15 +69,27 @@ class InlineRequests(RemoteRequests):
         if type(message) is Get and self._source and type(self._links) is not ClosedLinks:
             self._inline_gets += 1
             if self._must_yield() or not self._inline_gets % GETS_BETWEEN_YIELDS:
-                await self._let_others_run()
+                await self._yield()
             if (reply := fetch_inline(self._source, message, timeout_s)) is not None:
                 return reply
-        return await super().ask(message, timeout_s=timeout_s)
+        self._pauses.on_request()
+        answer = await super().ask(message, timeout_s=timeout_s)
+        self._pauses.on_reply()
+        return answer
+
+    @cached_property
+    def _pauses(self) -> ReaderPauses:
+        return ReaderPauses()
+
+    async def _yield(self) -> None:
+        """Let other threads and other tasks run."""
+        self._pauses.pause_if_busy()
+        await self._let_others_run()
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""
         if self._source and not self.is_closed:
             self._must_yield()
             ring = self.ring_digest
-            gets = await fetch_many_inline(self._source, gets, ring, self._let_others_run)
+            gets = await fetch_many_inline(self._source, gets, ring, self._yield)
         await super().get_each(gets)

@@ -86,7 +86,7 @@ class DirectorySource:
     def _open(self) -> StoreReader | None:
         if not self._is_closed:
             with suppress(OSError):
-                self._reader = StoreReader(self._store)
+                self._reader = StoreReader(self._store, RealClock.monotonic)
         return self._reader
 
     def release(self) -> None:

@@ -16,6 +16,7 @@ from __future__ import annotations
 from enum import Enum
 from struct import Struct
 from typing import Final
+from zlib import crc32
 
 INDEX_FORMAT = 1
 
@@ -31,15 +32,15 @@ TABLES_VERSION = 7
 """0 while SQLite's main file is unusable by itself. After each such period, it has a new value."""
 FIRST_LOGGED = 8
 """The number of the oldest entry whose row may be missing from the tables."""
-FIRST_INTACT = 9
-"""The number of the oldest entry that is still in the circular buffer."""
-TABLES_INODE = 10
-PARTITIONS = 11
-NAME_BYTES = 12
+TABLES_INODE = 9
+PARTITIONS = 10
+NAME_BYTES = 11
 NAME_OFFSET = 8 * (NAME_BYTES + 1)
 
 FIRST_SLOT = 512
 SLOTS = 1 << 15
+SLOT_FACTOR = 65521
+"""A slot holds an entry's number times this prime, plus 1. Zeros or a flipped bit are invalid."""
 MAPPED_BYTES = 8 * (FIRST_SLOT + SLOTS)
 
 ENTRIES_MAX = 1 << 18
@@ -47,6 +48,8 @@ ENTRIES_MAX = 1 << 18
 ENTRY = Struct("=QIIQII")
 """The previous entry's number, the key's tag, the log segment's number, and the offset, size and
 CRC-32 of the encoded row. A size of 0 sends readers to the node."""
+ENTRY_BYTES = ENTRY.size + 4
+"""The size of an entry with its own checksum."""
 TAG_SHIFT = 32
 """The low bits of a key's hash select the slot, and its high bits are the tag."""
 
@@ -62,4 +65,9 @@ UNKNOWN: Final = Unknown.UNKNOWN
 
 def entry_offset(number: int) -> int:
     """Return the position of an entry in the file."""
-    return MAPPED_BYTES + number % ENTRIES_MAX * ENTRY.size
+    return MAPPED_BYTES + number % ENTRIES_MAX * ENTRY_BYTES
+
+
+def with_checksum(number: int, fields: bytes) -> bytes:
+    """Append a checksum to a packed `ENTRY`. It also fails for an entry with another number."""
+    return fields + crc32(fields, number & 0xFFFF_FFFF).to_bytes(4)

@@ -3,7 +3,7 @@
 Invariants:
 
 1. A batch is indexed after it is committed, and before it is acknowledged or moved to the tables.
-2. A slot points only to entries that are written, or that are older than `FIRST_INTACT`.
+2. A slot changes even if its entry could not be written. Readers then ask the node.
 3. A slot never has the same value twice, so readers use it as the version of their cached records.
 """
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import sys
 import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -23,7 +24,7 @@ from mmh3 import mmh3_x64_128_utupledigest as hash_pair
 from dynamo_py.storage import process_lock
 from dynamo_py.storage.directory import INDEX_FILE
 from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.storage.engines.commit_log import LogPosition, encoded_rows
+from dynamo_py.storage.engines.commit_log import PAGE_BYTES, LogPosition, encoded_rows
 from dynamo_py.storage.inline_reads import index_file as layout
 
 
@@ -42,18 +43,19 @@ class IndexPublisher:
             opened.callback(process_lock.lock(path))
             self._file = os.open(path, os.O_RDWR)
             opened.callback(os.close, self._file)
-            # One page at a time, for the reason given at `commit_log.PAGE_BYTES`.
-            for offset in range(0, layout.MAPPED_BYTES, mmap.PAGESIZE):
-                self._write(bytes(mmap.PAGESIZE), offset)
+            # One page at a time, for the reason given at `PAGE_BYTES`.
+            empty = bytes(8 * layout.FIRST_SLOT) + (1).to_bytes(8, sys.byteorder) * layout.SLOTS
+            for offset in range(0, len(empty), PAGE_BYTES):
+                self._write(empty[offset : offset + PAGE_BYTES], offset)
             self._memory = opened.enter_context(mmap.mmap(self._file, layout.MAPPED_BYTES))
             self._words = opened.enter_context(memoryview(self._memory).cast("Q"))
             self._words[layout.TABLES_INODE] = store.stat().st_ino
             self._opened = opened.pop_all()
-        self._next_entry = self._words[layout.FIRST_LOGGED] = 1  # An unused slot has 0.
+        self._next_entry = self._words[layout.FIRST_LOGGED] = 1  # 0 stands for no entry.
         self._first_recent = 1
         """The number of the first entry that the running checkpoint does not move."""
-        self._newest: dict[int, tuple[int, int]] = {}
-        """The tag and the predecessor of the newest entry in each slot."""
+        self._newest: dict[int, tuple[int, int, int]] = {}
+        """The number, tag and predecessor of each slot's newest entry. The file may be damaged."""
         self._versions = count(1)
         self._is_admitting = False
         self._is_complete = True
@@ -100,35 +102,28 @@ class IndexPublisher:
             if change.space is Space.RECORDS:
                 hashed = hash_pair(change.key)[0]
                 slot, tag = layout.FIRST_SLOT + hashed % layout.SLOTS, hashed >> layout.TAG_SHIFT
-                newest_tag, previous = newest.get(slot, (-1, 0))
+                head, its_tag, its_previous = newest.get(slot, (0, -1, 0))
                 # Replace the key's own entry, so that a hot key does not lengthen the chain.
-                if newest_tag != tag:
-                    previous = slots.get(slot) or words[slot]
-                    newest[slot] = tag, previous
-                slots[slot] = self._next_entry + len(entries)
-                entries.append(
-                    layout.ENTRY.pack(previous, tag, segment, offset, len(row), crc32(row))
-                )
+                previous = its_previous if its_tag == tag else head
+                number = slots[slot] = self._next_entry + len(entries)
+                newest[slot] = number, tag, previous
+                fields = layout.ENTRY.pack(previous, tag, segment, offset, len(row), crc32(row))
+                entries.append(layout.with_checksum(number, fields))
             offset += len(row)
         if entries:
             self._append(entries)
             for slot, number in slots.items():
-                words[slot] = number
+                words[slot] = number * layout.SLOT_FACTOR + 1
 
     def _append(self, entries: list[bytes]) -> None:
         """Write entries to the circular buffer. If that fails, readers ask the node for them."""
-        words, number = self._words, self._next_entry
+        number = self._next_entry
         self._next_entry += len(entries)
-        # This comes first, so that a reader notices if its entry is overwritten during the read.
-        if (first_kept := self._next_entry - layout.ENTRIES_MAX) > words[layout.FIRST_INTACT]:
-            words[layout.FIRST_INTACT] = first_kept
-        try:
+        with suppress(OSError):
             while entries:
                 room = layout.ENTRIES_MAX - number % layout.ENTRIES_MAX
                 self._write(b"".join(entries[:room]), layout.entry_offset(number))
                 entries, number = entries[room:], number + room
-        except OSError:
-            words[layout.FIRST_INTACT] = self._next_entry
 
     def _write(self, data: bytes, offset: int) -> None:
         while (written := os.pwrite(self._file, data, offset)) < len(data):
@@ -137,7 +132,6 @@ class IndexPublisher:
     def on_checkpoint_start(self) -> None:
         """Remember which entries the checkpoint moves."""
         self._first_recent = self._next_entry
-        self._newest = {}
 
     def on_checkpoint_end(self) -> None:
         """Send readers to the tables for those entries."""

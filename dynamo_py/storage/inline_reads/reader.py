@@ -29,6 +29,9 @@ from dynamo_py.storage.inline_reads.table_file import TableFile
 
 CHAIN_ENTRIES_MAX = 64
 """Maximum number of entries that one read follows. Beyond that, asking the node is cheaper."""
+SLOW_READ_S, SLOW_DISK_S = 0.25, 30.0
+"""After a read that has taken longer than the first, the node reads the files for the second. No
+timeout can end a read in the caller's thread."""
 CACHE_BYTES_MAX = 8 * 1024 * 1024
 """Size of a reader's cached records at which it discards them all."""
 CACHED_RECORD_BYTES_MAX = 64 * 1024
@@ -59,9 +62,11 @@ class _OpenFile:
 class StoreReader:
     """Reads the files of one run of a node. Thread-safe, but not usable after a fork."""
 
-    def __init__(self, store: Path) -> None:
+    def __init__(self, store: Path, monotonic: Callable[[], float]) -> None:
         """Open the index next to a store's main file. Raises `OSError` if there is no valid one."""
         self._store = store
+        self._monotonic = monotonic
+        self._slow_until_s = monotonic()
         self._index = _OpenFile(store.with_name(INDEX_FILE))
         status = os.fstat(self._index.descriptor)
         # Root must not trust files that another user controls.
@@ -102,28 +107,35 @@ class StoreReader:
     def _read_and_cache(self, key: bytes, generation: int) -> bytes | Unknown | None:
         hashed = hash_pair(key)[0]
         slot = layout.FIRST_SLOT + hashed % layout.SLOTS
-        newest = self._words[slot]
+        version, started_s = self._words[slot], self._monotonic()
+        if version % layout.SLOT_FACTOR != 1 or started_s < self._slow_until_s:
+            return UNKNOWN
         try:
+            newest = version // layout.SLOT_FACTOR
             record = self._read_files(key, hashed >> layout.TAG_SHIFT, newest)
         except OSError:
-            return UNKNOWN
+            record = UNKNOWN
+        if (ended_s := self._monotonic()) - started_s > SLOW_READ_S:
+            self._slow_until_s = ended_s + SLOW_DISK_S
         if record is not UNKNOWN and (size_bytes := len(record or b"")) <= CACHED_RECORD_BYTES_MAX:
             self._cache_bytes += len(key) + size_bytes + CACHE_OVERHEAD_BYTES
             if self._cache_bytes > CACHE_BYTES_MAX:
                 self._cache, self._cache_bytes = {}, 0
-            self._cache[key] = record, slot, newest, generation
+            self._cache[key] = record, slot, version, generation
         return record
 
     def _read_files(self, key: bytes, tag: int, number: int) -> bytes | Unknown | None:
         """Look for a key in the chain that starts at the entry ``number``, then in the tables."""
         words, followed = self._words, 0
         while number >= words[layout.FIRST_LOGGED]:
-            entry = os.pread(self._index.descriptor, layout.ENTRY.size, layout.entry_offset(number))
-            is_intact = number >= words[layout.FIRST_INTACT] and len(entry) == layout.ENTRY.size
+            position = layout.entry_offset(number)
+            entry = os.pread(self._index.descriptor, layout.ENTRY_BYTES, position)
+            fields = entry[: layout.ENTRY.size]
             followed += 1
-            if not is_intact or followed > CHAIN_ENTRIES_MAX:
+            # The entry may be overwritten, missing after a full disk, or damaged.
+            if entry != layout.with_checksum(number, fields) or followed > CHAIN_ENTRIES_MAX:
                 return UNKNOWN
-            number, its_tag, segment, offset, size_bytes, checksum = layout.ENTRY.unpack(entry)
+            number, its_tag, segment, offset, size_bytes, checksum = layout.ENTRY.unpack(fields)
             if its_tag == tag:
                 return self._read_log(key, segment, offset, size_bytes, checksum)
         # The version must be read after `FIRST_LOGGED`, so that these tables have the moved rows.

@@ -30,7 +30,7 @@ def found(store: Path, after: int = 0) -> list[int]:
     """The numbers of the batches that recovery finds, with their content checked."""
     with closing(CommitLog(store, is_synced=True)) as log:
         numbers = []
-        for sequence, changes, _ in log.recover(after):
+        for sequence, changes, *_ in log.recover(after):
             assert changes == batch(sequence)
             numbers.append(sequence)
         return numbers
