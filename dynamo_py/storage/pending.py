@@ -39,6 +39,10 @@ BATCH_CHANGES_MAX = 4096
 BATCH_BYTES_MAX = 4 * 1024 * 1024
 """Size at which a batch is closed to further submissions."""
 
+DEFERRED_BYTES_MAX = 256 * 1024
+"""Size at which changes without a callback start a commit. It must be below the committer's limits
+on pending bytes, which would otherwise reject the submission that these changes wait for."""
+
 CHANGE_OVERHEAD_BYTES = 200
 """Approximate memory overhead of a pending change, in addition to its key and value."""
 
@@ -154,9 +158,11 @@ class PendingChanges:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a commit should start: a callback is waiting, or there are several batches."""
+        """Whether a commit should start: a callback is waiting, or too much has been deferred."""
         batches = self._batches
-        return len(batches) > 1 or (bool(batches) and bool(batches[0].callbacks))
+        if len(batches) > 1 or self.size_bytes >= DEFERRED_BYTES_MAX:
+            return True
+        return bool(batches) and bool(batches[0].callbacks)
 
     @property
     def oldest(self) -> PendingBatch:

@@ -163,6 +163,16 @@ async def test_a_change_without_a_callback_is_also_deferred_if_a_callback_submit
     assert engine.calls == ["apply 1", "apply 1"]
 
 
+async def test_deferred_changes_do_not_keep_a_node_with_little_memory_from_writing():
+    committer = build_committer(RecordingEngine(), Gate())
+    async with running(committer):
+        committer.submit([put(b"a", bytes(committer_module.LOW_MEMORY_BYTES_MAX))], None)
+        committer.save_memory(is_short=True)
+        await trio.testing.wait_all_tasks_blocked()
+        await committer.drain()
+        assert committer.statistics().changes == 1
+
+
 async def test_submissions_during_a_commit_make_the_next_batch():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
     committer = build_committer(engine, gate)
