@@ -126,7 +126,7 @@ class PutCoordinator:
             return
         if len(view.nodes) == 1 and not view.remote:
             sole = SolePuts(self._dependencies, view, self._is_voting, answer)
-            sole.wait(accepted, self._store(accepted, sole.on_commit, None), wait_s)
+            sole.wait(accepted, self._store(accepted, sole.on_commit, None, is_sent=False), wait_s)
             return
         batch = Batch(self._dependencies, view, wait_s)
         began_s = self._dependencies.clock.monotonic()
@@ -136,7 +136,7 @@ class PutCoordinator:
             for group in groups:
                 group.on_own_commit(error)
 
-        outcomes = self._store(accepted, on_commit, stands_in_for)
+        outcomes = self._store(accepted, on_commit, stands_in_for, is_sent=True)
         filling: dict[Hashable, PutGroup] = {}  # The groups to which further puts are added.
         for (put, route, needs), written in zip(accepted, outcomes, strict=True):
             if isinstance(written, DynamoError):
@@ -160,11 +160,18 @@ class PutCoordinator:
         batch.send((budget_s, PutGroup.replace_silent))
 
     def _store(
-        self, accepted: Sequence[_Accepted], on_commit: OnCommit, hinted_for: bytes | None
+        self,
+        accepted: Sequence[_Accepted],
+        on_commit: OnCommit,
+        hinted_for: bytes | None,
+        *,
+        is_sent: bool,
     ) -> Sequence[Written | DynamoError]:
         writes = [(put.partition, put.key, put.write) for put, _, _ in accepted]
         try:
-            return self._replica.write(writes, on_commit, hinted_for=hinted_for)
+            return self._replica.write(
+                writes, on_commit, hinted_for=hinted_for, returns_records=is_sent
+            )
         except (DynamoError, MemoryError) as error:
             return [refusal_of(error)] * len(writes)
 
@@ -476,11 +483,11 @@ class SolePuts:
                 acked,
                 hinted=[],
                 degraded=not self._is_voting(put.partition),
-                siblings=written.record.writes(),
+                siblings=(writes := written.dropped_writes or written.record.writes()),
                 primaries=1,
                 amount=written.amount,
                 is_retried=put.write.retried,
-                has_replaced_all=put.write.is_overwrite and len(written.record.siblings) == 1,
+                has_replaced_all=put.write.is_overwrite and writes == 1,
             )
             for put, _, written in self._unanswered
         ]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import errno
 import threading
+import tracemalloc
 from functools import partial
 
 import pytest
 import trio
 
-from dynamo_py import Store, open_node, sync
+from dynamo_py import Store, open_node, open_store, sync
 from dynamo_py.coordinator.get import GetCoordinator
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, QuorumNotMet
@@ -60,6 +61,21 @@ async def test_writes_in_memory_need_no_get_and_no_thread(monkeypatch):
         assert len((await node.store.bucket("b").get("k")).siblings) == 1
         assert await bucket.counter("n").add(1) == 6
     assert threads == {threading.get_ident()}
+
+
+@pytest.mark.slow
+async def test_a_burst_on_a_large_set_does_not_keep_its_intermediate_records():
+    burst, set_bytes = 100, 200_000
+    async with open_store("memory:") as store:
+        members = store.bucket("b").set_of("k")
+        await members.add(*(str(number).ljust(1000) for number in range(set_bytes // 1000)))
+        tracemalloc.start()
+        try:
+            await in_parallel(partial(members.add, "new", timeout=60), burst)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < burst * set_bytes / 2
 
 
 @pytest.mark.slow

@@ -109,11 +109,13 @@ def test_the_error_for_a_damaged_record_advises_no_retry(data, damage, monkeypat
     assert not error.value.retryable
 
 
-def test_writes_that_skip_their_read_still_report_a_damaged_record(data):
-    replace_bytes(data, b"value-k07", b"value-k0!")
+@pytest.mark.parametrize("damage", [(b"value-k07", b"value-k0!"), (b"b\0k07", b"b\0k0!")])
+def test_writes_that_skip_their_read_still_report_a_damaged_record(data, damage, monkeypatch):
+    monkeypatch.setattr(scrubber, "STARTUP_ROWS_MAX", 0)
+    replace_bytes(data, *damage)
     with open_node(data) as node:
         bucket = node.store.bucket("b")
-        for write in (lambda: bucket.overwrite("k07", {}), lambda: bucket.counter("k07").add(1)):
+        for write in (lambda: bucket.counter("k07").add(1), lambda: bucket.overwrite("k07", {})):
             with pytest.raises(Damaged, match="put that has no context") as error:
                 write()
             assert error.value.outcome == "not_applied"
