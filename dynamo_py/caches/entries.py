@@ -139,10 +139,11 @@ class CacheEntries:
     def set(self, key: str, value: Any, ttl: float | None) -> None:
         """Store ``value``, replacing any existing value."""
         if not is_number(value):  # A counter's new state depends on its old state.
+            bucket, data = self._bucket.name, RAW.encode(self._dumps(value))
             # A node before release 0.3 rejects this if a counter has changed concurrently.
             with suppress(WrongState):
-                self._bucket.overwrite(key, self._dumps(value), ttl=ttl)
-                return
+                if self._low_level.set_cached(bucket, key, data, ttl_ms=ttl_ms(ttl)) is not None:
+                    return
         self._replace(key, lambda held: self._put(key, held, value, ttl))
 
     def set_many(self, values: Mapping[str, Any], ttl: float | None) -> None:

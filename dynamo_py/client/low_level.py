@@ -11,12 +11,14 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from dynamo_py.client.results import plain_context
-from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans import whole_buckets
+from dynamo_py.client.updates.overwrites import overwrite_unread
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client import values as messages
+from dynamo_py.wire.keys import routing_key
 
 NO_FIELDS: Mapping[str, bytes] = MappingProxyType({})
 
@@ -71,6 +73,19 @@ class LowLevelClient:
             expiry_seen=expiry_seen,
         )
         return await requests.writes.put(requests.ask, message, TIMEOUT_S)
+
+    async def set_cached(
+        self, bucket: str, key: str, value: bytes, *, ttl_ms: int = 0
+    ) -> messages.Stored | None:
+        """Overwrite a cache entry without reading it first. The value may be written twice.
+
+        Returns None if nothing was written, and the caller has to read the key first.
+        """
+        if len(value) > VALUE_BYTES_MAX:
+            raise too_large(value)
+        requests, routing = self.requests, routing_key(bucket, key)
+        properties, left = requests.properties_of(bucket), Countdown(requests, TIMEOUT_S)
+        return await overwrite_unread(requests, properties, routing, value, ttl_ms, left)
 
     async def delete_keys(self, prefix: bytes) -> int:
         """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.

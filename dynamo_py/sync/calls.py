@@ -891,6 +891,15 @@ class LowLevelClient:
             )
         )
 
+    def set_cached(
+        self, bucket: str, key: str, value: bytes, *, ttl_ms: int = 0
+    ) -> messages.Stored | None:
+        """Overwrite a cache entry without reading it first. The value may be written twice.
+
+        Returns None if nothing was written, and the caller has to read the key first.
+        """
+        return self._runner.run(self._calls.set_cached(bucket, key, value, ttl_ms=ttl_ms))
+
     def delete_keys(self, prefix: bytes) -> int:
         """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.
 
@@ -1203,9 +1212,9 @@ class Bucket(Generic[V]):
     ) -> Stored:
         """Replace all current values of ``key`` with ``value``, like SET in Redis.
 
-        The call performs a get followed by a put. On a single node, and under last-write-wins, it
-        usually needs only the put. It also replaces values that the codec cannot decode. The new
-        value expires after ``ttl`` seconds, if you pass one.
+        The call performs a get followed by a put. On a single node, it needs only the put. It also
+        replaces values that the codec cannot decode. The new value expires after ``ttl`` seconds,
+        if you pass one.
 
         If several clients overwrite a key concurrently, the last write wins. During a network
         split, however, the values from both sides are kept as siblings. If the call fails with the

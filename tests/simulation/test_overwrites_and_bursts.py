@@ -32,7 +32,7 @@ def store_future_value_except_on_arbiter(sim, key):
             node.replica.merge([ReplicaPut(partition, key, 0, record)], ignore)
 
 
-def test_an_overwrite_under_last_write_wins_reads_only_if_it_may_have_missed_a_value():
+def test_a_cache_reads_only_if_it_may_have_missed_a_value():
     async def main(sim):
         await sim.store.admin.set_bucket("b", resolver="last_write_wins")
         bucket, ask = sim.store.bucket("b"), sim.store._requests.ask
@@ -48,7 +48,7 @@ def test_an_overwrite_under_last_write_wins_reads_only_if_it_may_have_missed_a_v
                 return reply
 
             with patch.object(sim.store._requests, "ask", recording_ask):
-                await bucket.overwrite("k", value)
+                await sim.store.low_level.set_cached("b", "k", value)
             assert [each.value for each in (await bucket.get("k", r=3)).siblings] == [value]
             return [kind for kind in sent if kind in (Get, Put)]
 
@@ -57,6 +57,30 @@ def test_an_overwrite_under_last_write_wins_reads_only_if_it_may_have_missed_a_v
         store_future_value_except_on_arbiter(sim, routing_key("b", "k"))
         assert await requests_of_overwrite(b"3") == [Put, Get, Put]
         assert await requests_of_overwrite(b"4") == [Put]
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("is_cache", [False, True])
+def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(is_cache):
+    async def main(sim):
+        bucket = sim.store.bucket("b", resolver="last_write_wins")
+        ask = sim.store._requests.ask
+
+        async def retrying_ask(message, *, timeout_s):
+            reply = await ask(message, timeout_s=timeout_s)
+            if not (isinstance(message, Put) and message.value == b"first" and later):
+                return reply
+            context = await bucket.get("k") if is_cache else None
+            while later:
+                await bucket.put("k", later.pop(0), context=context)
+            return await ask(replace(message, attempt=1), timeout_s=timeout_s)
+
+        later = [b"second", b"third"]
+        overwrite = partial(sim.store.low_level.set_cached, "b") if is_cache else bucket.overwrite
+        with patch.object(sim.store._requests, "ask", retrying_ask):
+            await overwrite("k", b"first")
+        assert (await bucket.get("k", r=3)).one() == b"third"
 
     Simulation(nodes=3, partitions=4).run(main)
 

@@ -1,14 +1,19 @@
 """Overwrites a key of an ordinary bucket, if possible with a single request.
 
 A put with ``replaces_all`` replaces the values that its coordinator has. Other replicas may have
-further values, so an overwrite normally reads a quorum first. It skips that read on a single node,
-and under last-write-wins, where readers never see the siblings that a missed value causes:
+further values, so an overwrite normally reads a quorum first. `Bucket.overwrite` skips that read if
+the client knows of only one node. The caches also skip it in a cluster with one region:
 
     put      The replicas that acknowledge the put also report whether they have siblings. They are
              a majority, so if none has any, the put has replaced every acknowledged write.
     read     Otherwise, or if a node is too old to report that, read the key.
-    repeat   If the put has missed a value, write again with the context of that read. The missed
-             value could otherwise win, because its coordinator's clock may have been ahead.
+    repeat   If the put has missed a value and has not been replaced itself, write again with the
+             context of that read. The missed value could otherwise win, because its coordinator's
+             clock may have been ahead.
+
+A missed value looks the same as a write that arrived after the put and did not replace it, so the
+repetition can undo such a write. That write overlaps the call, and a cache accepts either order.
+Other callers are promised that a write is applied once, which is why they read first in a cluster.
 """
 
 from __future__ import annotations
@@ -30,22 +35,36 @@ from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
 
 CONDITIONAL_PUTS_MAX = 3
-"""Maximum number of times that the repetition is tried as a compare-and-set, which cannot undo a
-later write. The next try has no condition, so that the call ends even if the key is busy."""
+"""Maximum number of tries of the repetition, each of which fails only if the key has changed."""
 
 
-def may_skip_read(requests: Requests, bucket: BucketProperties, is_last_write_wins: bool) -> bool:
-    """Return whether an overwrite in an ordinary bucket may start with its put."""
-    # With other quorums, a get may reach replicas that the put does not wait for.
-    has_majorities = not (bucket.r or bucket.pr or bucket.w)
-    return has_majorities and (is_last_write_wins or requests.is_single_node)
-
-
-async def overwrite_unread(requests: Requests, put: Put, left: Countdown) -> Stored | None:
-    """Send ``put``, which has ``replaces_all`` and no context, and replace any value it misses.
+async def overwrite_unread(
+    requests: Requests,
+    bucket: BucketProperties,
+    key: bytes,
+    value: bytes,
+    ttl_ms: int,
+    left: Countdown,
+) -> Stored | None:
+    """Replace all values of the routing key ``key``, starting with the put.
 
     Returns None if nothing was written, and the caller has to read the key first.
     """
+    # With other quorums, a get may reach replicas that the put does not wait for. With other
+    # regions, later writes often arrive as siblings, which a repetition would undo.
+    if bucket.r or bucket.pr or bucket.w or requests.has_other_regions:
+        return None
+    put = Put(
+        key,
+        value,
+        context=b"",
+        write_id=b"",
+        attempt=0,
+        quorum=Quorum(),
+        ring=requests.ring_digest,
+        ttl_ms=ttl_ms,
+        replaces_all=True,
+    )
     try:
         done = await requests.writes.put(requests.ask, put, left())
     except (TooManySiblings, WrongState) as error:  # Before 0.3, nodes ignore ``replaces_all``.
@@ -67,17 +86,18 @@ async def _replace_missed(requests: Requests, put: Put, done: Stored, left: Coun
     for _ in range(CONDITIONAL_PUTS_MAX):
         found = await ask_for(requests, Get(put.key, Quorum(), put.ring), timeout_s=left())
         record = EMPTY if found.record is None else decode_outline(found.record)
-        if not _may_have_missed(done, record):
-            return done
-        put = replace(put, context=encode_context(record.context()))
+        if not _needs_repeating(done, record):
+            break
+        put = replace(put, context=encode_context(record.context()), if_unchanged=True)
         with suppress(ConditionFailed):
-            return await requests.writes.put(requests.ask, replace(put, if_unchanged=True), left())
-    return await requests.writes.put(requests.ask, put, left())
+            return await requests.writes.put(requests.ask, put, left())
+    return done
 
 
-def _may_have_missed(done: Stored, record: Record) -> bool:
-    """Return whether ``record`` may have a value that was written before the write ``done``."""
+def _needs_repeating(done: Stored, record: Record) -> bool:
+    """Return whether ``record`` has another value, and has not replaced the write ``done``."""
     written = decode_context(done.context)
-    if record.writes() == 1 and record.vector.descends(written.vector):
-        return False  # The only value is the write's own, or has replaced it.
-    return bool(record.siblings_surviving(written))
+    others = record.siblings_surviving(written)
+    # If fallbacks have stored the write, the read may not have seen it at all.
+    is_replaced = len(others) == len(record.siblings) and record.vector.descends(written.vector)
+    return bool(others) and not is_replaced
