@@ -15,6 +15,7 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Get, Put, Stored
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.levels import Terms
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 pytestmark = pytest.mark.slow
@@ -83,6 +84,20 @@ def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(is_cache):
         assert (await bucket.get("k", r=3)).one() == b"third"
 
     Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_an_overwrite_reads_first_if_the_only_node_is_too_old_to_report_damage(is_old, monkeypatch):
+    async def main(sim):
+        requests = sim.store._requests
+        await sim.store.bucket("b").get("k")
+        with patch.object(requests, "ask", wraps=requests.ask) as ask:
+            await sim.store.bucket("b").overwrite("k", b"v")
+        assert [type(call.args[0]) for call in ask.call_args_list] == [Get] * is_old + [Put]
+
+    if is_old:
+        monkeypatch.setattr("dynamo_py.client.routing.requests.decode_terms", lambda _: Terms(4))
+    Simulation(nodes=1, partitions=4).run(main)
 
 
 def test_a_burst_of_additions_shares_its_reads_and_counts_each_addition():

@@ -69,8 +69,7 @@ class Routing:
         self.partitions = len(ring.owners)
         self.cluster = ring.cluster
         self.has_other_regions = ring.has_other_regions
-        # Nodes report their time from release 0.4.
-        self.is_single_node = len(ring.nodes) == 1 and ring.now_ms > 0
+        self.is_single_node = len(ring.nodes) == 1
         self._address = {n.node: n.client_address for n in ring.nodes}
         self._down = {n.client_address for n in ring.nodes if n.state in ("down", "drained")}
         # `ring.owners` holds an index into `ring.nodes` for each partition. An invalid index gets a
