@@ -97,7 +97,7 @@ def test_the_fixtures_read_inline_and_follow_the_clock(dynamo_store, dynamo_aio_
 
 def test_readers_pause_while_their_node_serves_another_client(tmp_path, monkeypatch):
     pauses = []
-    monkeypatch.setattr(interpreter_lock, "sleep", pauses.append)
+    monkeypatch.setattr(interpreter_lock.RealClock, "sleep", pauses.append)
     monkeypatch.setattr(interpreter_lock, "BUSY_S", math.inf)
     with sync.open_store(f"file:{tmp_path}") as first, sync.open_store(f"file:{tmp_path}") as other:
         other.bucket("b").put("k", b"value")

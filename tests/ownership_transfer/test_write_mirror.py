@@ -183,7 +183,10 @@ async def test_the_receivers_get_the_merged_record(found, node_id):
 @pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
 @pytest.mark.parametrize(
     ("kind", "answer"),
-    [(lambda *put: ReplicaPuts([ReplicaPut(*put)]), ReplicaAcks(True, [0])), (HandOff, Done())],
+    [
+        (lambda *put: ReplicaPuts([ReplicaPut(*put)]), ReplicaAcks(True, [0], True)),
+        (HandOff, Done()),
+    ],
     ids=["put", "hint"],
 )
 async def test_a_peers_put_and_a_returned_hint_wait_for_the_receivers(

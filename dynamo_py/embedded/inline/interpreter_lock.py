@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from time import sleep
 
 from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.runtime.loop.real_clock import RealClock
@@ -56,4 +55,4 @@ class ReaderPauses:
             self._iterations = iterations
             self.on_request()
         if RealClock.monotonic() < self._busy_until_s:
-            sleep(PAUSE_S)
+            RealClock.sleep(PAUSE_S)

@@ -40,6 +40,9 @@ class RealClock:
     """Returns the seconds since an arbitrary moment. Its origin differs from
     `trio.current_time`."""
 
+    sleep: staticmethod[[float], None] = staticmethod(time.sleep)
+    """Blocks the calling thread for some seconds."""
+
     def wall_ms(self) -> int:
         """Return the milliseconds since 1970."""
         return time.time_ns() // 1_000_000

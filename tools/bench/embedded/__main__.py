@@ -34,9 +34,7 @@ from dynamo_py import sync
 IDLE_WINDOW_S, IDLE_CPU_SHARE = 0.5, 0.05
 """A node counts as idle if it has used less than this share of a core for this long."""
 
-_START = (
-    "from dynamo_py.sync import open_store\nwith open_store({!r}) as s: s.bucket('b').get('k')"
-)
+_START = "from dynamo_py.sync import open_store\nwith open_store({!r}) as s: s.bucket('b').get('k')"
 _DISKCACHE_START = "import diskcache\nwith diskcache.Cache({!r}) as c: c.get('k')"
 # diskcache imports Django if that is installed, as it is for the tests.
 _WITHOUT_DJANGO = "import sys; sys.modules['django'] = None\n"
