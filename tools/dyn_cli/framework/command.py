@@ -43,6 +43,7 @@ from dyn_cli.framework.suggestions import suggestion_for
 _META_KEY = "dyn_cli.framework.command"
 _SHOWN_DEFAULT_TYPES = int, float, str, tuple, Path
 """``--help`` shows an option's default if it has one of these types."""
+_STORE_URL = re.compile(r"(file|:?memory|dynamos?):", re.IGNORECASE)
 _PATH_PARAMETER = re.compile(r"FILE|DIR|PARENT")
 """Matches the upper-case placeholder or name of a parameter that may be a path."""
 
@@ -50,7 +51,8 @@ _PATH_PARAMETER = re.compile(r"FILE|DIR|PARENT")
 def settings_of(ctx: click.Context) -> Settings:
     """Return the values of the common options, wherever they appeared on the command line."""
     collected = ctx.meta.get(_META_KEY, {})
-    nodes, data = collected.get("asked_nodes"), collected.get("data_directory")
+    nodes, named = collected.get("asked_nodes"), collected.get("data_directory")
+    data = None if named is None else Path(named)
     if data is not None:
         if nodes:
             raise click.UsageError("give either --data or --node, not both", ctx)
@@ -61,10 +63,22 @@ def settings_of(ctx: click.Context) -> Settings:
         bool(collected.get("is_json", False)),
         collected.get("timeout_s"),
         data,
+        data_problem="" if named is None else _data_problem(named),
     )
     if not nodes and os.environ.get("DYN_URL", "").strip():
         return _at_url(settings)
     return settings
+
+
+def _data_problem(named: str) -> str:
+    if not named:
+        return "--data is empty: give a directory, or . for the working directory"
+    if _STORE_URL.match(named):
+        return (
+            "--data takes a directory, not a URL: give only the path, or put the URL in DYN_URL."
+            " If the directory really has this name, start it with ./"
+        )
+    return ""
 
 
 def _at_url(settings: Settings) -> Settings:
@@ -131,7 +145,7 @@ def _common_options() -> list[click.Parameter]:
         ),
         option(
             ["--data", "data_directory"],
-            type=click.Path(readable=False, path_type=Path),
+            type=click.Path(readable=False),
             metavar="DIR",
             help="Use the embedded store in this directory instead of a cluster.",
         ),

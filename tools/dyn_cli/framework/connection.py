@@ -8,6 +8,8 @@ from contextlib import ExitStack, contextmanager
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+import click
+
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 
 if TYPE_CHECKING:
@@ -137,8 +139,11 @@ def _embedded_store(settings: Settings, timeout_s: float | None) -> SharedDirect
     """Open the directory from ``--data``. The timeout limits the wait for its owner's answer."""
     from dynamo_py.embedded.sharing.directory import OPEN_S
     from dynamo_py.embedded.sharing.guest import open_as_guest
+    from dynamo_py.storage.directory import holds_node
 
     assert settings.data is not None
+    if settings.data_problem and not holds_node(settings.data):
+        raise click.UsageError(settings.data_problem, click.get_current_context(silent=True))
     return open_as_guest(settings.data, timeout_s or OPEN_S, may_create=settings.may_create_store)
 
 

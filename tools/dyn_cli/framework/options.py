@@ -37,6 +37,8 @@ class Settings(NamedTuple):
     """The cluster in ``DYN_URL``, if `nodes` comes from there."""
     url_problem: str = ""
     """The reason why ``DYN_URL`` is unusable. It stops only the commands that need a store."""
+    data_problem: str = ""
+    """The reason why ``--data`` looks like a mistake. It is ignored if `data` holds a store."""
     may_create_store: bool = False
     """Whether the command creates a store if `data` holds none."""
 
