@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from functools import partial
 from threading import get_ident
 from typing import NoReturn
@@ -26,7 +27,7 @@ from dynamo_py.embedded.inline.requests import (
     fetch_many_inline,
 )
 from dynamo_py.embedded.inline.sources import RecordSource
-from dynamo_py.errors import NodeUnavailable, WrongState
+from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -210,6 +211,23 @@ class RequestsToOneNode(InlineRequests):
     def contact(self) -> NoReturn:
         """See `Requests.contact`."""
         raise WrongState(_NO_CONTACT)
+
+    def _why_no_answer(self) -> str:
+        if not self.is_single_node:  # The cause may be another node.
+            return ""
+        return "the node runs in this process, which may be busy, or its disk may be stalled"
+
+    def _concluded(self, error: DynamoError, message: Message, attempts: int) -> DynamoError:
+        """Return the final error of a request, with the likely causes if it got no answer."""
+        error = super()._concluded(error, message, attempts)
+        if not isinstance(error, NodeUnavailable | DeadlineExceeded):
+            return error
+        if (causes := self._why_no_answer()) in error.message:
+            return error
+        explained = copy(error)  # The requests of one connection share their errors.
+        explained.args = (f"{error.message} ({causes})",)
+        explained.__cause__ = error.__cause__
+        return explained
 
     def _learn(self, ring: Ring) -> None:
         nodes = [node._replace(client_address="") for node in ring.nodes]
