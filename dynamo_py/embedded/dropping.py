@@ -17,7 +17,8 @@ def stop_when_dropped(holder: object, node: NodeThread | SharedDirectory) -> Non
     def stop() -> None:
         # A finalizer can interrupt code that holds a lock which the node needs, so it must not wait
         # without a limit. It does wait, because the program may open or delete the directory next.
-        if not node.is_closed and (thread := in_background(node.close)) is not None:
+        thread = None if node.is_closed else in_background(node.close)
+        if thread is not None and not node.needs_this_thread():
             thread.join(STOP_WAIT_S)
 
     if not node.has_ports:

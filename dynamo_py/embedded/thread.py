@@ -13,6 +13,7 @@ from typing import Any
 
 import trio
 
+from dynamo_py.client.backends.in_threads import InterruptibleEvent, in_background
 from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.embedded.node import unshared_node
 from dynamo_py.embedded.settings import embedded_config, has_ports
@@ -21,7 +22,7 @@ from dynamo_py.net.tcp.real_environment import TcpConnection
 from dynamo_py.node.node import Node
 from dynamo_py.observability.deferred_log import flush_log
 from dynamo_py.runtime.application.exiting import after_exit_handlers, cancel_at_exit
-from dynamo_py.runtime.application.node_threads import for_node
+from dynamo_py.runtime.application.node_threads import for_node, this_thread
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, RealTrioClock, event_loop
@@ -58,12 +59,14 @@ class NodeThread:
         """Lets `close` interrupt a node that has not finished starting."""
         self._ending = trio.Event()
         """Tells a running node to shut down."""
+        self._ended = InterruptibleEvent()
+        """Before Python 3.13, a thread counts as ended once Ctrl-C has interrupted its `join`."""
         # This channel carries the node's end of each new socket pair to its listener.
         self._arrived, self._arriving = trio.open_memory_channel[socket.socket](math.inf)
         # Other threads need the new event loop's token to call into it, so wait for that.
         tokens: _Tokens = SimpleQueue()
         self._thread = threading.Thread(
-            target=for_node(self._run), args=(tokens,), name="dynamo_py node", daemon=True
+            target=for_node(self._run, self), args=(tokens,), name="dynamo_py node", daemon=True
         )
         self._thread.start()
         token = tokens.get()
@@ -76,6 +79,10 @@ class NodeThread:
     def is_closed(self) -> bool:
         """Whether the node has stopped, or runs in the process that this one was forked from."""
         return self._process != process_id() or not self._thread.is_alive()
+
+    def needs_this_thread(self) -> bool:
+        """Return whether the node may be unable to answer while the current thread waits."""
+        return this_thread.node is self
 
     def wait_started(self) -> None:
         """Block until the node is serving. If it has failed to start, raise that exception."""
@@ -109,6 +116,10 @@ class NodeThread:
             return
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._end)
+        if self.needs_this_thread():  # The node stops once the calling finalizer has returned.
+            in_background(self.close)
+            return
+        self._ended.wait(math.inf)
         self._thread.join()
         cancel_at_exit(self.close)
         flush_log()
@@ -124,6 +135,7 @@ class NodeThread:
             tokens.put(error)
         # If the node had started, `wait_started` gets the earlier None, and this is never read.
         self._started.put(self._failure or WrongState("the node was closed while it started"))
+        self._ended.set()
 
     async def _main(self, tokens: _Tokens) -> None:
         """Open the node, and serve this process's connections until `close` is called."""

@@ -36,7 +36,8 @@ def deferring_logger(name: str) -> logging.Logger:
 @atexit.register  # This runs before `logging.shutdown`, which was registered earlier.
 def flush_log() -> None:
     """Wait for up to `HANDLERS_WAIT_S` until the handlers have received all records."""
-    deliveries.finish(HANDLERS_WAIT_S)
+    if not this_thread.serves_node:  # A handler may be waiting for this thread's node.
+        deliveries.finish(HANDLERS_WAIT_S)
 
 
 def record_of_loss(logger_name: str, lines: int) -> logging.LogRecord:

@@ -85,17 +85,19 @@ def is_locked(path: Path) -> bool:
 
     During this call, `lock` fails in other processes as if the file were locked.
     """
+    opened: list[int] = []
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        # With a plain call, Ctrl-C could arrive before the descriptor has been stored.
+        opened.extend(map(os.open, [path], [os.O_RDONLY | os.O_NONBLOCK]))
+        fcntl.flock(opened[0], fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(opened[0], fcntl.LOCK_UN)  # A child that was just forked has the file open.
     except FileNotFoundError:
         return False
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        fcntl.flock(descriptor, fcntl.LOCK_UN)  # A child that was just forked has the file open.
     except BlockingIOError:
         return True
     finally:
-        os.close(descriptor)
+        if opened:
+            os.close(opened[0])
     return False
 
 

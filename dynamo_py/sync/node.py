@@ -10,17 +10,15 @@ from pathlib import Path
 from typing import Any, Self
 
 from dynamo_py.client.arguments import OPEN
-from dynamo_py.client.backends.blocking_sockets import Connect
 from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
-from dynamo_py.client.backends.waits import ReplyWait
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S, RING_S, ClosedLinks
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.embedded.dropping import stop_when_dropped
-from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.embedded.memory import advance_clock, client_environment
 from dynamo_py.embedded.requests import RequestsToOneNode
+from dynamo_py.embedded.self_waits import GuardedRequests
 from dynamo_py.embedded.settings import shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
 from dynamo_py.embedded.sharing.requests import RequestsToOwner
@@ -29,7 +27,6 @@ from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, Endpoint
 from dynamo_py.node.node import Node
 from dynamo_py.observability.deferred_log import flush_log
-from dynamo_py.runtime.application.node_threads import this_thread
 from dynamo_py.sync import Store, connected
 
 
@@ -84,18 +81,17 @@ class StoreWithNode(Store):
         self._node.close()
 
 
-class _OneNode(RequestsToOneNode, ThreadedRequests):
+class _OneNode(RequestsToOneNode, GuardedRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
-    def __init__(
-        self, address: str, connect: Connect, node: Node | None, source: RecordSource | None
-    ) -> None:
-        """``connect`` opens a local socket to the node, so ``address`` is only a label.
+    def __init__(self, address: str, host: NodeThread | SharedDirectory, node: Node | None) -> None:
+        """``host`` opens a local socket to the node, so ``address`` is only a label.
 
         That socket needs neither TLS nor a credential (`OPEN`). ``node`` supplies the clock if it
         is an in-memory node, and is None for a shared directory.
         """
-        self._source = source
+        self._source = host.source
+        self._node_needs_this_thread = host.needs_this_thread
         ThreadedRequests.__init__(
             self,
             partial(client_environment, node),
@@ -103,17 +99,8 @@ class _OneNode(RequestsToOneNode, ThreadedRequests):
             cluster=None,
             access=OPEN,
             look_up=lambda address, *_: [Endpoint(address, "")],
-            connect=connect,
+            connect=host.connect,
         )
-
-    def _answer(self) -> ReplyWait:
-        if this_thread.serves_node:
-            raise WrongState(
-                "this call has interrupted a thread of the store's own node, which therefore cannot"
-                " answer it: pass the work to another thread",
-                outcome="not_applied",
-            )
-        return super()._answer()
 
 
 class _OwnNode(_OneNode):
@@ -130,7 +117,7 @@ class _SharedRequests(RequestsToOwner, _OneNode):
 
     def __init__(self, directory: SharedDirectory) -> None:
         self._directory = directory
-        _OneNode.__init__(self, directory.address, directory.connect, None, directory.source)
+        _OneNode.__init__(self, directory.address, directory, None)
 
 
 def _in_another_process() -> WrongState:
@@ -171,7 +158,7 @@ def open_node(
     node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
     try:
         node.wait_started()
-        requests = _OwnNode("this process", node.connect, node.node, node.source)
+        requests = _OwnNode("this process", node, node.node)
         store = AsyncStore(requests, codec=codec)
         return EmbeddedNode(node, Store(store, connected(requests)))
     except BaseException:

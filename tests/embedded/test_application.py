@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import gc
+import itertools
 import logging
 import os
 import sqlite3
@@ -11,23 +13,22 @@ import subprocess
 import sys
 import textwrap
 import threading
-import weakref
 from contextlib import closing, contextmanager
 from pathlib import Path
-from queue import SimpleQueue
 
 import pytest
 import trio
 
 import dynamo_py
 from dynamo_py import aio, sync
+from dynamo_py.embedded.sharing import directory
 from dynamo_py.errors import WrongState
 from dynamo_py.observability import deferred_log
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.replica import Replica
-from dynamo_py.runtime.application import node_threads
-from dynamo_py.runtime.application.node_threads import for_node, serving_node
-from dynamo_py.runtime.loop.garbage import HAS_GENERATIONS
+from dynamo_py.runtime.application.node_threads import serving_node
+from dynamo_py.storage.process_lock import is_locked
+from pytest_dynamo_py.stores import MemoryNode, MemoryStore
 
 PLENTY_S = 60
 SMALL = {"partitions": 4, "durability": "none"}
@@ -37,9 +38,6 @@ KINDS = {
     "memory": {"data_dir": None},
 }
 each_kind = pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-with_generations = pytest.mark.skipif(
-    not (HAS_GENERATIONS and gc.get_threshold()[2]), reason="needs a generational collector"
-)
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and Linux's locks")
 
 
@@ -220,6 +218,102 @@ def test_signals_and_the_settings_of_the_process_belong_to_the_application():
     assert output_of(program) == ["1", "2", "True"]
 
 
+def interrupt_everywhere(call, *files):
+    """Repeat ``call`` with Ctrl-C at each point of ``files`` at which Python handles signals."""
+
+    def interrupt(frame, event, _) -> None:
+        nonlocal left
+        if event in ("call", "c_return") and frame.f_code.co_filename.endswith(files):
+            left -= 1
+            if not left:
+                raise KeyboardInterrupt
+
+    for point in itertools.count(1):
+        left = point
+        try:
+            sys.setprofile(interrupt)
+            call()
+        except KeyboardInterrupt:
+            pass
+        finally:
+            sys.setprofile(None)
+        if left:
+            assert point > 1
+            return
+        yield
+
+
+def test_ctrl_c_while_connecting_leaves_no_lock_held():
+    with sync.open_node(**KINDS["shared"]) as node:
+        for _ in interrupt_everywhere(node._node._may_connect, "directory.py"):
+            assert not directory._holds_process_lock()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_ctrl_c_in_a_fork_hook_leaves_the_store_and_its_log_working(monkeypatch):
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
+
+    def fork() -> None:
+        os.waitpid(os.fork() or os._exit(0), 0)
+
+    with sync.open_node(**KINDS["shared"]) as node:
+        for _ in interrupt_everywhere(fork, "directory.py", "errands.py", "hosts.py"):
+            assert not directory._holds_process_lock()
+            node.store.bucket("b").overwrite("k", b"v", timeout=PLENTY_S)
+            deferred_log.deliveries.add((is_delivered := threading.Event()).set)
+            assert is_delivered.wait(PLENTY_S)
+
+
+@on_linux
+def test_ctrl_c_while_looking_for_the_owner_leaves_no_file_open():
+    (path := Path("OWNER")).touch()
+    before = len(os.listdir("/proc/self/fd"))
+    for _ in interrupt_everywhere(lambda: is_locked(path), "process_lock.py"):
+        assert len(os.listdir("/proc/self/fd")) <= before
+
+
+@on_linux
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:coroutine .* never awaited")
+def test_closing_frees_the_sockets_of_interrupted_calls():
+    before = len(os.listdir("/proc/self/fd"))
+    with sync.open_node(None) as node:
+        bucket = node.store.bucket("b")
+
+        def interrupt_gets() -> None:
+            for _ in interrupt_everywhere(lambda: bucket.get("k", r=1), "blocking_links.py"):
+                bucket.get("k", r=1)
+
+        (context := contextvars.Context()).run(interrupt_gets)
+    gc.collect()
+    assert len(os.listdir("/proc/self/fd")) <= before, context
+
+
+@pytest.mark.slow
+def test_a_signal_handler_does_not_wait_for_a_fork_that_waits_for_the_handler():
+    program = """
+        import os, threading, warnings
+        from dynamo_py.storage.inline_reads import table_file
+        warnings.simplefilter("ignore", DeprecationWarning)  # About forks with threads.
+        has_stopped = threading.Event()
+        def write():
+            try:
+                node.store.bucket("b").overwrite("k", b"v")
+            except Exception as error:
+                print(type(error).__name__, error.outcome)
+            has_stopped.set()
+        os.register_at_fork(before=write)  # It runs after the node has stopped.
+        from dynamo_py import sync
+        node = sync.open_node("data", shared=True, **SMALL)
+        with table_file._of_process.locks[0]:  # As during a read of the tables.
+            threading.Thread(target=lambda: os.fork() or os._exit(0)).start()
+            has_stopped.wait()
+            node.close()
+    """
+    assert output_of(program) == ["WrongState", "not_applied"]
+
+
 # --- logging --------------------------------------------------------------------------------------
 
 
@@ -257,7 +351,7 @@ def test_the_records_for_a_blocked_handler_are_limited_and_the_loss_is_reported(
     is_released, seen, log = threading.Event(), [], get_logger("dynamo_py.test")
     with handling(lambda record: (is_released.wait(PLENTY_S), seen.append(record.facts))):
         for numbers in (range(5), [5]):
-            with serving_node():
+            with serving_node("node"):
                 for number in numbers:
                     log.info("line", number=number)
             is_released.set()
@@ -295,56 +389,60 @@ def test_a_log_handler_may_open_its_store_while_logging_is_being_configured():
 # --- the garbage collector ------------------------------------------------------------------------
 
 
-@with_generations
-@pytest.mark.parametrize(("kind", "generation"), [("shared", 2), ("unshared", 0), ("memory", 0)])
-def test_finalizers_can_write_if_the_node_triggers_the_collection(kind, generation, monkeypatch):
-    is_done, write, phases = threading.Event(), Replica.write, []
+def in_next_write(monkeypatch, *calls) -> list:
+    """Make ``calls`` in the node's thread, as a finalizer would. Collect results and errors."""
+    write, outcomes = Replica.write, []
 
-    class Session:
-        def __del__(self) -> None:
-            add(node)
-            is_done.set()
-
-    def collect_and_write(*arguments, **options):
+    def interrupted(*arguments, **options):
         monkeypatch.setattr(Replica, "write", write)
-        session = Session()
-        session.cycle = session
-        weakref.finalize(session, add, node)
-        del session
-        gc.callbacks.append(callback := lambda phase, _: phases.append(phase))
-        while not phases:  # Python skips a collection while another thread makes one.
-            gc.collect(generation)
-        gc.callbacks.remove(callback)
+        for call in calls:
+            try:
+                outcomes.append(call())
+            except Exception as error:
+                outcomes.append(type(error))
         return write(*arguments, **options)
 
+    monkeypatch.setattr(Replica, "write", interrupted)
+    return outcomes
+
+
+@pytest.mark.parametrize("kind", [*KINDS, "fixture"])
+def test_a_thread_of_a_node_can_wait_only_for_other_nodes(kind, monkeypatch):
+    callbacks = list(gc.callbacks)
+    node = MemoryNode() if kind == "fixture" else sync.open_node(**KINDS[kind])
+    store = MemoryStore(node) if kind == "fixture" else node.store
+    with closing(node), store, sync.open_node(None) as other:
+        bucket = store.bucket("b")
+
+        def append() -> None:
+            bucket.update("k", lambda old: (old or b"") + b"v")
+
+        calls = append, lambda: bucket.overwrite("k", b""), lambda: add(other)
+        outcomes = in_next_write(monkeypatch, *calls)
+        append()
+        assert outcomes == [WrongState, WrongState, 1]
+        assert bucket.get("k").one() == b"v"
+        assert gc.callbacks == callbacks
+
+
+@each_kind
+def test_a_thread_of_a_node_can_close_it(kind, monkeypatch):
+    with leaving_no_thread():
+        node = sync.open_node(**kind)
+        outcomes = in_next_write(monkeypatch, node.close)
+        with pytest.raises(dynamo_py.DynamoError):
+            add(node)
+    assert outcomes == [None]
+
+
+@pytest.mark.parametrize("kind", ["shared", "unshared"])
+def test_the_error_for_a_blocked_node_names_the_likely_causes(kind, monkeypatch):
+    is_released = threading.Event()
     with sync.open_node(**KINDS[kind]) as node:
-        monkeypatch.setattr(Replica, "write", collect_and_write)
-        node.store.bucket("b").put("k", b"v")
-        assert is_done.wait(PLENTY_S)
-        assert add(node) == 3
-    assert phases == ["start", "stop"]
-
-
-@with_generations
-def test_a_worker_thread_runs_no_finalizer_between_two_jobs():
-    threads = SimpleQueue()
-
-    def work() -> None:
-        for_node(int)()
-        garbage = threading.Event()
-        garbage.cycle = garbage
-        weakref.finalize(garbage, lambda: threads.put(threading.current_thread()))
-        del garbage
-        gc.collect()
-
-    node_threads._collector.finish(PLENTY_S)
-    (worker := threading.Thread(target=work)).start()
-    assert threads.get(timeout=PLENTY_S) is not worker
-
-
-def test_a_collection_in_the_node_keeps_no_reference_to_an_unfinished_tuple():
-    with serving_node():
-        assert len(tuple(gc.collect(0) for _ in range(20))) == 20
+        in_next_write(monkeypatch, lambda: is_released.wait(PLENTY_S))
+        with pytest.raises(dynamo_py.DynamoError, match=r"may be busy.*disk may be stalled"):
+            node.store.bucket("b").overwrite("k", b"v", timeout=0.05)
+        is_released.set()
 
 
 @pytest.mark.slow
@@ -372,22 +470,6 @@ def test_a_finalizer_can_interrupt_a_call_at_any_allocation(monkeypatch):
         del Session.__del__
     """
     assert output_of(program) == ["False"]
-
-
-def test_a_collection_in_the_application_runs_no_code_that_could_swallow_ctrl_c():
-    files = []
-    with sync.open_node(None):
-        sys.setprofile(lambda frame, *_: files.append(frame.f_code.co_filename))
-        gc.collect(0)
-        sys.setprofile(None)
-    assert not [file for file in files if file.endswith("node_threads.py")]
-
-
-def test_a_request_from_a_thread_of_the_node_fails_immediately():
-    with sync.open_node(None) as node:
-        with serving_node(), pytest.raises(WrongState, match="own node"):
-            add(node)
-        assert add(node) == 1
 
 
 @contextmanager

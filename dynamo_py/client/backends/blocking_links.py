@@ -383,6 +383,8 @@ class Pool:
             self._drop_idle(destination)
         for connected in list(self._sockets):
             shut_down(connected)  # The thread that is using the socket will close it.
+            # If Ctrl-C has made a call lose its link, the socket closes with its last reference.
+            self._sockets.pop(connected, None)
 
     def take_over_from(self, before: Pool) -> None:
         """Replace the pool inherited in a fork: close its sockets, and copy its nodes' states."""

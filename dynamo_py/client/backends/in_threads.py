@@ -68,6 +68,11 @@ def in_background(work: Callable[[], None]) -> threading.Thread | None:
     If the program is already exiting or cannot start another thread, do nothing and return None.
     """
     thread = BackgroundThread(work)
+    return thread if start_thread(thread) else None
+
+
+def start_thread(thread: threading.Thread) -> bool:
+    """Start ``thread``. Return False if the program is exiting or cannot start another thread."""
     already_handled = sys.exception()
     try:
         thread.start()
@@ -76,8 +81,8 @@ def in_background(work: Callable[[], None]) -> threading.Thread | None:
         # raise `RuntimeError`. Raise the interruption, which is then that error's context.
         if error.__context__ is not None and error.__context__ is not already_handled:
             raise error.__context__ from None
-        return None
-    return thread
+        return False
+    return True
 
 
 def first_result(

@@ -68,16 +68,18 @@ C code such as uWSGI may fork right after `connect`, and the child can hang if a
 running Python at that moment."""
 
 
-class _Wakeup:
+class ThreadWakeup:
     """A `Wakeup` for a thread. Waiting blocks the whole call."""
 
     def __init__(self) -> None:
         self._event = InterruptibleEvent()
 
     def set(self) -> None:
+        """See `Wakeup.set`."""
         self._event.set()
 
     async def wait(self, timeout_s: float) -> None:
+        """See `Wakeup.wait`."""
         current_call.get().release_links()  # The thread that is being waited for needs them.
         if self._event.wait(timeout_s):
             self._event.clear()
@@ -241,7 +243,10 @@ class ThreadedRequests(RemoteRequests):
                 self._stats.reset_latencies()
             raise
         finally:
-            call.end()
+            try:
+                call.end()
+            finally:
+                call.links.clear()  # After Ctrl-C in `end`, `current_call` may still have the call.
 
     def run_within(self, timeout_s: float, task: Coroutine[Any, Any, T]) -> T:
         """Run a call like `run`, but raise `TimeoutError` if it takes longer than ``timeout_s``."""
@@ -270,9 +275,9 @@ class ThreadedRequests(RemoteRequests):
         until = self.monotonic() + seconds
         await wait_for(Moment(self.monotonic, until, self._pool.closing))
 
-    def wakeup(self) -> _Wakeup:
+    def wakeup(self) -> ThreadWakeup:
         """See `Requests.wakeup`."""
-        return _Wakeup()
+        return ThreadWakeup()
 
     async def run_to_end(self, task: Task) -> None:
         """Run ``task``. Threads are never cancelled, so it needs no protection."""

@@ -11,6 +11,7 @@ A thread is the normal place. A subprocess is used in three cases:
 
 from __future__ import annotations
 
+import math
 import os
 import pwd
 import socket
@@ -23,6 +24,7 @@ from typing import Protocol
 
 import msgspec
 
+from dynamo_py.client.backends.in_threads import InterruptibleEvent
 from dynamo_py.config import NodeConfig
 from dynamo_py.embedded.sharing.owner import own
 from dynamo_py.errors import DynamoError, StorageError, WrongState
@@ -49,7 +51,7 @@ class NodeHost(Protocol):
         ...
 
     def stop(self) -> Exception | None:
-        """Stop the node, wait for it, and return the error that ended it, if any. Call it once."""
+        """Stop the node, wait for it, and return the error that ended it, if any. Repeatable."""
         ...
 
     def abandon(self) -> None:
@@ -60,35 +62,56 @@ class NodeHost(Protocol):
 class OwnerThread:
     """A `NodeHost` that runs the node in a thread of this process."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, mark: object) -> None:
+        """The caller starts `thread`. ``mark`` identifies the node (see `for_node`)."""
         self.has_served = False
-        self.has_ended = False
+        self._ended = InterruptibleEvent()
+        """Before Python 3.13, a thread counts as ended once Ctrl-C has interrupted its `join`."""
+        self._decision: dict[str, bool] = {}
+        """Whether the node runs. `_run` or `cancel` decides that, whichever is called first."""
         self._failure: Exception | None = None
         # `stop` writes a byte to our end. The node runs until the other end becomes readable.
         self._ours, self._theirs = socket.socketpair()
         self.thread = threading.Thread(
-            target=for_node(self._run), args=(config,), name="dynamo_py node", daemon=True
+            target=for_node(self._run, mark), args=(config,), name="dynamo_py node", daemon=True
         )
-        try:
-            self.thread.start()
-        except RuntimeError:
-            self.abandon()
-            raise
+
+    @property
+    def has_ended(self) -> bool:
+        """See `NodeHost.has_ended`."""
+        return self._ended.is_set()
+
+    def cancel(self) -> bool:
+        """Keep the node from running. Return False if its thread has already begun to run it."""
+        if self._decision.setdefault("runs", False):
+            return False
+        self._ended.set()
+        self.abandon()
+        return True
+
+    def wait(self, timeout_s: float) -> None:
+        """Sleep for ``timeout_s``, or until the node has ended."""
+        self._ended.wait(timeout_s)
 
     def _run(self, config: NodeConfig) -> None:
         try:
-            own(config, self._theirs.fileno(), self._on_serving)
+            if self._decision.setdefault("runs", True):
+                own(config, self._theirs.fileno(), self._on_serving)
         except Exception as error:
             self._failure = error
         finally:
-            self.has_ended = True
+            self._ended.set()
 
     def _on_serving(self) -> None:
         self.has_served = True
 
     def stop(self) -> Exception | None:
         """See `NodeHost.stop`."""
-        self._ours.send(b".", NO_SIGPIPE)
+        if self.cancel():
+            return None
+        if not self.has_ended:
+            self._ours.send(b".", NO_SIGPIPE)
+            self.wait(math.inf)
         self.thread.join()
         self.abandon()
         return self._failure
@@ -132,6 +155,8 @@ class OwnerProcess:
 
     def _read(self) -> None:
         """Collect the subprocess's output without blocking, and note when that output has ended."""
+        if self._is_at_end:
+            return
         with suppress(BlockingIOError):
             try:
                 while data := self._ours.recv(4096):
@@ -155,10 +180,11 @@ class OwnerProcess:
     def stop(self) -> Exception | None:
         """See `NodeHost.stop`."""
         # Any byte tells the subprocess to stop. It may have exited already.
-        with suppress(ConnectionError):
+        with suppress(OSError):
             self._ours.send(b".", NO_SIGPIPE)
         status = self._process.wait()
         self._read()
+        self._is_at_end = True
         self._ours.close()
         # `main` reports a failure as the name of the error's class, a space and the message.
         kind, _, message = self._output.lstrip(_SERVING).decode(errors="replace").partition(" ")
