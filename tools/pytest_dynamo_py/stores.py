@@ -14,6 +14,7 @@ from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.embedded.inline.requests import InlineRequests
 from dynamo_py.embedded.memory import advance_clock, client_environment
+from dynamo_py.embedded.self_waits import GuardedRequests
 from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.sockets import Endpoint
@@ -41,6 +42,7 @@ class MemoryNode:
         self.endpoint = Endpoint(self.address or "this process", HOST)
         self.source = self._thread.source
         """The source for its clients' inline reads."""
+        self.needs_this_thread = self._thread.needs_this_thread
 
     def client_environment(self) -> ClockAndRandom:
         """Return the clock and a new random generator for a client of this node."""
@@ -102,10 +104,11 @@ class _OfMemoryNode:
         self._node.advance_clock(seconds)
 
 
-class _MemoryRequests(InlineRequests, ThreadedRequests):
+class _MemoryRequests(InlineRequests, GuardedRequests):
     def __init__(self, node: MemoryNode) -> None:
         """Connect to ``node`` without a credential or TLS (`OPEN`), and without DNS lookups."""
         self._source = node.source
+        self._node_needs_this_thread = node.needs_this_thread
         ThreadedRequests.__init__(
             self,
             node.client_environment,
