@@ -93,8 +93,9 @@ class TableFile:
         return connection
 
     def __del__(self) -> None:
-        for number, connection in self._open.items():
-            with self._locks[number]:
+        # Any lock keeps forks out. This thread may hold its own already, and must take no second.
+        with self._locks[get_ident() % CONNECTIONS_MAX]:
+            for connection in self._open.values():
                 connection.close()
 
 
