@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import threading
 import tracemalloc
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -13,7 +14,13 @@ import trio
 from dynamo_py import Store, open_node, open_store, sync
 from dynamo_py.coordinator.get import GetCoordinator
 from dynamo_py.embedded import EmbeddedRequests
-from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, QuorumNotMet
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    QuorumNotMet,
+    WrongState,
+)
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.loop import uring
 from dynamo_py.server.clients.committed_reads import CommittedReads
@@ -106,6 +113,9 @@ async def test_reads_through_the_node_wait_for_the_commit(tmp_path, monkeypatch,
     async def scan():
         return b"".join([each.one() async for each in bucket.scan("g/", values=True)])
 
+    async def create():
+        await bucket.put("g/k", b"other", if_absent=True, timeout=60)
+
     async def record(read):
         try:
             outcomes.append(await read())
@@ -123,8 +133,8 @@ async def test_reads_through_the_node_wait_for_the_commit(tmp_path, monkeypatch,
                 await bucket.get("g/k", timeout=0.02)
             assert not (await bucket.get("other")).exists
             monkeypatch.setattr(CommittedReads, "hold", counting_hold)
-            for read in (get, scan):
+            for read in (get, scan, create):
                 nursery.start_soon(record, read)
                 await held.acquire()
             assert outcomes == []
-    assert outcomes == [NodeUnavailable if fails else b"new"] * 2
+    assert Counter(outcomes) == ({NodeUnavailable: 3} if fails else {b"new": 2, WrongState: 1})

@@ -4,6 +4,7 @@ A node reads its pending changes, whereas the clients of an embedded store usual
 committed records, without asking the node. A client that mixes both kinds of reads could see a
 value and then an older one, or a value that a crash loses. The reply to a read therefore waits for
 the commit of the changes that it may show. If that commit fails, the client gets an error instead.
+A put that is rejected because of the key's record counts as a read.
 """
 
 from __future__ import annotations
@@ -13,22 +14,27 @@ from collections.abc import Callable
 from functools import partial
 
 from dynamo_py.errors import (
+    ConditionFailed,
     DeadlineExceeded,
     DynamoError,
     NodeUnavailable,
     Overloaded,
     StorageError,
+    TooManySiblings,
+    WrongState,
 )
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.storage.committer import Committer
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.finding import Find
-from dynamo_py.wire.client.values import Get, GetCopy, Scan
+from dynamo_py.wire.client.values import Get, GetCopy, Put, Scan
 from dynamo_py.wire.messages import Message
 
 READS = frozenset({Get, GetCopy, Scan, Find, CountKeys})
 """The requests whose replies may have to wait. The change feed waits for commits by itself."""
+REJECTIONS = frozenset({ConditionFailed, TooManySiblings, WrongState})
+"""The errors of a put that tell its client about the key's record."""
 WAITING_MAX = 10_000
 """Maximum number of reads that wait for a commit, including those that have timed out."""
 
@@ -56,20 +62,22 @@ class CommittedReads:
     def _on_dropped(self) -> None:
         self._dropped_s = self._monotonic()
 
-    def is_safe(self, read: Message, started_s: float) -> bool:
-        """Return whether the reply to a read that began at ``started_s`` may be sent now."""
-        if isinstance(read, Scan) and read.deletes:
-            return True  # This is a write, which has waited for its own commit.
+    def is_safe(self, request: Message, reply: Message | DynamoError, started_s: float) -> bool:
+        """Return whether the reply to a request that began at ``started_s`` may be sent now."""
+        if not _shows_records(request, reply):
+            return True
         if started_s < self._dropped_s:
             return False
         # The only deferred records are chosen strong values, whose proposals are on disk.
         if not self._store.is_committing:
             return True
-        if isinstance(read, Get | GetCopy):
-            return not self._store.has_pending_record(self._partition_of(read.key), read.key)
+        if isinstance(request, Get | GetCopy | Put):
+            return not self._store.has_pending_record(self._partition_of(request.key), request.key)
         return False
 
-    def hold(self, reply: Message, send: OnReply, *, started_s: float, deadline: float) -> None:
+    def hold(
+        self, reply: Message | DynamoError, send: OnReply, *, started_s: float, deadline: float
+    ) -> None:
         """Take a reply that is not safe. Call ``send`` once, with that reply or with an error."""
         if started_s < self._dropped_s:
             send(_commit_failed())
@@ -94,15 +102,23 @@ class CommittedReads:
         self._store.after_pending(on_commit)
 
 
+def _shows_records(request: Message, reply: Message | DynamoError) -> bool:
+    if isinstance(reply, DynamoError):
+        is_ordinary_put = isinstance(request, Put) and not request.is_decided
+        return is_ordinary_put and type(reply) in REJECTIONS and reply.outcome != "unknown"
+    # A write has waited for its own commit.
+    return type(request) in READS and not (isinstance(request, Scan) and request.deletes)
+
+
 def _commit_failed() -> NodeUnavailable:
     return NodeUnavailable(
-        "this read may have seen a write that the disk has rejected: read again",
+        "this request may have seen a write that the disk has rejected: try again",
         outcome="not_applied",
     )
 
 
 def _timed_out() -> DeadlineExceeded:
     return DeadlineExceeded(
-        "this read has timed out while an earlier write was waiting for the disk",
+        "this request has timed out while an earlier write was waiting for the disk",
         outcome="not_applied",
     )
