@@ -62,6 +62,26 @@ def test_a_cache_reads_only_if_it_may_have_missed_a_value():
     Simulation(nodes=3, partitions=4).run(main)
 
 
+def test_a_cache_replaces_a_value_that_an_overlapping_set_has_missed_too():
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", resolver="last_write_wins")
+        requests = sim.store._requests
+        ask = requests.ask
+
+        async def overtaken_ask(message, *, timeout_s):
+            reply = await ask(message, timeout_s=timeout_s)
+            if isinstance(message, Put) and not message.context:
+                await sim.store.bucket("b").put("k", b"second", context=reply.context)
+            return reply
+
+        store_future_value_except_on_arbiter(sim, routing_key("b", "k"))
+        with patch.object(requests, "ask", overtaken_ask):
+            await sim.store.low_level.set_cached("b", "k", b"first")
+        assert (await sim.store.bucket("b").get("k", r=3)).one() in (b"first", b"second")
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
 @pytest.mark.parametrize("is_cache", [False, True])
 def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(is_cache):
     async def main(sim):
@@ -72,8 +92,8 @@ def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(is_cache):
             reply = await ask(message, timeout_s=timeout_s)
             if not (isinstance(message, Put) and message.value == b"first" and later):
                 return reply
-            context = await bucket.get("k") if is_cache else None
             while later:
+                context = await bucket.get("k") if is_cache else None
                 await bucket.put("k", later.pop(0), context=context)
             return await ask(replace(message, attempt=1), timeout_s=timeout_s)
 

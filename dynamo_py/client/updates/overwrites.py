@@ -7,12 +7,12 @@ the client knows of only one node. The caches also skip it in a cluster with one
     put      The replicas that acknowledge the put also report whether they have siblings. They are
              a majority, so if none has any, the put has replaced every acknowledged write.
     read     Otherwise, or if a node is too old to report that, read the key.
-    repeat   If the put has missed a value and has not been replaced itself, write again with the
-             context of that read. The missed value could otherwise win, because its coordinator's
-             clock may have been ahead.
+    repeat   Unless the put or a successor is the only value, write again with the context of that
+             read. A missed value could otherwise win, because its coordinator's clock may have been
+             ahead.
 
-A missed value looks the same as a write that arrived after the put and did not replace it, so the
-repetition can undo such a write. That write overlaps the call, and a cache accepts either order.
+A missed value looks the same as a sibling that arrived after the put, so the repetition can undo
+a later write. That write overlaps the call, and a cache accepts either order.
 Other callers are promised that a write is applied once, which is why they read first in a cluster.
 """
 
@@ -95,9 +95,9 @@ async def _replace_missed(requests: Requests, put: Put, done: Stored, left: Coun
 
 
 def _needs_repeating(done: Stored, record: Record) -> bool:
-    """Return whether ``record`` has another value, and has not replaced the write ``done``."""
+    """Return whether ``record`` has a value that the write ``done`` may have missed."""
+    if len(record.siblings) > 1:
+        return True  # Even if ``done`` is replaced, because its successor may have missed it too.
     written = decode_context(done.context)
-    others = record.siblings_surviving(written)
     # If fallbacks have stored the write, the read may not have seen it at all.
-    is_replaced = len(others) == len(record.siblings) and record.vector.descends(written.vector)
-    return bool(others) and not is_replaced
+    return bool(record.siblings_surviving(written)) and not record.vector.descends(written.vector)
