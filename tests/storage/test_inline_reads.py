@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import random
 import shutil
 import sqlite3
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from itertools import product
 
 import pytest
 
@@ -178,6 +180,19 @@ def test_a_damaged_index_hides_no_write(store, start, damage):
     with store.path.with_name("log.index").open("r+b") as file:
         os.pwrite(file.fileno(), file.read()[start:].translate(damage), start)
     assert (store.read(b"k"), store.read(b"added")) == (UNKNOWN, UNKNOWN)
+
+
+def test_no_flipped_bit_in_the_header_changes_a_read(store):
+    store.write({b"k": b"old", b"moved": b"new"})
+    store.checkpoint()
+    store.write({b"k": b"new"})
+    with store.path.with_name("log.index").open("r+b") as file, mmap.mmap(file.fileno(), 0) as data:
+        for offset, bit in product(range(index_file.NAME_OFFSET), (1, 128)):
+            data[offset] ^= bit
+            with suppress(OSError):
+                fresh = reader.StoreReader(store.path, lambda: 0.0)
+                assert {fresh.read(key, RING) for key in (b"k", b"moved")} <= {b"new", UNKNOWN}
+            data[offset] ^= bit
 
 
 def test_a_slow_disk_is_left_to_the_node_for_a_while(store, monkeypatch):

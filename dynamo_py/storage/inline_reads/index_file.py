@@ -39,8 +39,9 @@ NAME_OFFSET = 8 * (NAME_BYTES + 1)
 
 FIRST_SLOT = 512
 SLOTS = 1 << 15
-SLOT_FACTOR = 65521
-"""A slot holds an entry's number times this prime, plus 1. Zeros or a flipped bit are invalid."""
+CHECK_FACTOR = 65521
+"""The slots, `FIRST_LOGGED` and `PARTITIONS` hold their number times this prime, plus 1, so that
+zeros or a flipped bit are invalid."""
 MAPPED_BYTES = 8 * (FIRST_SLOT + SLOTS)
 
 ENTRIES_MAX = 1 << 18
@@ -61,6 +62,18 @@ class Unknown(Enum):
 
 
 UNKNOWN: Final = Unknown.UNKNOWN
+
+
+def checked(number: int) -> int:
+    """Return the word that holds ``number``. See `CHECK_FACTOR`."""
+    return number * CHECK_FACTOR + 1
+
+
+def number_in(word: int) -> int:
+    """Reverse `checked`. Raises `OSError` if the word is damaged."""
+    if word % CHECK_FACTOR != 1:
+        raise OSError("the index is damaged")
+    return word // CHECK_FACTOR
 
 
 def entry_offset(number: int) -> int:

@@ -51,7 +51,8 @@ class IndexPublisher:
             self._words = opened.enter_context(memoryview(self._memory).cast("Q"))
             self._words[layout.TABLES_INODE] = store.stat().st_ino
             self._opened = opened.pop_all()
-        self._next_entry = self._words[layout.FIRST_LOGGED] = 1  # 0 stands for no entry.
+        self._next_entry = 1  # 0 stands for no entry.
+        self._words[layout.FIRST_LOGGED] = layout.checked(1)
         self._first_recent = 1
         """The number of the first entry that the running checkpoint does not move."""
         self._newest: dict[int, tuple[int, int, int]] = {}
@@ -67,7 +68,7 @@ class IndexPublisher:
         encoded = name.encode()
         self._memory[layout.NAME_OFFSET : layout.NAME_OFFSET + len(encoded)] = encoded
         self._words[layout.NAME_BYTES] = len(encoded)
-        self._words[layout.PARTITIONS] = partitions
+        self._words[layout.PARTITIONS] = layout.checked(partitions)
         self._words[layout.FORMAT] = layout.INDEX_FORMAT
 
     def admit(self, ring_digest: int | None) -> None:
@@ -113,7 +114,7 @@ class IndexPublisher:
         if entries:
             self._append(entries)
             for slot, number in slots.items():
-                words[slot] = number * layout.SLOT_FACTOR + 1
+                words[slot] = layout.checked(number)
 
     def _append(self, entries: list[bytes]) -> None:
         """Write entries to the circular buffer. If that fails, readers ask the node for them."""
@@ -135,7 +136,7 @@ class IndexPublisher:
 
     def on_checkpoint_end(self) -> None:
         """Send readers to the tables for those entries."""
-        self._words[layout.FIRST_LOGGED] = self._first_recent
+        self._words[layout.FIRST_LOGGED] = layout.checked(self._first_recent)
 
     def on_unlisted_rows(self, *, exist: bool) -> None:
         """Send all readers to the node while the index is incomplete."""

@@ -78,7 +78,7 @@ class StoreReader:
             raise OSError("the index is not ready, or has another format")
         name = memory[layout.NAME_OFFSET : layout.NAME_OFFSET + words[layout.NAME_BYTES]]
         self.node_name = name.decode(errors="replace")
-        self._partitions = words[layout.PARTITIONS]
+        self._partitions = layout.number_in(words[layout.PARTITIONS])
         self._tables = TableFile(store, words[layout.TABLES_INODE])
         self._segments: dict[int, _OpenFile] = {}
         self._cache: dict[bytes, tuple[bytes | None, int, int, int]] = {}
@@ -108,10 +108,10 @@ class StoreReader:
         hashed = hash_pair(key)[0]
         slot = layout.FIRST_SLOT + hashed % layout.SLOTS
         version, started_s = self._words[slot], self._monotonic()
-        if version % layout.SLOT_FACTOR != 1 or started_s < self._slow_until_s:
+        if started_s < self._slow_until_s:
             return UNKNOWN
         try:
-            newest = version // layout.SLOT_FACTOR
+            newest = layout.number_in(version)
             record = self._read_files(key, hashed >> layout.TAG_SHIFT, newest)
         except OSError:
             record = UNKNOWN
@@ -127,7 +127,7 @@ class StoreReader:
     def _read_files(self, key: bytes, tag: int, number: int) -> bytes | Unknown | None:
         """Look for a key in the chain that starts at the entry ``number``, then in the tables."""
         words, followed = self._words, 0
-        while number >= words[layout.FIRST_LOGGED]:
+        while number >= layout.number_in(words[layout.FIRST_LOGGED]):
             position = layout.entry_offset(number)
             entry = os.pread(self._index.descriptor, layout.ENTRY_BYTES, position)
             fields = entry[: layout.ENTRY.size]
