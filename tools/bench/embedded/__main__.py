@@ -26,7 +26,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 import click
 
 from bench.embedded import subjects
-from bench.embedded.processes import Opener, OperationCost, StoreProcess
+from bench.embedded.processes import Opener, StoreProcess, TimeTaken
 from bench.options import dir_option, part_option, records_option, seconds_option, turns_option
 from bench.turns import median_and_range, order_of_turn
 from dynamo_py import sync
@@ -40,9 +40,9 @@ _DISKCACHE_START = "import diskcache\nwith diskcache.Cache({!r}) as c: c.get('k'
 _WITHOUT_DJANGO = "import sys; sys.modules['django'] = None\n"
 
 
-def compare(name: str, sides: Mapping[str, Callable[[], OperationCost]], turns: int) -> None:
+def compare(name: str, sides: Mapping[str, Callable[[], TimeTaken]], turns: int) -> None:
     """Measure all sides in turns, after one turn that warms them up, and print a line for each."""
-    costs: dict[str, list[OperationCost]] = {label: [] for label in sides}
+    costs: dict[str, list[TimeTaken]] = {label: [] for label in sides}
     for turn in range(turns + 1):
         for label in order_of_turn(turn, list(sides)):
             costs[label].append(sides[label]())
@@ -131,7 +131,7 @@ class PartRun(ExitStack):
                 compare(f"{name}, per row" if name in subjects.ROWS else name, able, self._turns)
 
 
-def _run(script: str) -> OperationCost:
+def _run(script: str) -> TimeTaken:
     def children_s() -> float:
         used = resource.getrusage(resource.RUSAGE_CHILDREN)
         return used.ru_utime + used.ru_stime
@@ -139,7 +139,7 @@ def _run(script: str) -> OperationCost:
     cpu_s, wall_s = children_s(), time.perf_counter()
     # -I ignores PYTHONDONTWRITEBYTECODE, because an installed package has its bytecode.
     subprocess.run([sys.executable, "-I", "-c", script], check=True)
-    return OperationCost(children_s() - cpu_s, time.perf_counter() - wall_s)
+    return TimeTaken(children_s() - cpu_s, time.perf_counter() - wall_s)
 
 
 PARTS = {"file": PartRun.file, "memory": PartRun.memory, "start": PartRun.start}

@@ -15,7 +15,7 @@ from bench.embedded.subjects import ROWS, DataSet, Operations
 Opener = Callable[[str, DataSet, ExitStack], Operations]
 
 
-class OperationCost(NamedTuple):
+class TimeTaken(NamedTuple):
     """The cost of one operation or row."""
 
     cpu_s: float
@@ -42,14 +42,14 @@ class StoreProcess:
         self._pipe.send(None)
         return float(self._pipe.recv())
 
-    def measure(self, name: str, seconds: float, calls_max: float) -> OperationCost:
+    def measure(self, name: str, seconds: float, calls_max: float) -> TimeTaken:
         """Repeat an operation for ``seconds``, but at most ``calls_max`` times."""
         before_s = self._owner.cpu_s() if self._owner else 0.0
         self._pipe.send((name, seconds, calls_max))
         cpu_s, wall_s, calls = self._pipe.recv()
         cpu_s += self._owner.cpu_s() - before_s if self._owner else 0.0
         rows = calls * ROWS.get(name, 1)
-        return OperationCost(cpu_s / rows, wall_s / rows)
+        return TimeTaken(cpu_s / rows, wall_s / rows)
 
     def close(self) -> None:
         """Close the store, and wait for the process to exit."""
