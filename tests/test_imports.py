@@ -128,7 +128,7 @@ async def main():
     config = NodeConfig(
         name="n", data_dir="n", listen=None, peer_listen=None, http_listen="127.0.0.1:0"
     )
-    async with unshared_node(config):
+    async with unshared_node(config, has_own_thread=False):
         while "dynamo_py.http.metrics" not in sys.modules:
             await trio.sleep(0.01)
 trio.run(main)

@@ -23,8 +23,8 @@ def short_pauses(monkeypatch):
     monkeypatch.setattr(feed_readers, "COMPANY_SHARE", 0)
 
 
-def violations(workloads="standard"):
-    run = StandardRun(1, duration_s=2.0, nodes=3, faults="none", workloads=workloads)
+def violations(workloads="standard", seed=1):
+    run = StandardRun(seed, duration_s=2.0, nodes=3, faults="none", workloads=workloads)
     return run_standard(run).violations
 
 
@@ -40,7 +40,10 @@ def test_companions_notice_another_readers_keys(monkeypatch):
     monkeypatch.setattr(feed_readers, "COMPANY_SHARE", 1)
     monkeypatch.setattr(sharing, "bisect_left", lambda *_: 0)
     monkeypatch.setattr(sharing, "bisect_right", lambda keys, *_, key: len(keys))
-    assert any("was shown to a reader of" in line for line in violations())
+    # The bug shows only if a key's reader shares a sweep with another key's change. About half of
+    # these short runs have such a sweep.
+    found = (line for seed in range(3, 9) for line in violations(seed=seed))
+    assert any("was shown to a reader of" in line for line in found)
 
 
 def test_companions_notice_changes_that_a_shared_sweep_omits(monkeypatch):
