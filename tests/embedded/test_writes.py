@@ -26,6 +26,7 @@ from dynamo_py.runtime.loop import uring
 from dynamo_py.server.clients.committed_reads import CommittedReads
 from dynamo_py.storage.engines import logged
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.wire.keys import routing_key
 
 
 class HeldSync:
@@ -138,3 +139,27 @@ async def test_reads_through_the_node_wait_for_the_commit(tmp_path, monkeypatch,
                 await held.acquire()
             assert outcomes == []
     assert Counter(outcomes) == ({NodeUnavailable: 3} if fails else {b"new": 2, WrongState: 1})
+
+
+@pytest.mark.slow
+async def test_a_drop_waits_for_the_commit_of_another_callers_delete(tmp_path, monkeypatch):
+    held, hold = trio.Event(), CommittedReads.hold
+
+    def noting_hold(*arguments, **options):
+        held.set()
+        hold(*arguments, **options)
+
+    async def drop():
+        await node.store.low_level.delete_keys(routing_key("b", "k"))
+        assert not (await bucket.get("k")).exists
+
+    monkeypatch.setattr(uring, "_ring", lambda: None)
+    async with open_node(tmp_path) as node, trio.open_nursery() as nursery:
+        bucket = node.store.bucket("b")
+        stored = await bucket.put("k", b"old")
+        with HeldSync(monkeypatch):
+            with pytest.raises(QuorumNotMet):
+                await bucket.delete("k", context=stored, timeout=0.3)
+            monkeypatch.setattr(CommittedReads, "hold", noting_hold)
+            nursery.start_soon(drop)
+            await held.wait()

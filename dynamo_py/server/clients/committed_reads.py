@@ -18,6 +18,7 @@ from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
     NodeUnavailable,
+    Outcome,
     Overloaded,
     StorageError,
     TooManySiblings,
@@ -76,14 +77,24 @@ class CommittedReads:
         return False
 
     def hold(
-        self, reply: Message | DynamoError, send: OnReply, *, started_s: float, deadline: float
+        self,
+        request: Message,
+        reply: Message | DynamoError,
+        send: OnReply,
+        *,
+        started_s: float,
+        deadline: float,
     ) -> None:
         """Take a reply that is not safe. Call ``send`` once, with that reply or with an error."""
+        has_written = isinstance(request, Scan) and request.deletes
+        outcome: Outcome = "unknown" if has_written else "not_applied"
         if started_s < self._dropped_s:
-            send(_commit_failed())
+            send(_commit_failed(outcome))
             return
         if self._waiting >= WAITING_MAX:
-            send(Overloaded(f"{WAITING_MAX} reads are waiting for the disk already"))
+            send(
+                Overloaded(f"{WAITING_MAX} reads are waiting for the disk already", outcome=outcome)
+            )
             return
         unsent = [reply]  # A timeout frees the reply, even if the commit never ends.
 
@@ -95,9 +106,9 @@ class CommittedReads:
         def on_commit(error: StorageError | None) -> None:
             self._waiting -= 1
             timer.cancel()
-            end(None if error is None else _commit_failed())
+            end(None if error is None else _commit_failed(outcome))
 
-        timer = self._timers.set(deadline - self._monotonic(), partial(end, _timed_out()))
+        timer = self._timers.set(deadline - self._monotonic(), partial(end, _timed_out(outcome)))
         self._waiting += 1
         self._store.after_pending(on_commit)
 
@@ -106,19 +117,19 @@ def _shows_records(request: Message, reply: Message | DynamoError) -> bool:
     if isinstance(reply, DynamoError):
         is_ordinary_put = isinstance(request, Put) and not request.is_decided
         return is_ordinary_put and type(reply) in REJECTIONS and reply.outcome != "unknown"
-    # A write has waited for its own commit.
-    return type(request) in READS and not (isinstance(request, Scan) and request.deletes)
+    # This includes a scan that deletes, because it skips the keys whose deletion is pending.
+    return type(request) in READS
 
 
-def _commit_failed() -> NodeUnavailable:
+def _commit_failed(outcome: Outcome) -> NodeUnavailable:
     return NodeUnavailable(
         "this request may have seen a write that the disk has rejected: try again",
-        outcome="not_applied",
+        outcome=outcome,
     )
 
 
-def _timed_out() -> DeadlineExceeded:
+def _timed_out(outcome: Outcome) -> DeadlineExceeded:
     return DeadlineExceeded(
         "this request has timed out while an earlier write was waiting for the disk",
-        outcome="not_applied",
+        outcome=outcome,
     )
