@@ -34,21 +34,35 @@ def _conflict(members: MemberMap, join: Join, entry: MemberEntry) -> str:
             f" together with node {join.name}: give this server another `name`, or set"
             f' machine = "{machine}" if it really is that machine'
         )
-    on_server += [e for e in machines if e.name in join.sister_names and e not in on_server]
+    by_name = [e for e in machines if e.name in join.sister_names and e not in on_server]
+    reason = _mismatch(join, entry, {each: machines[each] for each in on_server + by_name})
+    # A name alone does not tell a lost disk from a node of another server.
+    if reason and by_name:
+        names = " or ".join(sorted(each.name for each in by_name))
+        return (
+            f"if the member {names} runs on another server, its name clashes with a node of this"
+            f" server: give the newer server another `name`. Otherwise, {reason}"
+        )
+    return reason
+
+
+def _mismatch(join: Join, entry: MemberEntry, on_server: dict[MemberEntry, str]) -> str:
+    """Compare the new node with the members on its server, which map to their machines."""
     if not on_server:
         return ""
-    if len({machines[each] for each in on_server}) > 1:
-        listed = ", ".join(sorted(f"{each.name} on {machines[each]}" for each in on_server))
+    if len(set(on_server.values())) > 1:
+        listed = ", ".join(sorted(f"{each.name} on {on_server[each]}" for each in on_server))
         return (
             f"the server of node {join.name} counts as several machines ({listed}): set `machine`"
             " to one of them, take the other machines' nodes out with `dyn-cli cluster leave` or"
             " `remove`, and empty their directories"
         )
-    member = on_server[0]
-    if machine != machines[member]:
+    machine = join.machine or join.name
+    member, joined_as = next(iter(on_server.items()))
+    if machine != joined_as:
         return (
             f"node {join.name} would join as machine {machine}, but its server has joined as"
-            f' machine {machines[member]}: set machine = "{machines[member]}" and restart'
+            f' machine {joined_as}: set machine = "{joined_as}" and restart'
         )
     # Placement spreads over zones first, so a machine in two zones could get two replicas of a key.
     if zone_of(entry) not in map(zone_of, on_server):

@@ -115,6 +115,8 @@ async def test_a_new_node_that_is_to_wait_is_staged_to_join(state):
         ("x", {"machine": "c", "sisters": (A,), "sister_names": ("x-2",)}, "n1 on n1, x-2 on c"),
         ("x-2", {"machine": "c", "zone": "east"}, ""),
         ("x", {"machine": "c"}, ""),
+        # Another server is called x, so its second node would have a name that is taken.
+        ("x", {"sister_names": ("x", "x-2")}, "^if the member x-2 runs on another server"),
         # A server is called c, and only a sister shows that it is the same server.
         ("c", {"has_default_machine": True}, "another `name`"),
         ("c-3", {"has_default_machine": True, "machine": "c", "sisters": (C,)}, "another `name`"),
