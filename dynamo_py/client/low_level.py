@@ -85,7 +85,9 @@ class LowLevelClient:
             raise too_large(value)
         requests, routing = self.requests, routing_key(bucket, key)
         properties, left = requests.properties_of(bucket), Countdown(requests, TIMEOUT_S)
-        return await overwrite_unread(requests, properties, routing, value, ttl_ms, left)
+        return await overwrite_unread(
+            requests, properties, routing, value, ttl_ms, left, is_cache=True
+        )
 
     async def delete_keys(self, prefix: bytes) -> int:
         """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.

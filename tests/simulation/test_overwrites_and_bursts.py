@@ -82,8 +82,10 @@ def test_a_cache_replaces_a_value_that_an_overlapping_set_has_missed_too():
     Simulation(nodes=3, partitions=4).run(main)
 
 
-@pytest.mark.parametrize("is_cache", [False, True])
-def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(is_cache):
+@pytest.mark.parametrize("caller", ["bucket", "cache", "outdated ring"])
+def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(caller, monkeypatch):
+    is_cache = caller == "cache"
+
     async def main(sim):
         bucket = sim.store.bucket("b", resolver="last_write_wins")
         ask = sim.store._requests.ask
@@ -92,11 +94,13 @@ def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(is_cache):
             reply = await ask(message, timeout_s=timeout_s)
             if not (isinstance(message, Put) and message.value == b"first" and later):
                 return reply
+            context = None if caller == "bucket" else await bucket.get("k")
             while later:
-                context = await bucket.get("k") if is_cache else None
+                context = await bucket.get("k") if is_cache else context
                 await bucket.put("k", later.pop(0), context=context)
             return await ask(replace(message, attempt=1), timeout_s=timeout_s)
 
+        monkeypatch.setattr(type(sim.store._requests), "is_single_node", caller == "outdated ring")
         later = [b"second", b"third"]
         overwrite = partial(sim.store.low_level.set_cached, "b") if is_cache else bucket.overwrite
         with patch.object(sim.store._requests, "ask", retrying_ask):

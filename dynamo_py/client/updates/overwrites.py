@@ -7,9 +7,9 @@ the client knows of only one node. The caches also skip it in a cluster with one
     put      The replicas that acknowledge the put also report whether they have siblings. They are
              a majority, so if none has any, the put has replaced every acknowledged write.
     read     Otherwise, or if a node is too old to report that, read the key.
-    repeat   Unless the put or a successor is the only value, write again with the context of that
-             read. A missed value could otherwise win, because its coordinator's clock may have been
-             ahead.
+    repeat   If the put may have missed a value, write again with the context of that read. The
+             missed value could otherwise win, because its coordinator's clock may have been ahead.
+             Only a cache repeats a put that has been replaced.
 
 A missed value looks the same as a sibling that arrived after the put, so the repetition can undo
 a later write. That write overlaps the call, and a cache accepts either order.
@@ -45,6 +45,8 @@ async def overwrite_unread(
     value: bytes,
     ttl_ms: int,
     left: Countdown,
+    *,
+    is_cache: bool = False,
 ) -> Stored | None:
     """Replace all values of the routing key ``key``, starting with the put.
 
@@ -76,17 +78,20 @@ async def overwrite_unread(
     if not done.degraded and (done.has_replaced_all or is_only_replica):
         return done
     try:
-        return await _replace_missed(requests, put, done, left)
+        return await _replace_missed(requests, put, done, left, is_cache=is_cache)
     except DynamoError as error:
         raise after_earlier_step(error) from None
 
 
-async def _replace_missed(requests: Requests, put: Put, done: Stored, left: Countdown) -> Stored:
+async def _replace_missed(
+    requests: Requests, put: Put, done: Stored, left: Countdown, *, is_cache: bool
+) -> Stored:
     """Read the key, and repeat ``put`` if the write ``done`` may have missed a value."""
     for _ in range(CONDITIONAL_PUTS_MAX):
         found = await ask_for(requests, Get(put.key, Quorum(), put.ring), timeout_s=left())
         record = EMPTY if found.record is None else decode_outline(found.record)
-        if not _needs_repeating(done, record):
+        # A cache's put may be replaced by another unread put, which has missed the same value.
+        if not (_needs_repeating(done, record) or (is_cache and len(record.siblings) > 1)):
             break
         put = replace(put, context=encode_context(record.context()), if_unchanged=True)
         with suppress(ConditionFailed):
@@ -95,9 +100,9 @@ async def _replace_missed(requests: Requests, put: Put, done: Stored, left: Coun
 
 
 def _needs_repeating(done: Stored, record: Record) -> bool:
-    """Return whether ``record`` has a value that the write ``done`` may have missed."""
-    if len(record.siblings) > 1:
-        return True  # Even if ``done`` is replaced, because its successor may have missed it too.
+    """Return whether ``record`` has another value, and has not replaced the write ``done``."""
     written = decode_context(done.context)
+    others = record.siblings_surviving(written)
     # If fallbacks have stored the write, the read may not have seen it at all.
-    return bool(record.siblings_surviving(written)) and not record.vector.descends(written.vector)
+    is_replaced = len(others) == len(record.siblings) and record.vector.descends(written.vector)
+    return bool(others) and not is_replaced
