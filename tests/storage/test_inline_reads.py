@@ -195,6 +195,14 @@ def test_no_flipped_bit_in_the_header_changes_a_read(store):
             data[offset] ^= bit
 
 
+@pytest.mark.parametrize("word", [index_file.GENERATION, index_file.TABLES_VERSION])
+def test_no_flipped_bit_gives_a_valid_version(store, word):
+    words = store.index._words
+    for value, bit in product((0, words[word]), range(64)):
+        words[word] = value ^ 1 << bit
+        assert store.read(b"k") is UNKNOWN
+
+
 def test_a_slow_disk_is_left_to_the_node_for_a_while(store, monkeypatch):
     def slow(*arguments):
         store.now_s += 1

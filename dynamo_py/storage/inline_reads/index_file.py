@@ -39,9 +39,9 @@ NAME_OFFSET = 8 * (NAME_BYTES + 1)
 
 FIRST_SLOT = 512
 SLOTS = 1 << 15
-CHECK_FACTOR = 65521
-"""The slots, `FIRST_LOGGED` and `PARTITIONS` hold their number times this prime, plus 1, so that
-zeros or a flipped bit are invalid."""
+CHECK_FACTOR, CHECK_REMAINDER = 65521, 3
+"""The slots, `GENERATION`, `TABLES_VERSION`, `FIRST_LOGGED` and `PARTITIONS` hold their number
+times the factor, plus the remainder. Zero is invalid, and no flipped bit gives a valid word."""
 MAPPED_BYTES = 8 * (FIRST_SLOT + SLOTS)
 
 ENTRIES_MAX = 1 << 18
@@ -66,12 +66,12 @@ UNKNOWN: Final = Unknown.UNKNOWN
 
 def checked(number: int) -> int:
     """Return the word that holds ``number``. See `CHECK_FACTOR`."""
-    return number * CHECK_FACTOR + 1
+    return number * CHECK_FACTOR + CHECK_REMAINDER
 
 
 def number_in(word: int) -> int:
     """Reverse `checked`. Raises `OSError` if the word is damaged."""
-    if word % CHECK_FACTOR != 1:
+    if word % CHECK_FACTOR != CHECK_REMAINDER:
         raise OSError("the index is damaged")
     return word // CHECK_FACTOR
 

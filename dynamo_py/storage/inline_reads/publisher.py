@@ -44,7 +44,8 @@ class IndexPublisher:
             self._file = os.open(path, os.O_RDWR)
             opened.callback(os.close, self._file)
             # One page at a time, for the reason given at `PAGE_BYTES`.
-            empty = bytes(8 * layout.FIRST_SLOT) + (1).to_bytes(8, sys.byteorder) * layout.SLOTS
+            no_entry = layout.checked(0).to_bytes(8, sys.byteorder)
+            empty = bytes(8 * layout.FIRST_SLOT) + no_entry * layout.SLOTS
             for offset in range(0, len(empty), PAGE_BYTES):
                 self._write(empty[offset : offset + PAGE_BYTES], offset)
             self._memory = opened.enter_context(mmap.mmap(self._file, layout.MAPPED_BYTES))
@@ -57,7 +58,7 @@ class IndexPublisher:
         """The number of the first entry that the running checkpoint does not move."""
         self._newest: dict[int, tuple[int, int, int]] = {}
         """The number, tag and predecessor of each slot's newest entry. The file may be damaged."""
-        self._versions = count(1)
+        self._versions = count(layout.checked(1), layout.CHECK_FACTOR)
         self._is_admitting = False
         self._is_complete = True
         # The event loop and the engine's threads each decide on a part of the generation.

@@ -24,14 +24,21 @@ from dynamo_py.ring import partition_of, position_of
 from dynamo_py.storage.directory import INDEX_FILE
 from dynamo_py.storage.engines.commit_log import decode_row, segment_path
 from dynamo_py.storage.inline_reads import index_file as layout
-from dynamo_py.storage.inline_reads.index_file import GENERATION, RING, UNKNOWN, Unknown
+from dynamo_py.storage.inline_reads.index_file import (
+    CHECK_FACTOR,
+    CHECK_REMAINDER,
+    GENERATION,
+    RING,
+    UNKNOWN,
+    Unknown,
+)
 from dynamo_py.storage.inline_reads.table_file import TableFile
 
 CHAIN_ENTRIES_MAX = 64
 """Maximum number of entries that one read follows. Beyond that, asking the node is cheaper."""
 SLOW_READ_S, SLOW_DISK_S = 0.25, 30.0
-"""After a read that has taken longer than the first, the node reads the files for the second. No
-timeout can end a read in the caller's thread."""
+"""After a read that takes longer than `SLOW_READ_S`, uncached gets go to the node for
+`SLOW_DISK_S`. No timeout can end a read in the caller's thread."""
 CACHE_BYTES_MAX = 8 * 1024 * 1024
 """Size of a reader's cached records at which it discards them all."""
 CACHED_RECORD_BYTES_MAX = 64 * 1024
@@ -89,7 +96,7 @@ class StoreReader:
         """Return the latest committed record of a routing key, or None if it has none."""
         words = self._words
         generation = words[GENERATION]
-        if not generation or words[RING] != ring_digest:
+        if generation % CHECK_FACTOR != CHECK_REMAINDER or words[RING] != ring_digest:
             return UNKNOWN
         record: bytes | Unknown | None
         cached = self._cache.get(key)
@@ -140,7 +147,7 @@ class StoreReader:
                 return self._read_log(key, segment, offset, size_bytes, checksum)
         # The version must be read after `FIRST_LOGGED`, so that these tables have the moved rows.
         version = words[layout.TABLES_VERSION]
-        if not version:
+        if version % CHECK_FACTOR != CHECK_REMAINDER:
             return UNKNOWN
         record = self._tables.read(partition_of(position_of(key), self._partitions), key, version)
         return record if words[layout.TABLES_VERSION] == version else UNKNOWN
