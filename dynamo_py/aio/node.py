@@ -43,16 +43,9 @@ class EmbeddedNode:
 
     store: Store
 
-    def __init__(
-        self,
-        node: NodeThread | SharedDirectory,
-        requests: AsyncioRequests,
-        codec: str | ValueCodec | None,
-    ) -> None:
+    def __init__(self, node: NodeThread | SharedDirectory, store: Store) -> None:
         self._node = node
-        self._requests = cast(AsyncioRequests, _Handle(requests))
-        self.store = Store(self._requests, codec=codec)
-        stop_when_dropped(self._requests, node)
+        self.store = store
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -85,7 +78,7 @@ class StoreWithNode(Store):
     """An embedded store from `open_store`, whose caller has no other way to close the node."""
 
     def __init__(self, node: EmbeddedNode, codec: str | ValueCodec | None) -> None:
-        super().__init__(node._requests, codec=codec)
+        super().__init__(cast(AsyncioRequests, node.store.low_level.requests), codec=codec)
         self._close = node.aclose
 
 
@@ -111,6 +104,15 @@ class _Handle:
 
     def __reduce__(self) -> NoReturn:
         self._requests.__reduce__()
+
+
+def _embedded(
+    node: NodeThread | SharedDirectory, requests: AsyncioRequests, codec: str | ValueCodec | None
+) -> EmbeddedNode:
+    """Return ``node`` with a store. The node stops once nothing refers to that store's handle."""
+    handle = cast(AsyncioRequests, _Handle(requests))
+    stop_when_dropped(handle, node)
+    return EmbeddedNode(node, Store(handle, codec=codec))
 
 
 async def _in_thread(work: Callable[[], None]) -> None:
@@ -209,7 +211,7 @@ def open_node(
             await _in_thread(node.wait_started)
             requests = _OneNode("this process", connect, node.node, node.source)
             await connected(requests, codec)
-            return EmbeddedNode(node, requests, codec)
+            return _embedded(node, requests, codec)
         except BaseException:
             await _in_thread(node.close)
             raise
@@ -223,7 +225,7 @@ async def _open_shared(directory: SharedDirectory, codec: str | ValueCodec | Non
         on_failure.push_async_callback(_in_thread, directory.close)
         requests = _SharedRequests(directory)
         on_failure.push_async_callback(requests.aclose)
-        node = EmbeddedNode(directory, requests, codec)
+        node = _embedded(directory, requests, codec)
         while True:
             try:
                 await requests.connect()
