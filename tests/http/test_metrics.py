@@ -12,7 +12,9 @@ from dynamo_py.observability.histogram import BOUNDS_S
 
 @pytest.fixture
 async def families(tmp_path):
-    async with dynamo_py.open_node(data_dir=tmp_path, partitions=4) as node:
+    async with dynamo_py.open_node(
+        data_dir=tmp_path, partitions=4, http_listen="127.0.0.1:0"
+    ) as node:
         bucket = node.store.bucket("b")
         await bucket.put("k", b"v")
         await bucket.get("k")
