@@ -50,6 +50,9 @@ class Cause(StrEnum):
     UNTRUSTED_CERTIFICATE = auto()
     """This side rejects the other side's certificate. If the certificate lacks the host that was
     dialed, the subject is that host."""
+    ADVICE_DIFFERS = auto()
+    """The message advises a caller in Python. The subject has two lines: that advice, and its
+    replacement for dyn-cli. See `dynamo_py.wire.reasons.advice`."""
 
 
 class PairProblem(StrEnum):

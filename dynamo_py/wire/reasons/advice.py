@@ -1,0 +1,38 @@
+"""Advice that reads differently in Python and in a shell, such as ``r=1`` and ``--r 1``.
+
+A node does not know who has called. An error's message therefore has the advice for Python, and
+its cause carries the words that dyn-cli prints instead.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from dynamo_py.errors import DynamoError, stated_cause, with_cause
+from dynamo_py.observability.printable import printable
+from dynamo_py.wire.reasons.kinds import Cause
+
+D = TypeVar("D", bound=DynamoError)
+
+
+def advised(error: D, *, python: str, shell: str) -> D:
+    """Append ``python`` to the message of a new error. `message_for_shell` has ``shell`` there."""
+    python, shell = printable(python), printable(shell)
+    error.args = (error.message + python,)
+    return with_cause(error, Cause.ADVICE_DIFFERS, f"{python}\n{shell}")
+
+
+def with_keyword(error: D, keyword: str = "force=True") -> D:
+    """Tell callers in Python the ``keyword`` for the option that a new error's message names."""
+    return advised(error, python=f" (in Python: {keyword})", shell="")
+
+
+def message_for_shell(error: DynamoError) -> str:
+    """Return the error's message, with the advice for users of dyn-cli."""
+    cause, subject = stated_cause(error)
+    python, _, shell = subject.partition("\n")
+    if cause != Cause.ADVICE_DIFFERS or not python:
+        return error.message
+    # The message may have grown at either end on its way here.
+    before, found, after = error.message.rpartition(python)
+    return before + shell + after if found else error.message
