@@ -76,10 +76,22 @@ COMMANDS = LazyCommands(
         "bench": "dyn_cli.bench.commands:bench_commands",
     }
 )
+TASKS = {
+    "Read and write keys": "get set put delete expire ttl incr sadd srem transaction lock",
+    "List keys and manage buckets": "scan count find changes bucket",
+    "Back up and move data": "backup restore export import",
+    "Run and change a cluster": "dev node cluster region config security",
+    "Monitor a cluster": "doctor top hints explain bench",
+    "Check and repair data": "check repair scrub salvage",
+}
+"""The headings in ``--help``, each with its commands."""
 
 
 @click.group(
-    cls=CommandGroup, commands=COMMANDS, context_settings={"help_option_names": ["--help", "-h"]}
+    cls=CommandGroup,
+    commands=COMMANDS,
+    tasks=TASKS,
+    context_settings={"help_option_names": ["--help", "-h"]},
 )
 @click.version_option(package_name="dynamo-py", prog_name=PROGRAM)
 def cli() -> None:

@@ -13,6 +13,7 @@ from dyn_cli.framework.command import CommandGroup
 from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import Answer
+from dyn_cli.framework.rules import SETS
 from dynamo_py import Store, carts
 from shopping_cart.checkout import Checkout, Order, SoldOut
 from shopping_cart.shop import Shop, listed
@@ -124,7 +125,7 @@ async def orders(store: Store, timeout_s: float, customer: str, limit: int) -> A
     return Answer({"orders": [_order_document(order) for order in found]}, lines or ["no orders"])
 
 
-@cli.command("web")
+@cli.command("web", acts_on="its own temporary nodes", rules={"--port": SETS})
 @click.option(
     "--port",
     type=Number(1, 65535),

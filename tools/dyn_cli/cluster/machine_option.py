@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -19,28 +19,7 @@ if TYPE_CHECKING:
 RING_S = 1.0
 """Timeout for finding out whether a node's name is also a machine's."""
 
-
-def _only_value(ctx: click.Context, param: click.Parameter, values: tuple[Any, ...]) -> Any:
-    """Return the option's value, or None if it is absent.
-
-    By default, click would silently use the last of several values. An unset shell variable leaves
-    an empty name, or makes click take the next option as the name.
-    """
-    if not values:
-        return None
-    if len(values) > 1:
-        raise click.BadParameter("give it only once")
-    for name in values if param.nargs == 1 else values[0]:
-        if not name.strip():
-            raise click.BadParameter("a machine's name cannot be empty")
-        if name.startswith("--"):
-            raise click.BadParameter(f"a machine's name is missing before {name}")
-    return values[0]
-
-
-machine_option = partial(
-    click.option, "--machine", metavar="NAME", multiple=True, callback=_only_value
-)
+machine_option = partial(click.option, "--machine", metavar="NAME")
 
 
 def chosen_name(node: str | None, machine: str | None) -> str:

@@ -50,11 +50,16 @@ def node_number(text: str) -> int:
     return int(digits)
 
 
-def region_names(text: str) -> tuple[str, ...]:
-    """Parse a comma-separated list of distinct region names."""
+def _region_names(
+    ctx: click.Context, param: click.Parameter, values: tuple[str, ...]
+) -> tuple[str, ...] | None:
+    """Parse comma-separated lists of distinct region names, as a click callback."""
+    if not values:
+        return None
+    text = ",".join(dict.fromkeys(values))
     names = tuple(each.strip() for each in text.split(","))
     if not all(names) or len(set(names)) < len(names):
-        raise ValueError(f"{text!r} is not a list of distinct names, such as eu,us")
+        raise click.BadParameter(f"{text!r} is not a list of distinct names, such as eu,us")
     return names
 
 
@@ -80,11 +85,16 @@ def dev_commands() -> None:
     """
 
 
-@dev_commands.command("up")
+_dev_command = partial(dev_commands.command, acts_on="the dev cluster in --dir")
+
+
+@_dev_command("up")
 @click.option("--nodes", type=Number(1, NODES_MAX), help=f"Number of nodes.  [default: {NODES}]")
 @click.option(
     "--regions",
-    type=Type("names", region_names),
+    metavar="NAMES",
+    multiple=True,
+    callback=_region_names,
     help="Create these regions, such as eu,us, each with --nodes nodes.",
 )
 @_directory_option
@@ -146,7 +156,7 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
     return run_up(cluster, on_ready=show_ready, is_foreground=is_foreground)
 
 
-@dev_commands.command("down")
+@_dev_command("down")
 @_directory_option
 @click.option("--purge", is_flag=True, help="Also delete the cluster and all its data.")
 def down(settings: Settings, directory: Path, purge: bool) -> Answer:
@@ -167,7 +177,7 @@ def down(settings: Settings, directory: Path, purge: bool) -> Answer:
     )
 
 
-@dev_commands.command("status")
+@_dev_command("status")
 @_directory_option
 def status(settings: Settings, directory: Path) -> Answer:
     """Show the nodes' processes and addresses.
@@ -178,7 +188,7 @@ def status(settings: Settings, directory: Path) -> Answer:
     return Answer(_document(cluster), (_table(cluster),))
 
 
-@dev_commands.command("add")
+@_dev_command("add")
 @_directory_option
 @click.option(
     "--stage", is_flag=True, help="Only stage the join. `dyn-cli cluster commit` applies it."
@@ -240,7 +250,7 @@ def _add_action(name: str, done: str, help_text: str) -> None:
             trio.run(getattr(cluster, name), number)
         return Answer(_document(cluster), (f"{cluster.node(number).name} is {done}",))
 
-    dev_commands.command(name, help=help_text)(one_node(act))
+    _dev_command(name, help=help_text)(one_node(act))
 
 
 _add_action("kill", "killed", "Kill node K with SIGKILL to simulate a crash.")
@@ -265,7 +275,7 @@ _add_action(
 _add_action("resume", "running", "Resume node K after pause.")
 
 
-@dev_commands.command("logs")
+@_dev_command("logs")
 @one_node
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option(

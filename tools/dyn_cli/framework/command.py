@@ -10,7 +10,9 @@ printed as text or, with ``--json``, as JSON.
 
 ``--node``, ``--data``, ``--json`` and ``--timeout`` may appear before or after a command's name.
 Every group and command accepts them and saves them in `click.Context.meta`, which all levels share.
-If an option is repeated, the last value wins, except that the values of ``--node`` accumulate.
+
+Every option needs a rule in `dyn_cli.framework.rules`. If a command does not use an option in some
+combination, it calls `dyn_cli.framework.checks.without_effect` first.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from __future__ import annotations
 import os
 import re
 from collections import UserDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from importlib import import_module
 from inspect import iscoroutinefunction
@@ -29,6 +31,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from dyn_cli.framework.checks import check_words, without_effect
 from dyn_cli.framework.options import (
     ADDRESSES,
     DEFAULT_NODE,
@@ -38,11 +41,13 @@ from dyn_cli.framework.options import (
     addresses,
 )
 from dyn_cli.framework.output import Answer, print_answer
+from dyn_cli.framework.rules import RULES, SELECTS, Rule
 from dyn_cli.framework.suggestions import suggestion_for
 
 _META_KEY = "dyn_cli.framework.command"
 _SHOWN_DEFAULT_TYPES = int, float, str, tuple, Path
 """``--help`` shows an option's default if it has one of these types."""
+_CONNECTION_OPTIONS = "--node", "--data", "--timeout"
 _STORE_URL = re.compile(r"(file|:?memory|dynamos?):", re.IGNORECASE)
 _PATH_PARAMETER = re.compile(r"FILE|DIR|PARENT")
 """Matches the upper-case placeholder or name of a parameter that may be a path."""
@@ -71,8 +76,6 @@ def settings_of(ctx: click.Context) -> Settings:
 
 
 def _data_problem(named: str) -> str:
-    if not named:
-        return "--data is empty: give a directory, or . for the working directory"
     if _STORE_URL.match(named):
         return (
             "--data takes a directory, not a URL: give only the path, or put the URL in DYN_URL."
@@ -116,6 +119,19 @@ def _nodes_of_environment(ctx: click.Context) -> tuple[str, ...]:
 def usage_error(why: str) -> click.UsageError:
     """Return the error to raise for an invalid command line."""
     return click.UsageError(why, click.get_current_context(silent=True))
+
+
+def next_command(name: str, /, *arguments: object, **options: object) -> str:
+    """Format a command to suggest, with the ``--node`` or ``--data`` of the current command.
+
+    Without them, the pasted command would act on another store. See `command_line` for the rest.
+    """
+    from dynamo_py.observability.shell import command_line
+
+    context = click.get_current_context(silent=True)
+    collected = context.meta.get(_META_KEY, {}) if context else {}
+    nodes, data = list(collected.get("asked_nodes", ())), collected.get("data_directory")
+    return command_line(name, *arguments, **options, node=nodes, data=data)
 
 
 def _collect(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
@@ -175,9 +191,13 @@ class _PathText(click.types.StringParamType):
 class _WithCommonOptions(click.Command):
     """A command that accepts the common options and lists them in a separate help section."""
 
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        """Add the common options, show defaults in ``--help``, and let the shell complete paths."""
+    def __init__(self, *arguments: Any, rules: Mapping[str, Rule] = {}, **named: Any) -> None:
+        """Add the common options, show defaults in ``--help``, and let the shell complete paths.
+
+        ``rules`` adds to `RULES`, or overrides it, for this command.
+        """
         super().__init__(*arguments, **named)
+        self.rules = {**RULES, **rules}
         for each in self.params:
             if isinstance(each, click.Option) and isinstance(each.default, _SHOWN_DEFAULT_TYPES):
                 # An empty text, False and 0 all mean "not set", and are not worth showing.
@@ -189,6 +209,13 @@ class _WithCommonOptions(click.Command):
             if each.type is click.STRING and _PATH_PARAMETER.search(placeholder):
                 each.type = _PathText()
         self.params = [*self.params, *self._common]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Check the words against the rules, and then let click parse them."""
+        if not ctx.resilient_parsing:  # Shell completion parses unfinished command lines.
+            names = (each.opts[0] for each in self.params)
+            check_words(ctx, args, {name: self.rules.get(name, SELECTS) for name in names})
+        return super().parse_args(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the command's own options, then the common ones."""
@@ -214,15 +241,27 @@ class Command(_WithCommonOptions):
         *arguments: Any,
         callback: Callable[..., Any],
         timeout_s: float = REQUEST_TIMEOUT_S,
+        acts_on: str = "",
         **named: Any,
     ) -> None:
-        """Create a command. For an async ``callback``, ``timeout_s`` is the default timeout."""
+        """Create a command. For an async ``callback``, ``timeout_s`` is the default timeout.
+
+        A command that does not connect to a store names its target in ``acts_on``, such as "the
+        files in DIR". The connection options then count as options without effect.
+        """
         super().__init__(*arguments, callback=self._run, **named)
         self._function = callback
         self._timeout_s = timeout_s
+        self.acts_on = acts_on
+        self._unused: list[str] = []
+        for each in self._common:
+            if acts_on and isinstance(each, click.Option) and each.opts[0] in _CONNECTION_OPTIONS:
+                each.hidden = True
+                self._unused.append(each.opts[0])
 
     def _run(self, **parameters: Any) -> int | None:
         """Call the command's function, print its `Answer` if any, and return the exit status."""
+        without_effect(*self._unused, reason=f"here, because the command acts on {self.acts_on}")
         settings, function = settings_of(click.get_current_context()), self._function
         if iscoroutinefunction(function):
             from dyn_cli.framework.connection import ask
@@ -237,6 +276,31 @@ class CommandGroup(_WithCommonOptions, click.Group):
     """A command that has subcommands."""
 
     command_class = Command
+
+    def __init__(self, *arguments: Any, tasks: Mapping[str, str] = {}, **named: Any) -> None:
+        """Create a group. ``tasks`` maps the headings in ``--help`` to their commands' names."""
+        super().__init__(*arguments, **named)
+        self._tasks = tasks
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by task, or alphabetically if the group declares no tasks."""
+        if not self._tasks:
+            super().format_commands(ctx, formatter)
+            return
+        width = max(map(len, self.commands))
+        formatter.write_paragraph()
+        formatter.write_heading("Commands")
+        with formatter.indentation():
+            for number, (task, names) in enumerate(self._tasks.items()):
+                if number:
+                    formatter.write_paragraph()
+                formatter.write_heading(task)
+                rows = [
+                    (name.ljust(width), self.commands[name].get_short_help_str(formatter.width))
+                    for name in names.split()
+                ]
+                with formatter.indentation():
+                    formatter.write_dl(rows)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dyn_cli.framework.checks import is_given, without_effect
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.failures import ExitStatus, status_of
 from dyn_cli.framework.options import Settings
-from dyn_cli.node.setting_options import with_setting_options
+from dyn_cli.node.setting_options import SETTING_RULES, with_setting_options
 from dyn_cli.node.settings import config_of
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from dynamo_py.runtime.environment import Sisters
 
 
-@command("run")
+@command("run", acts_on="the node that it starts", rules=SETTING_RULES)
 @click.option(
     "--config",
     "config_file",
@@ -50,6 +51,10 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     The node logs to stderr. On SIGTERM or Ctrl-C, it finishes the requests in flight and then
     exits. A second Ctrl-C stops it immediately.
     """
+    without_effect("--json", reason="on the log: use --log-format json")
+    # --data may precede the command's name. `settings.data` may also come from DYN_URL.
+    if given["data_dir"] is None and is_given("--data"):
+        given["data_dir"] = str(settings.data)
     config = config_of(config_file, given)
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.node import process

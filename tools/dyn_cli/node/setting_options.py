@@ -12,11 +12,25 @@ import click
 from msgspec import NODEFAULT
 
 from dyn_cli.framework import options
+from dyn_cli.framework.rules import RULES, SELECTS, SETS, TUNES
 from dynamo_py import config
 from dynamo_py.config import ADDRESS, SECTIONS, SETTINGS, is_named_alike
 from dynamo_py.config.values import Setting, choices_of
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_IDENTITY = "--config", "--name", "--data", "--cluster", "--region", "--security"
+SETTING_RULES = {
+    **{
+        each.option: SETS if each.range == ADDRESS else TUNES
+        for each in SETTINGS.values()
+        if each.option
+    },
+    **dict.fromkeys(_IDENTITY, SELECTS),
+    # An empty value overrides the file with the default, in which the node shares no failures.
+    **dict.fromkeys(("--zone", "--machine"), RULES["--zone"]),
+}
+"""The rules of the options of `node run`. Only those that say which node to run select."""
 
 
 def with_setting_options(command: F) -> F:

@@ -1,0 +1,132 @@
+"""Enforces the rules of `dyn_cli.framework.rules` on the words of a command line.
+
+click keeps only the last value of an option, and takes any word as a value. The words are therefore
+checked before click converts them, which is also before a callback reads a file or stdin.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from itertools import islice
+
+import click
+
+from dyn_cli.framework.output import note
+from dyn_cli.framework.rules import Rule
+
+_GIVEN = "dyn_cli.framework.checks"
+_NEGATIVE_NUMBER = re.compile(r"-(\.?\d[\d_.eE+-]*|Infinity)")
+_LONG_OPTION = re.compile(r"--([a-z][a-z0-9-]*(=.*)?)?", re.DOTALL)
+"""Matches ``--`` and any word that looks like a long option, including a mistyped one."""
+
+
+def check_words(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Rule]) -> None:
+    """Raise a usage error if the words for one command or group break a rule.
+
+    ``rules`` has the rule of each parameter, by the first of its ``opts``.
+    """
+    options = list(_options_in(ctx, words))
+    if any(option.opts[0] not in rules for option, _ in options):
+        return  # Only --help has no rule, and it ends the command.
+    # `meta` is shared with the groups, so this also has the options before the command's name.
+    given = ctx.meta.setdefault(_GIVEN, {})
+    for option, values in options:
+        name = option.opts[0]
+        for value in values:
+            _check_not_empty(ctx, name, value, rules[name])
+        if not option.multiple and name in given and given[name][1] != values:
+            _report_repetition(ctx, name, rules[name])
+        given[name] = rules[name], values
+    if not isinstance(ctx.command, click.Group):
+        _check_arguments(ctx, words, rules)
+
+
+def is_given(name: str) -> bool:
+    """Return whether the current command line has this option, such as ``--bucket``."""
+    context = click.get_current_context(silent=True)
+    return context is not None and name in context.meta.get(_GIVEN, {})
+
+
+def without_effect(*names: str, reason: str) -> None:
+    """Report those of the named options that the user has given, although they will not be used.
+
+    Call this before the command changes anything. It raises a usage error for an option that
+    selects, and warns of any other. ``reason`` completes the sentence "--r has no effect …".
+    """
+    context = click.get_current_context()
+    given = context.meta.get(_GIVEN, {})
+    unused = [name for name in names if name in given]
+    selecting = [name for name in unused if given[name][0].selects]
+    if reported := selecting or unused:
+        text = f"{' and '.join(reported)} {'have' if reported[1:] else 'has'} no effect {reason}"
+        if selecting:
+            raise click.UsageError(text, context)
+        note(text)
+
+
+def _options_in(
+    ctx: click.Context, words: Sequence[str]
+) -> Iterator[tuple[click.Option, tuple[str, ...]]]:
+    """Yield each option in ``words`` with its values. Unknown options are left to click."""
+    known = {
+        name: each
+        for each in ctx.command.get_params(ctx)
+        if isinstance(each, click.Option)
+        for name in (*each.opts, *each.secondary_opts)
+    }
+    rest = iter(words)
+    for word in rest:
+        is_argument = word == "-" or not word.startswith("-")
+        # For a group, the first argument is the name of a command, which gets the other words.
+        if word == "--" or (is_argument and not ctx.allow_interspersed_args):
+            return
+        if is_argument:
+            continue
+        name, equals, attached = word.partition("=")
+        option = known.get(name)
+        if option is None:
+            # A command that takes negative numbers lets click treat unknown options as arguments.
+            if ctx.ignore_unknown_options and not _NEGATIVE_NUMBER.fullmatch(word):
+                raise click.NoSuchOption(name, None, get_close_matches(name, known), ctx)
+        elif option.is_flag:
+            yield option, ()
+        else:
+            separate = tuple(islice(rest, option.nargs - len(equals)))
+            for value in separate:
+                # An unset shell variable without quotes leaves no word at all.
+                if value in known or _LONG_OPTION.fullmatch(value):
+                    advice = f": if that is the value, write {name}=VALUE" * (option.nargs == 1)
+                    following = value.partition("=")[0]
+                    raise click.UsageError(f"{name} has no value before {following}{advice}", ctx)
+            yield option, (attached, *separate) if equals else separate
+
+
+def _check_arguments(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Rule]) -> None:
+    parsed, _, _ = ctx.command.make_parser(ctx).parse_args(list(words))
+    for argument in ctx.command.params:
+        if isinstance(argument, click.Argument):
+            found = parsed.get(argument.name or "")
+            label = argument.human_readable_name.strip("[]-. …")
+            for value in found if isinstance(found, tuple | list) else (found,):
+                if isinstance(value, str):  # Otherwise, the argument was omitted.
+                    _check_not_empty(ctx, label, value, rules[argument.opts[0]])
+
+
+def _check_not_empty(ctx: click.Context, label: str, value: str, rule: Rule) -> None:
+    """Reject an empty value, which usually comes from an unset shell variable.
+
+    A command would take it for an omitted value, and act on everything or on a default target.
+    """
+    is_allowed = rule.may_be_blank if value else rule.may_be_empty
+    if not value.strip() and not is_allowed:
+        state = "blank" if value else "empty"
+        raise click.UsageError(f"{label} is {state}, and must have a value if it is given", ctx)
+
+
+def _report_repetition(ctx: click.Context, name: str, rule: Rule) -> None:
+    if rule.selects:
+        raise click.UsageError(f"{name} has several values: give it only once", ctx)
+    if rule.warns_if_overridden:
+        note(f"{name} has several values, and only the last one is used")

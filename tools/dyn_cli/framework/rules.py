@@ -1,0 +1,70 @@
+"""The rule of each option and argument, which says how a questionable command line is treated.
+
+    rule     second, different value   no effect   empty value   blank value
+    TUNES    overrides the first       warning     rejected      rejected
+    SETS     overrides, with warning   warning     rejected      rejected
+    SELECTS  rejected                  rejected    rejected      rejected
+    LITERAL  rejected                  rejected    rejected      used
+    CONTENT  rejected                  rejected    used          used
+
+An option with ``multiple=True`` uses all its values, whatever its rule is. `RULES` goes by name,
+because an option means the same in most commands. A command declares its exceptions with
+``rules=``. `dyn_cli.framework.checks` enforces the rules.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Rule(NamedTuple):
+    """How repetition, lack of effect and empty values are treated."""
+
+    selects: bool
+    """Whether the value chooses the command's target, and therefore must never be dropped."""
+    warns_if_overridden: bool = False
+    may_be_blank: bool = False
+    may_be_empty: bool = False
+
+
+TUNES = Rule(selects=False)
+"""The option changes how the command works, but not what it acts on."""
+SETS = Rule(selects=False, warns_if_overridden=True)
+"""Like `TUNES`, but a user might expect that all values are used."""
+SELECTS = Rule(selects=True)
+"""The value chooses what the command acts on, or is a condition for acting."""
+LITERAL = Rule(selects=True, may_be_blank=True)
+"""Like `SELECTS`, for a text such as a key, in which a space is an ordinary character."""
+CONTENT = Rule(selects=True, may_be_blank=True, may_be_empty=True)
+"""The value is data to store, compare or pass on, so an empty value has no special meaning."""
+
+_NAMES = (
+    # Options of all commands.
+    (SELECTS, "--node --data"),
+    (TUNES, "--json --timeout --version"),
+    # Keys and values. Arguments go by the name of their parameter, and default to `SELECTS`.
+    (LITERAL, "--bucket --prefix --start --stop --from bucket key prefix start_of_keys name field"),
+    (CONTENT, "--to value to members program"),
+    (SELECTS, "--key-base64 --file --context --if-absent --sibling --minimum --maximum --never"),
+    (SELECTS, "--cursor --cursor-file --where"),
+    (TUNES, "--r --pr --w --dw --pw --ttl --wait --limit --reverse --values --parse --follow"),
+    # Files and backups.
+    (LITERAL, "--as --key --value"),
+    (SELECTS, "--check --keep --incremental --merge --replace --at --dry-run --verify --columns"),
+    (TUNES, "--force --skip-damaged --unlisted --format --encoding --header-line --quoting"),
+    (TUNES, "--decimal --text --unwrap --codec"),
+    (TUNES._replace(may_be_blank=True), "--delimiter"),
+    # The cluster.
+    (SELECTS, "--machine --region --partition --stage --above --for"),
+    (TUNES, "--ignore --all --once --interval --replicas"),
+    # Security.
+    (SELECTS, "--host --admin --authority --user --token --no-password --role"),
+    # Dev clusters and benchmarks.
+    (SELECTS, "--dir --regions --secure --purge --output"),
+    (SETS._replace(may_be_blank=True, may_be_empty=True), "--zone"),
+    (TUNES, "--nodes --base-port --partitions --detach --weight --lines"),
+    (TUNES, "--workload --keys --records --sample --value-bytes --overlap --prepare --seed"),
+    (TUNES, "--in-flight --separate --rate --seconds --operations --warm-up --turns --again"),
+)
+RULES = {name: rule for rule, names in _NAMES for name in names.split()}
+"""Maps the first name of an option, or the name of an argument, to its rule."""
