@@ -11,6 +11,7 @@ from datetime import timedelta
 from enum import Enum
 from typing import Any, Final, Literal
 
+from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client import values as wire
@@ -22,8 +23,8 @@ QuorumLike = int | Literal["quorum", "all", "everywhere"] | None
 """A number of replicas: an integer, ``"quorum"`` for a majority, or ``"all"``. None selects the
 bucket's default. These count the replicas within one region. Only ``w`` can also be
 ``"everywhere"``, which waits for a majority in every region."""
-TtlLike = float | timedelta | None
-"""A time to live (TTL), in seconds or as a `datetime.timedelta`."""
+TtlLike = float | timedelta | Never | None
+"""A time to live (TTL), in seconds or as a `datetime.timedelta`, or `NEVER` for no expiry."""
 TTL_S_MAX = 10**10
 """The longest allowed TTL, about 300 years."""
 
@@ -137,8 +138,11 @@ def write_quorum(w: QuorumLike, dw: QuorumLike, pw: QuorumLike) -> wire.Quorum:
 
 
 def ttl_ms(ttl_s: object) -> int:
-    """Convert a `TtlLike` to milliseconds, and None to 0. Raises `InvalidRequest` if invalid."""
-    if ttl_s is None:
+    """Convert a `TtlLike` to milliseconds. Raises `InvalidRequest` if it is invalid.
+
+    None and `NEVER` both give 0. A write has to tell them apart, so it uses `lifetime_of`.
+    """
+    if ttl_s is None or ttl_s is NEVER:
         return 0
     if isinstance(ttl_s, timedelta):
         ttl_s = ttl_s.total_seconds()
