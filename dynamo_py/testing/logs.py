@@ -7,11 +7,15 @@ expected warnings.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import trio
 
 LOGGERS = ("dynamo_py", "gossip")
 NEVER = logging.CRITICAL + 1
+JOINING_LOGGERS = ("dynamo_py.cluster.joining.founding", "dynamo_py.cluster.joining.joining")
+"""The loggers that warn if a node has to wait for its seeds, or for its region to be added."""
 
 
 def silence_logs() -> None:
@@ -29,6 +33,34 @@ def show_logs(level: int = logging.INFO) -> None:
         logger.setLevel(level)
         logger.propagate = False
         logger.handlers = [handler]
+
+
+@contextmanager
+def quiet_joining() -> Iterator[None]:
+    """Hold back the warnings about waiting nodes, and log them only if the block fails.
+
+    The simulation starts all nodes at once, so they wait for each other even in a healthy run. A
+    log that also shows information, as after `show_logs`, stays complete.
+    """
+    held: list[logging.LogRecord] = []
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        is_verbose = logging.getLogger(record.name).isEnabledFor(logging.INFO)
+        if is_verbose or record.levelno != logging.WARNING:
+            return True
+        held.append(record)
+        return False
+
+    for name in JOINING_LOGGERS:
+        logging.getLogger(name).addFilter(is_shown)
+    try:
+        yield
+        held.clear()
+    finally:
+        for name in JOINING_LOGGERS:
+            logging.getLogger(name).removeFilter(is_shown)
+        for record in held:
+            logging.getLogger(record.name).handle(record)
 
 
 class _VirtualTimeFormatter(logging.Formatter):

@@ -40,6 +40,7 @@ from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.convergence import have_settled, have_settled_rosters, region_lag_s
 from dynamo_py.testing.formation import STAGGER_S, Formation, FormedNode, finish_gossip
+from dynamo_py.testing.logs import quiet_joining
 from dynamo_py.testing.machines.clocks import SimulatedClock
 from dynamo_py.testing.machines.geography import Geography
 from dynamo_py.testing.machines.hosts import Host, World
@@ -120,7 +121,7 @@ class Simulation:
         Raises `InvalidRequest` if a setting is invalid.
         """
         self.seed = seed
-        self.access = _encrypt(settings) if is_encrypted else OPEN
+        self.access = _encrypt(settings) if is_encrypted else _leave_open(settings)
         """The security settings that new clients connect with."""
         self._settings = {"replicas": replicas, "partitions": partitions, **settings}
         self._processes, self._zones, self._far_s = processes, tuple(zones), far_s
@@ -460,15 +461,8 @@ class Simulation:
             for host in self.hosts:
                 self.geography.place(host.machine, host.region)
                 self._nursery.start_soon(host.run)
-            await self.start_hosts(self)
-            with trio.fail_after(CONVERGE_TIMEOUT_S):
-                await self._add_regions()
-                while not (self.is_converged() and self.has_tokens_in_place()):  # noqa: ASYNC110
-                    await trio.sleep(POLL_S)
-                # A large cluster must also agree on its roster, which lists the partitions of each
-                # node.
-                while not have_settled_rosters(self.nodes.values()):  # noqa: ASYNC110
-                    await trio.sleep(POLL_S)
+            with quiet_joining():
+                await self._start_cluster()
             for host in self.hosts:
                 if not host.config.expect:
                     # Give every node seeds, so that a founder that loses its disk rejoins the
@@ -476,6 +470,17 @@ class Simulation:
                     host.config = msgspec.structs.replace(host.config, seeds=self.seeds_of(host))
             async with self.client(USER) as self.store:
                 return await main(self)
+
+    async def _start_cluster(self) -> None:
+        """Start the initial nodes, and wait until they have settled."""
+        await self.start_hosts(self)
+        with trio.fail_after(CONVERGE_TIMEOUT_S):
+            await self._add_regions()
+            while not (self.is_converged() and self.has_tokens_in_place()):  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+            # A large cluster must also agree on its roster, which lists each node's partitions.
+            while not have_settled_rosters(self.nodes.values()):  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
 
     def _build_world(self, scheduler: Scheduler) -> None:
         """Create the trace, the network and the hosts of a new run."""
@@ -607,6 +612,15 @@ def _encrypt(settings: dict[str, Any]) -> ClientSecurity:
 
     settings["security"] = SecurityConfig(directory=str(encryption.directory()))
     return encryption.admins_access()
+
+
+def _leave_open(settings: dict[str, Any]) -> ClientSecurity:
+    """Turn security off unless ``settings`` configure it, and return the settings for clients."""
+    security = settings.get("security", SecurityConfig())
+    # Without an explicit mode, a node warns about its open ports, but simulated ports are not real.
+    if isinstance(security, SecurityConfig) and not (security.directory or security.mode):
+        settings["security"] = msgspec.structs.replace(security, mode="off")
+    return OPEN
 
 
 def _check_regions(regions: Mapping[str, int], expect: int, settings: Mapping[str, Any]) -> None:
