@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
     from dynamo_py.client.transactions import Transaction
     from dynamo_py.client.values.codecs import ValueCodec
-    from dynamo_py.client.values.markers import DELETE, UNCHANGED, Deletion, Unchanged
+    from dynamo_py.client.values.markers import DELETE, NEVER, UNCHANGED, Deletion, Never, Unchanged
     from dynamo_py.config import NodeConfig
     from dynamo_py.embedded import EmbeddedNode, open_node
     from dynamo_py.opening import open_store
@@ -64,6 +64,8 @@ __version__ = "0.6.0"
 _MODULES = {
     "DELETE": "client.values.markers",
     "Deletion": "client.values.markers",
+    "NEVER": "client.values.markers",
+    "Never": "client.values.markers",
     "UNCHANGED": "client.values.markers",
     "Unchanged": "client.values.markers",
     "ValueCodec": "client.values.codecs",
@@ -105,6 +107,7 @@ def __getattr__(name: str) -> object:
 
 __all__ = [
     "DELETE",
+    "NEVER",
     "UNCHANGED",
     "Bucket",
     "BucketPart",
@@ -124,6 +127,7 @@ __all__ = [
     "InvalidRequest",
     "LockLost",
     "Locked",
+    "Never",
     "NodeConfig",
     "NodeUnavailable",
     "Overloaded",

@@ -38,6 +38,8 @@ SECTIONS = {
         "Deletion",
         "UNCHANGED",
         "Unchanged",
+        "NEVER",
+        "Never",
         "ValueCodec",
         "client.scans.scanned.Scanned",
         "client.changes.changes.Changes",
@@ -96,7 +98,7 @@ types that its calls accept and return."""
 MODULES = ("resolve", "carts", "sync", "aio", "analysis.dask", "analysis.ray")
 """Modules that get their own section. It omits members already listed for the `dynamo_py` class of
 the same name."""
-WITHOUT_MEMBERS = {"NodeConfig", "Deletion", "Unchanged"}
+WITHOUT_MEMBERS = {"NodeConfig", "Deletion", "Unchanged", "Never"}
 """Classes whose members are documented elsewhere."""
 CONSTANTS = {"TIMEOUT_S": TIMEOUT_S, "PLAN_S": PLAN_S, "PARTS": PARTS, "SAMPLE_KEYS": SAMPLE_KEYS}
 """Constants that are replaced by their values in signatures."""

@@ -117,6 +117,9 @@ def _class(node: ast.ClassDef) -> Iterator[str]:
     def __init__(self, calls: Async{node.name}{parameters}, runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 """
     overloaded = {each.name for each in node.body if _is_overload(each)}
     for at, member in enumerate(node.body):

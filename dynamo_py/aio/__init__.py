@@ -37,7 +37,7 @@ with postponing_collections():
     from dynamo_py.client.transactions import Transaction
     from dynamo_py.client.urls import ClusterUrl, chosen_store
     from dynamo_py.client.values.codecs import ValueCodec
-    from dynamo_py.client.values.markers import DELETE, UNCHANGED, Deletion, Unchanged
+    from dynamo_py.client.values.markers import DELETE, NEVER, UNCHANGED, Deletion, Never, Unchanged
 
 from dynamo_py.errors import (
     ConditionFailed,
@@ -74,6 +74,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "DELETE",
+    "NEVER",
     "UNCHANGED",
     "Admin",
     "Bucket",
@@ -95,6 +96,7 @@ __all__ = [
     "InvalidRequest",
     "LockLost",
     "Locked",
+    "Never",
     "NodeUnavailable",
     "Opening",
     "Overloaded",
@@ -173,6 +175,9 @@ class Opening(Generic[T]):
         self._opener = opener
         self._open = open_it
         self._opened: T
+
+    def __repr__(self) -> str:
+        return f"<Opening from {self._opener}: await it, or use it with `async with`>"
 
     def __await__(self) -> Generator[Any, None, T]:
         """Open the store or node. You must close it yourself with ``aclose``."""

@@ -47,6 +47,9 @@ class EmbeddedNode:
         self._node = node
         self.store = store
 
+    def __repr__(self) -> str:
+        return f"<EmbeddedNode of {self.store!r}>"
+
     @property
     def addresses(self) -> dict[str, str]:
         """The addresses on which the node listens, by role (``client``, ``peer`` or ``http``).
@@ -156,6 +159,12 @@ class _OneNode(RequestsToOneNode, AsyncioRequests):
         )
 
 
+class _OwnNode(_OneNode):
+    def __init__(self, host: NodeThread, connect: Connect) -> None:
+        self._data_dir = host.data_dir
+        super().__init__("this process", connect, host.node, host.source)
+
+
 class _SharedRequests(RequestsToOwner, _OneNode):
     def __init__(self, directory: SharedDirectory) -> None:
         self._directory = directory
@@ -209,7 +218,7 @@ def open_node(
 
         try:
             await _in_thread(node.wait_started)
-            requests = _OneNode("this process", connect, node.node, node.source)
+            requests = _OwnNode(node, connect)
             await connected(requests, codec)
             return _embedded(node, requests, codec)
         except BaseException:

@@ -15,6 +15,7 @@ from typing import Any
 
 from dynamo_py.caches.entries import CacheEntries, missing_package
 from dynamo_py.caches.stores import Nodes, location_of
+from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.errors import SomeFailed
 
 try:
@@ -23,7 +24,7 @@ try:
 except ModuleNotFoundError as error:
     raise missing_package("cachelib", "cachelib", error) from None
 
-Timeout = int | timedelta | None
+Timeout = int | timedelta | Never | None
 
 
 class DynamoPyCache(BaseCache):
@@ -32,7 +33,7 @@ class DynamoPyCache(BaseCache):
     ``nodes`` is a URL for `dynamo_py.sync.open_store`, one or more addresses, or an open store, and
     ``url`` is another name for it. The default is ``DYN_URL``, or a local node. The cache connects
     on first use. Each ``timeout`` is the number of seconds until a value expires, and 0 is never.
-    Failed calls raise a `dynamo_py.DynamoError`.
+    `dynamo_py.NEVER` also overrides the bucket's TTL. Failed calls raise a `dynamo_py.DynamoError`.
     """
 
     serializer: Any = RedisSerializer()
@@ -44,7 +45,7 @@ class DynamoPyCache(BaseCache):
         *of_flask_caching: Any,
         url: str | None = None,
         bucket: str = "cache",
-        default_timeout: int | timedelta = 300,
+        default_timeout: int | timedelta | Never = 300,
         ignore_delete_many_errors: bool = True,
         tls: Any = None,
         credential: str | None = None,
@@ -59,7 +60,9 @@ class DynamoPyCache(BaseCache):
             _, args, options = of_flask_caching
             self.__init__(*args, **options)  # type: ignore[misc]
             return
-        super().__init__(default_timeout)  # type: ignore[arg-type, unused-ignore]
+        self._is_endless = default_timeout is NEVER
+        timeout = 0 if self._is_endless else default_timeout
+        super().__init__(timeout)  # type: ignore[arg-type, unused-ignore]
         self.ignore_delete_many_errors = ignore_delete_many_errors
         # The lambdas look the serializer up on each call, so that a user can replace it later.
         self._entries = CacheEntries(
@@ -130,5 +133,7 @@ class DynamoPyCache(BaseCache):
         """Subtract ``delta`` from a number, and return the new value. See `inc`."""
         return self.inc(key, -delta)
 
-    def _ttl(self, timeout: Timeout) -> float | None:
+    def _ttl(self, timeout: Timeout) -> float | Never | None:
+        if timeout is NEVER or (timeout is None and self._is_endless):
+            return NEVER
         return self._normalize_timeout(timeout) or None  # type: ignore[arg-type, unused-ignore]

@@ -19,6 +19,7 @@ from typing import Any
 
 from dynamo_py.caches.entries import CacheEntries, check_options, missing_package
 from dynamo_py.caches.stores import ACCESS, Nodes
+from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.errors import SomeFailed
 
 try:
@@ -39,11 +40,16 @@ class DynamoPyCache(BaseCache):
     Its default is ``DYN_URL``. ``OPTIONS`` may set the ``bucket``, which defaults to ``"cache"``,
     and the ``region``, ``tls`` and ``credential`` arguments of `dynamo_py.sync.connect`.
 
+    A timeout of `dynamo_py.NEVER` overrides the bucket's TTL, which None does not.
+
     `clear` deletes all keys in the bucket, regardless of ``KEY_PREFIX`` and ``VERSION``.
     """
 
     def __init__(self, location: Nodes, params: dict[str, Any]) -> None:
         super().__init__(params)
+        # Django replaces a default timeout that is not a number with 300 seconds.
+        if params.get("timeout", params.get("TIMEOUT")) is NEVER:
+            self.default_timeout = NEVER
         options = params.get("OPTIONS", {})
         check_options(options, ("bucket", "serializer", *ACCESS, *_DJANGO_OPTIONS))
         serializer = options.get("serializer", RedisSerializer)
@@ -66,9 +72,11 @@ class DynamoPyCache(BaseCache):
             access=options,
         )
 
-    def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
+    def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | Never | None:
         """Return the seconds until a value expires. None means never, and 0 or less immediately."""
-        seconds: float | None = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        seconds: float | Never | None = (
+            self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        )
         return seconds
 
     def add(
@@ -155,5 +163,5 @@ class DynamoPyCache(BaseCache):
         self._entries.clear()
 
 
-def _is_expired(ttl: float | None) -> bool:
-    return ttl is not None and ttl <= 0
+def _is_expired(ttl: float | Never | None) -> bool:
+    return ttl is not None and ttl is not NEVER and ttl <= 0

@@ -29,7 +29,8 @@ class DynamoPyBackend(BytesBackend):
       store. The default is ``DYN_URL``, or a local node.
     - ``bucket``: the name of the bucket, by default ``"cache"``.
     - ``ttl``: the seconds after which the store deletes a value, by default never. The region's
-      ``expiration_time``, which readers check, should be shorter.
+      ``expiration_time``, which readers check, should be shorter. `dynamo_py.NEVER` overrides the
+      bucket's TTL.
     - ``region``, ``tls`` and ``credential``: passed to `dynamo_py.sync.connect`.
     """
 

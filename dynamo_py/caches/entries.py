@@ -34,10 +34,11 @@ from dynamo_py.causality.data_types import (
     encode_state,
 )
 from dynamo_py.client.data_types import addition
-from dynamo_py.client.properties import ttl_ms
+from dynamo_py.client.properties import TtlLike
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.client.routing.requests import Countdown
 from dynamo_py.client.updates.backoff import pause_s_max
+from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.codecs import RAW
 from dynamo_py.errors import (
     DynamoError,
@@ -85,7 +86,8 @@ class CacheEntries:
     """Implements cache operations on one bucket. Connects on first use.
 
     ``dumps`` and ``loads`` convert values to bytes and back. ``access`` may contain the options
-    in `stores.ACCESS`. Each ``ttl`` is in seconds, and None means that the value never expires.
+    in `stores.ACCESS`. Each ``ttl`` is in seconds. With None, the value gets the bucket's TTL if
+    there is one. With `NEVER`, it never expires.
     """
 
     def __init__(
@@ -136,17 +138,18 @@ class CacheEntries:
         """Return whether ``key`` has a value."""
         return _newest(self._bucket.get(key)) is not None
 
-    def set(self, key: str, value: Any, ttl: float | None) -> None:
+    def set(self, key: str, value: Any, ttl: TtlLike) -> None:
         """Store ``value``, replacing any existing value."""
         if not is_number(value):  # A counter's new state depends on its old state.
             bucket, data = self._bucket.name, RAW.encode(self._dumps(value))
+            lifetime = lifetime_of(ttl)._asdict()
             # A node before release 0.3 rejects this if a counter has changed concurrently.
             with suppress(WrongState):
-                if self._low_level.set_cached(bucket, key, data, ttl_ms=ttl_ms(ttl)) is not None:
+                if self._low_level.set_cached(bucket, key, data, **lifetime) is not None:
                     return
         self._replace(key, lambda held: self._put(key, held, value, ttl))
 
-    def set_many(self, values: Mapping[str, Any], ttl: float | None) -> None:
+    def set_many(self, values: Mapping[str, Any], ttl: TtlLike) -> None:
         """Store many values. If some fail, raise `SomeFailed` after writing the others."""
         plain: dict[str | bytes, bytes] = {key: self._dumps(each) for key, each in values.items()}
         try:
@@ -157,7 +160,7 @@ class CacheEntries:
             for key in map(str, failed.errors):  # Counters that other clients have just added to.
                 self.set(key, values[key], ttl)
 
-    def add(self, key: str, value: Any, ttl: float | None) -> bool:
+    def add(self, key: str, value: Any, ttl: TtlLike) -> bool:
         """Store ``value`` only if the key has none, and return whether readers now get this value.
 
         If several clients add the same key concurrently, at least one gets True, and nearly always
@@ -180,9 +183,7 @@ class CacheEntries:
 
         return self._replace(key, add)
 
-    def count(
-        self, key: str, amount: int, *, must_exist: bool = False, ttl: float | None = None
-    ) -> int:
+    def count(self, key: str, amount: int, *, must_exist: bool = False, ttl: TtlLike = None) -> int:
         """Add ``amount`` to a number and return the new value. The key keeps its expiry time.
 
         A missing key starts at 0 and expires after ``ttl`` seconds. With ``must_exist``, a missing
@@ -219,14 +220,14 @@ class CacheEntries:
                     routing_key(self._bucket.name, key),
                     encode_change(addition(amount)),
                     b"",
-                    ttl_ms=ttl_ms(left_s),
                     data_type=COUNTER,
                     expiry_seen=seen if left_s else None,
+                    **lifetime_of(left_s)._asdict(),
                 ).amount
 
         return self._replace(key, add)
 
-    def touch(self, key: str, ttl: float | None) -> bool:
+    def touch(self, key: str, ttl: TtlLike) -> bool:
         """Make a value expire ``ttl`` seconds from now, and return whether the key has a value."""
         # As in `set`, the bucket's TTL applies to a value that has none.
         bucket_ttl_ms = self._low_level.requests.properties_of(self._bucket.name).ttl_ms
@@ -237,7 +238,7 @@ class CacheEntries:
             # The nodes are too old for `expire`.
             return self._rewrite(key, ttl)
 
-    def _rewrite(self, key: str, ttl: float | None) -> bool:
+    def _rewrite(self, key: str, ttl: TtlLike) -> bool:
         """Implement `touch` for nodes before release 0.4. This can undo a concurrent delete."""
 
         # The fallback: read the value, and write it again from this client.
@@ -346,29 +347,28 @@ class CacheEntries:
         is_counter = data_type_of(sibling) == COUNTER
         return held.counter.amount() if is_counter else self._loads(sibling.value or b"")
 
-    def _put(
-        self, key: str, held: HeldValue, value: Any, ttl: float | None, **options: Any
-    ) -> Stored:
+    def _put(self, key: str, held: HeldValue, value: Any, ttl: TtlLike, **options: Any) -> Stored:
         """Replace the values in ``held`` with ``value``. See `_send` for the ``options``."""
         if is_number(value):
             return self._write(key, held, held.assigned(value), ttl, **options)
         return self._send(key, self._dumps(value), ttl, held, **options)
 
     def _write(
-        self, key: str, held: HeldValue, new: TypeState, ttl: float | None, **options: Any
+        self, key: str, held: HeldValue, new: TypeState, ttl: TtlLike, **options: Any
     ) -> Stored:
         """Replace the values in ``held`` with the counter ``new``."""
         fields = {TYPE_FIELD: COUNTER.encode()}
         return self._send(key, encode_state(new), ttl, held, fields=fields, **options)
 
     def _send(
-        self, key: str, value: bytes, ttl: float | None, held: HeldValue | None, **options: Any
+        self, key: str, value: bytes, ttl: TtlLike, held: HeldValue | None, **options: Any
     ) -> Stored:
         """Replace the values in ``held`` with raw bytes. ``options`` go to `LowLevelClient.put`."""
         routing = routing_key(self._bucket.name, key)
         context = held.context if held else b""
         data = RAW.encode(value)
-        return stored(self._low_level.put(routing, data, context, ttl_ms=ttl_ms(ttl), **options))
+        options = lifetime_of(ttl)._asdict() | options
+        return stored(self._low_level.put(routing, data, context, **options))
 
 
 @contextmanager

@@ -22,13 +22,14 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.client import strong
 from dynamo_py.client.foreign_names import needs_async
-from dynamo_py.client.properties import TtlLike, ttl_ms
+from dynamo_py.client.properties import TtlLike
 from dynamo_py.client.results import Fetched, fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
+from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.errors import ConditionFailed, InvalidRequest, WrongState
 from dynamo_py.wire.client import values as wire
-from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
+from dynamo_py.wire.keys import SEPARATOR, named_key, text_or_bytes
 
 Member = str | bytes | int
 """A member of a set."""
@@ -48,6 +49,9 @@ class TypedKey:
         self._data_type = data_type
         self._get = get
 
+    def __str__(self) -> str:
+        return named_key(self._key)
+
     async def change(
         self,
         change: Operation,
@@ -56,6 +60,7 @@ class TypedKey:
         bounds: wire.CounterBounds | None = None,
     ) -> wire.Stored:
         """Send the operation ``change`` to a node, which applies it."""
+        lifetime = lifetime_of(ttl)
         message = wire.Put(
             self._key,
             encode_change(change),
@@ -64,8 +69,9 @@ class TypedKey:
             attempt=0,
             quorum=wire.Quorum(),
             ring=self._requests.ring_digest,
-            ttl_ms=ttl_ms(ttl),
+            ttl_ms=lifetime.ttl_ms,
             data_type=self._data_type,
+            expires_ms=lifetime.expires_ms,
             bounds=bounds,
         )
         try:
@@ -94,6 +100,9 @@ class Counter:
     def __init__(self, key: TypedKey) -> None:
         self._key = key
 
+    def __repr__(self) -> str:
+        return f"<Counter {self._key}>"
+
     async def add(
         self,
         amount: int = 1,
@@ -106,8 +115,9 @@ class Counter:
         """Add ``amount``, which may be negative, and return the new value.
 
         A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
-        first addition, so it counts the events in a fixed time window. Outside a strong bucket, two
-        calls can return the same value, so use a strong bucket to generate unique numbers.
+        first addition, so it counts the events in a fixed time window. ``ttl=NEVER`` removes the
+        expiry time. Outside a strong bucket, two calls can return the same value, so use a strong
+        bucket to generate unique numbers or to enforce a limit.
 
         In a strong bucket, you can limit the new value with ``minimum`` and ``maximum``, both
         inclusive. If the new value would lie outside them, the call adds nothing and raises
@@ -140,9 +150,14 @@ class SetOf:
     def __init__(self, key: TypedKey) -> None:
         self._key = key
 
+    def __repr__(self) -> str:
+        return f"<SetOf {self._key}>"
+
     async def add(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
-        """Add members to the set. With ``ttl``, the whole set expires that many seconds from
-        now."""
+        """Add members to the set.
+
+        With ``ttl``, the whole set expires that many seconds from now, or never with `NEVER`.
+        """
         await self._key.change(Operation(added={"": _members(members)}), ttl, timeout)
 
     async def remove(
@@ -150,7 +165,7 @@ class SetOf:
     ) -> None:
         """Remove members from the set, ignoring any that it does not contain.
 
-        With ``ttl``, the whole set expires that many seconds from now.
+        With ``ttl``, the whole set expires that many seconds from now, or never with `NEVER`.
         """
         await self._key.change(Operation(removed={"": _members(members)}), ttl, timeout)
 
@@ -170,12 +185,15 @@ class MapOf:
     def __init__(self, key: TypedKey) -> None:
         self._key = key
 
+    def __repr__(self) -> str:
+        return f"<MapOf {self._key}>"
+
     def change(self, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> MapChange:
         """Return a context manager that sends several changes to fields as one operation.
 
         Use it as ``async with bucket.map(key).change() as fields:``. The changes are sent at the
         end of the block, unless the block raises an exception. With ``ttl``, the whole map expires
-        that many seconds later.
+        that many seconds later, or never with `NEVER`.
         """
         return MapChange(self._key, ttl, timeout)
 
@@ -199,6 +217,9 @@ class MapChange:
         self._timeout_s = timeout_s
         self._changes = _Changes()
         self._fields = MapField(self._changes, "")
+
+    def __repr__(self) -> str:
+        return f"<MapChange {self._key}>"
 
     if not TYPE_CHECKING:
         __enter__ = __exit__ = needs_async("async with bucket.map(key).change() as fields:")
@@ -290,13 +311,17 @@ class MapField:
         self._changes = changes
         self._prefix = prefix
 
+    def __repr__(self) -> str:
+        return _field_repr(self, self._prefix.removesuffix(PATH_SEPARATOR))
+
     def counter(self, name: str) -> CounterField:
         """Return the counter field ``name``. The field is created if it does not exist."""
         return CounterField(self._changes.amounts, self._field(name))
 
     def set_of(self, name: str) -> SetField:
         """Return the set field ``name``. The field is created if it does not exist."""
-        return SetField(self._changes.members.setdefault(self._field(name), {}))
+        path = self._field(name)
+        return SetField(self._changes.members.setdefault(path, {}), path)
 
     def register(self, name: str) -> Register:
         """Return the register field ``name``. A register holds the last value assigned to it."""
@@ -335,6 +360,9 @@ class CounterField:
         self._amounts = amounts
         self._name = name
 
+    def __repr__(self) -> str:
+        return _field_repr(self, self._name)
+
     def add(self, amount: int = 1) -> None:
         """Add ``amount``, which may be negative."""
         self._amounts[self._name] = self._amounts.get(self._name, 0) + _amount(amount)
@@ -343,8 +371,12 @@ class CounterField:
 class SetField:
     """A set field inside a `MapChange`."""
 
-    def __init__(self, members: dict[bytes, bool]) -> None:
+    def __init__(self, members: dict[bytes, bool], name: str) -> None:
         self._members = members
+        self._name = name
+
+    def __repr__(self) -> str:
+        return _field_repr(self, self._name)
 
     def add(self, *members: Member) -> None:
         """Add members to the set."""
@@ -361,6 +393,9 @@ class Register:
     def __init__(self, values: dict[str, bytes], name: str) -> None:
         self._values = values
         self._name = name
+
+    def __repr__(self) -> str:
+        return _field_repr(self, self._name)
 
     def assign(self, value: Any) -> None:
         """Set the register to ``value``, which may be bytes or anything that JSON can represent.
@@ -383,11 +418,18 @@ class Flag:
         self._flags = flags
         self._name = name
 
+    def __repr__(self) -> str:
+        return _field_repr(self, self._name)
+
     def assign(self, is_set: bool) -> None:
         """Set the flag to True or False."""
         if not isinstance(is_set, bool):
             raise InvalidRequest(f"a flag is True or False, not {is_set!r}")
         self._flags[self._name] = is_set
+
+
+def _field_repr(field: object, path: str) -> str:
+    return f"<{type(field).__name__} {path.replace(PATH_SEPARATOR, '.')!r}>"
 
 
 def _check_bytes(value: Any) -> None:

@@ -34,6 +34,7 @@ from dynamo_py.client.routing.requests import (
     Requests,
     Task,
 )
+from dynamo_py.client.values.markers import NEVER
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -151,6 +152,11 @@ class Lease:
         renew: bool,
     ) -> None:
         """``locks`` is the bucket `LOCKS`, and ``holder`` names this process to other clients."""
+        if ttl is NEVER:
+            raise InvalidRequest(
+                "ttl: a lock cannot have NEVER, because a holder that has crashed would keep it"
+                " forever: pass a number of seconds, and renew=True"
+            )
         self._ttl_s = ttl_ms(ttl) / 1000
         self._wait_s = wait.total_seconds() if isinstance(wait, timedelta) else wait
         _check(name, self._ttl_s, self._wait_s, renew)
@@ -175,6 +181,18 @@ class Lease:
         self._is_releasing = False
         """Whether `release` was called. Its delete may be applied even if the call fails."""
         self._is_released = False
+
+    def __repr__(self) -> str:
+        return f"<Lease {self._name!r} {self._state()}>"
+
+    def _state(self) -> str:
+        if self._is_lost:
+            return "lost"
+        if self._is_releasing:
+            return "released" if self._is_released else "being released"
+        if not self.token:
+            return "not acquired"
+        return f"held for {left_s:.1f} s more" if (left_s := self.left) else "expired"
 
     @property
     def left(self) -> float:

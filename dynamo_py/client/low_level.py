@@ -14,6 +14,7 @@ from dynamo_py.client.results import plain_context
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans import whole_buckets
+from dynamo_py.client.updates.expiry import Lifetime
 from dynamo_py.client.updates.overwrites import overwrite_unread
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
@@ -32,6 +33,9 @@ class LowLevelClient:
 
     def __init__(self, requests: Requests) -> None:
         self.requests = requests
+
+    def __repr__(self) -> str:
+        return f"<LowLevelClient {self.requests.description}>"
 
     async def get(self, key: bytes) -> messages.Fetched:
         """Return the encoded record of a routing key, read with the bucket's quorum."""
@@ -75,7 +79,7 @@ class LowLevelClient:
         return await requests.writes.put(requests.ask, message, TIMEOUT_S)
 
     async def set_cached(
-        self, bucket: str, key: str, value: bytes, *, ttl_ms: int = 0
+        self, bucket: str, key: str, value: bytes, *, ttl_ms: int = 0, expires_ms: int | None = None
     ) -> messages.Stored | None:
         """Overwrite a cache entry without reading it first. The value may be written twice.
 
@@ -86,7 +90,7 @@ class LowLevelClient:
         requests, routing = self.requests, routing_key(bucket, key)
         properties, left = requests.properties_of(bucket), Countdown(requests, TIMEOUT_S)
         return await overwrite_unread(
-            requests, properties, routing, value, ttl_ms, left, is_cache=True
+            requests, properties, routing, value, Lifetime(ttl_ms, expires_ms), left, is_cache=True
         )
 
     async def delete_keys(self, prefix: bytes) -> int:

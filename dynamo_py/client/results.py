@@ -20,6 +20,7 @@ from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import InvalidRequest, SiblingsFound
 from dynamo_py.value_types import Untyped, V_co
 from dynamo_py.wire.client import values as wire
+from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
 
 D = TypeVar("D")
 
@@ -337,6 +338,13 @@ def stored(reply: wire.Stored) -> Stored:
 def nothing_deleted(found: Fetched) -> Stored:
     """Return the result of a delete or an update that had nothing to write."""
     return Stored(found.context, (), (), found.degraded, 0, 0)
+
+
+def named_prefix(prefix: bytes) -> str:
+    """Describe the routing keys that start with ``prefix``, for a repr."""
+    bucket, _, start = prefix.partition(SEPARATOR)
+    named = repr(text_or_bytes(bucket))
+    return f"{named} prefix={text_or_bytes(start)!r}" if start else named
 
 
 def dot_text(dot: Dot) -> str:

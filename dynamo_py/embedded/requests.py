@@ -32,6 +32,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.process_id import process_id
+from dynamo_py.storage.directory import IN_MEMORY
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get
@@ -41,6 +42,10 @@ _NO_CONTACT = (
     "worker processes cannot connect to an embedded store: use scan(values=True), or open the node"
     ' with listen="127.0.0.1:0" and take the bucket from connect(node.addresses["client"])'
 )
+
+
+def _location_of(data_dir: str) -> str:
+    return "in memory" if data_dir == IN_MEMORY else f"in {data_dir!r}"
 
 
 class EmbeddedRequests:
@@ -63,6 +68,12 @@ class EmbeddedRequests:
     def cluster_id(self) -> str:
         """See `Requests.cluster_id`."""
         return self._node.membership.state.cluster_id.hex()
+
+    @property
+    def description(self) -> str:
+        """See `Requests.description`."""
+        location = _location_of(self._node.config.data_dir)
+        return f"{location}, closed" if self.is_closed else location
 
     @property
     def partitions(self) -> int:
@@ -207,6 +218,11 @@ class InlineEmbeddedRequests(EmbeddedRequests):
 
 class RequestsToOneNode(InlineRequests):
     """A mixin for a client that uses only its embedded node, even if the ring has addresses."""
+
+    _data_dir: str
+
+    def _location(self) -> str:
+        return _location_of(self._data_dir)
 
     def contact(self) -> NoReturn:
         """See `Requests.contact`."""

@@ -45,6 +45,7 @@ class NodeThread:
         self.addresses: dict[str, str] = {}
         """See `EmbeddedNode.addresses`."""
         self._config = embedded_config(data_dir, seeds, fields)
+        self.data_dir = self._config.data_dir
         self.has_ports = has_ports(self._config)
         self._process = process_id()
         self.node: Node | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Literal
 
 import msgspec
 
@@ -28,9 +29,9 @@ _PATHS = "/buckets/{bucket}/keys/{key}/ttl /types/{type}/buckets/{bucket}/keys/{
 
 
 class NewTtl(msgspec.Struct, forbid_unknown_fields=True):
-    """The number of seconds after which the key expires, or null if it should never expire."""
+    """The number of seconds after which the key expires, or `never` or null for no expiry."""
 
-    ttl: float | None
+    ttl: float | Literal["never"] | None
 
 
 class ExpiryRoutes(Resource):
@@ -54,11 +55,12 @@ class ExpiryRoutes(Resource):
         key = self._key(request)
         monotonic = self.node.environment.clock.monotonic
         new = body_of(request, NewTtl)
+        lifetime_ms = 0 if new.ttl == "never" else ttl_ms(new.ttl)
         deadline = monotonic() + timeout_s_of(request.query)
         exists = await change_expiry(
             partial(self.ask, request, kind=Message),
             self.node.writes,
-            expiry_change(key, ttl_ms(new.ttl), write_quorum(request.query), ring=0),
+            expiry_change(key, lifetime_ms, write_quorum(request.query), ring=0),
             lambda: max(0.0, deadline - monotonic()),
             is_last_write_wins=self._is_last_write_wins(key),
         )

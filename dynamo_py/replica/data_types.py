@@ -21,12 +21,15 @@ from dynamo_py.causality.data_types import (
     encode_state,
     merged_state,
 )
+from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
 from dynamo_py.errors import InvalidRequest, WrongState
 
 COUNTER = "counter"
 STATE_BYTES_MAX = 2 * 1024 * 1024
 """Maximum encoded size of a set or map. Every change reads and rewrites the whole value."""
+ENDS_EXPIRY = -1
+"""The ``expires_ms`` of a change that removes the expiry time, which a change with 0 keeps."""
 
 
 class ChangedValue(NamedTuple):
@@ -50,8 +53,8 @@ def changed(
 ) -> ChangedValue:
     """Apply a CRDT ``change`` to the stored record ``held``, and return the new value.
 
-    The value keeps its expiry time, unless ``expires_ms`` sets a new time. A counter that already
-    has an expiry time always keeps it, so that it counts the events of one fixed time window.
+    The value keeps its expiry time, unless ``expires_ms`` is a new time or `ENDS_EXPIRY`. A counter
+    that has an expiry time gets no new time, so that it counts the events of one fixed time window.
     ``is_alone`` means that no other node has a replica of the key. ``on_fold`` is called if the
     parts of earlier actors are combined for that reason.
 
@@ -87,6 +90,8 @@ def changed(
             f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"
             f" {len(value)}: spread it over several keys"
         )
+    if expires_ms == ENDS_EXPIRY:
+        return ChangedValue(value, NEVER_EXPIRES)
     current_expires_ms = max((sibling.expires_ms for sibling in alive), default=0)
     if not expires_ms or (current_expires_ms and data_type == COUNTER):
         expires_ms = current_expires_ms

@@ -47,7 +47,7 @@ from dynamo_py.client.scans.scanned import has_ready_item, ready_item
 from dynamo_py.client.scans.whole_buckets import BucketSizes
 from dynamo_py.client.transactions import D, K
 from dynamo_py.client.transactions import Transaction as AsyncTransaction
-from dynamo_py.client.users import User
+from dynamo_py.client.users import WHOLE_BUCKET, User
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.errors import DynamoError
 from dynamo_py.resolve import Resolver
@@ -75,11 +75,17 @@ class Admin:
     The calls that end in ``_machine`` act on all nodes of a machine together, and are safe to
     repeat. A machine's name is its ``machine`` setting, which defaults to the name of its first
     node. Write ``REGION/NAME`` if several regions have a machine of that name.
+
+    A call that changes something raises `InvalidRequest` for an empty name, token id or prefix. It
+    never takes an empty value to mean "all" or "any".
     """
 
     def __init__(self, calls: AsyncAdmin, runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 
     def status(self, *, timeout: float = TIMEOUT_S) -> wire.Status:
         """Return the cluster's status.
@@ -404,7 +410,7 @@ class Admin:
         """Change properties of a bucket, and return all of its properties after the change.
 
         Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
-        describes each of them.
+        describes each of them. ``ttl=NEVER`` removes the bucket's TTL, as None does.
 
         When the call returns, this store and the nodes of its region use the new properties. The
         call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
@@ -515,7 +521,7 @@ class Admin:
         right: str,
         *,
         bucket: str | None = None,
-        prefix: str | bytes = "",
+        prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:
@@ -524,6 +530,9 @@ class Admin:
         ``"write"`` includes ``"read"``, and ``"admin"`` includes both. Pass either ``bucket``,
         optionally with a key ``prefix``, or ``everything=True``. All reachable nodes apply the
         change within seconds.
+
+        There are no wildcards, so a ``*`` causes a warning. ``bucket="strong/"`` covers all
+        buckets of a type.
         """
         return self._runner.run(
             self._calls.grant(
@@ -537,7 +546,7 @@ class Admin:
         right: str,
         *,
         bucket: str | None = None,
-        prefix: str | bytes = "",
+        prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:
@@ -567,6 +576,9 @@ class Scanned(Generic[V_co]):
     def __init__(self, calls: AsyncScanned[V_co], runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 
     @property
     def cursor(self) -> str | None:
@@ -609,6 +621,9 @@ class Changes(Generic[V_co]):
     def __init__(self, calls: AsyncChanges[V_co], runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 
     @property
     def cursor(self) -> str:
@@ -662,6 +677,9 @@ class Lease:
         self._calls = calls
         self._runner = runner
 
+    def __repr__(self) -> str:
+        return repr(self._calls)
+
     @property
     def token(self) -> int:
         """The fencing token, which is greater than the token of every earlier holder."""
@@ -706,6 +724,9 @@ class Counter:
         self._calls = calls
         self._runner = runner
 
+    def __repr__(self) -> str:
+        return repr(self._calls)
+
     def add(
         self,
         amount: int = 1,
@@ -718,8 +739,9 @@ class Counter:
         """Add ``amount``, which may be negative, and return the new value.
 
         A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
-        first addition, so it counts the events in a fixed time window. Outside a strong bucket, two
-        calls can return the same value, so use a strong bucket to generate unique numbers.
+        first addition, so it counts the events in a fixed time window. ``ttl=NEVER`` removes the
+        expiry time. Outside a strong bucket, two calls can return the same value, so use a strong
+        bucket to generate unique numbers or to enforce a limit.
 
         In a strong bucket, you can limit the new value with ``minimum`` and ``maximum``, both
         inclusive. If the new value would lie outside them, the call adds nothing and raises
@@ -754,16 +776,20 @@ class SetOf:
         self._calls = calls
         self._runner = runner
 
+    def __repr__(self) -> str:
+        return repr(self._calls)
+
     def add(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
-        """Add members to the set. With ``ttl``, the whole set expires that many seconds from
-        now.
+        """Add members to the set.
+
+        With ``ttl``, the whole set expires that many seconds from now, or never with `NEVER`.
         """
         return self._runner.run(self._calls.add(*members, ttl=ttl, timeout=timeout))
 
     def remove(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
         """Remove members from the set, ignoring any that it does not contain.
 
-        With ``ttl``, the whole set expires that many seconds from now.
+        With ``ttl``, the whole set expires that many seconds from now, or never with `NEVER`.
         """
         return self._runner.run(self._calls.remove(*members, ttl=ttl, timeout=timeout))
 
@@ -783,12 +809,15 @@ class MapOf:
         self._calls = calls
         self._runner = runner
 
+    def __repr__(self) -> str:
+        return repr(self._calls)
+
     def change(self, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> MapChange:
         """Return a context manager that sends several changes to fields as one operation.
 
         Use it as ``with bucket.map(key).change() as fields:``. The changes are sent at the
         end of the block, unless the block raises an exception. With ``ttl``, the whole map expires
-        that many seconds later.
+        that many seconds later, or never with `NEVER`.
         """
         return MapChange(self._calls.change(ttl=ttl, timeout=timeout), self._runner)
 
@@ -809,6 +838,9 @@ class MapChange:
     def __init__(self, calls: AsyncMapChange, runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 
     def __enter__(self) -> MapChange:
         """Start collecting changes."""
@@ -852,6 +884,9 @@ class LowLevelClient:
         self._calls = calls
         self._runner = runner
 
+    def __repr__(self) -> str:
+        return repr(self._calls)
+
     @property
     def requests(self) -> Requests:
         """Sends arbitrary wire messages. Pass it to partition walks and bulk writes."""
@@ -892,13 +927,15 @@ class LowLevelClient:
         )
 
     def set_cached(
-        self, bucket: str, key: str, value: bytes, *, ttl_ms: int = 0
+        self, bucket: str, key: str, value: bytes, *, ttl_ms: int = 0, expires_ms: int | None = None
     ) -> messages.Stored | None:
         """Overwrite a cache entry without reading it first. The value may be written twice.
 
         Returns None if nothing was written, and the caller has to read the key first.
         """
-        return self._runner.run(self._calls.set_cached(bucket, key, value, ttl_ms=ttl_ms))
+        return self._runner.run(
+            self._calls.set_cached(bucket, key, value, ttl_ms=ttl_ms, expires_ms=expires_ms)
+        )
 
     def delete_keys(self, prefix: bytes) -> int:
         """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.
@@ -923,6 +960,9 @@ class Transaction:
     def __init__(self, calls: AsyncTransaction, runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 
     @overload
     def read(self, bucket: Bucket[Untyped], key: Key, default: Any = None) -> Any: ...
@@ -957,9 +997,10 @@ class Transaction:
     def write(self, bucket: Bucket[V], key: Key, value: V, *, ttl: TtlLike = None) -> None:
         """Replace the value of ``key`` when the transaction commits. This sends no request.
 
-        The value expires after ``ttl`` seconds. Without ``ttl``, the bucket's TTL applies. If you
-        have read the key, the write acts like `Bucket.update`: the value keeps its expiry time if
-        neither TTL is set, and it keeps stored fields that the model does not know.
+        The value expires after ``ttl`` seconds, or never with ``ttl=NEVER``. Without ``ttl``, the
+        bucket's TTL applies. If you have read the key, the write acts like `Bucket.update`: the
+        value keeps its expiry time if neither TTL is set, and it keeps stored fields that the model
+        does not know. So pass ``ttl=NEVER`` to make an expiring value permanent.
         """
         return self._calls.write(original(bucket), key, value, ttl=ttl)
 
@@ -978,6 +1019,9 @@ class Store:
     def __init__(self, calls: AsyncStore, runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 
     @property
     def admin(self) -> Admin:
@@ -1067,7 +1111,12 @@ class Store:
         )
 
     def lock(
-        self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10, renew: bool = False
+        self,
+        name: str,
+        *,
+        ttl: float | timedelta = 30,
+        wait: float | timedelta = 10,
+        renew: bool = False,
     ) -> Lease:
         """Return a distributed lock, for use as ``with store.lock("nightly") as lease:``.
 
@@ -1076,7 +1125,8 @@ class Store:
         their arrival.
 
         If you do not renew the lock for ``ttl`` seconds (at least 1), another program may take it.
-        Call `Lease.renew` in time, or pass ``renew=True`` to renew it in the background.
+        Call `Lease.renew` in time, or pass ``renew=True`` to renew it in the background. A lock
+        rejects ``ttl=NEVER``, because a holder that has crashed would keep it forever.
         """
         return Lease(self._calls.lock(name, ttl=ttl, wait=wait, renew=renew), self._runner)
 
@@ -1103,6 +1153,9 @@ class Bucket(Generic[V]):
     def __init__(self, calls: AsyncBucket[V], runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
 
     @property
     def name(self) -> str:
@@ -1158,7 +1211,8 @@ class Bucket(Generic[V]):
 
         - ``if_absent``: raise `WrongState` if the key already has a value. In an ordinary bucket,
           two concurrent clients may both pass this check.
-        - ``ttl``: the number of seconds after which the value expires.
+        - ``ttl``: the number of seconds after which the value expires, or `NEVER`. Without
+          ``ttl``, the bucket's TTL applies.
         - ``w``: the number of replicas that must acknowledge the write. ``dw`` of them must have
           completed an fsync, and ``pw`` of them must be primaries.
 
@@ -1214,7 +1268,7 @@ class Bucket(Generic[V]):
 
         The call performs a get followed by a put. A single node rarely needs the get. The call
         replaces values that the codec cannot decode. The new value expires after ``ttl`` seconds,
-        if you pass one.
+        or never with ``ttl=NEVER``. Without ``ttl``, the bucket's TTL applies.
 
         If several clients overwrite a key concurrently, the last write wins. During a network
         split, however, the values from both sides are kept as siblings. If the call fails with the
@@ -1265,8 +1319,8 @@ class Bucket(Generic[V]):
         If ``change`` returns `UNCHANGED`, nothing is written, not even a new ``ttl``. The result
         then has the current value, and its ``acked`` is empty.
 
-        The new value expires after ``ttl`` seconds. Without ``ttl``, the bucket's TTL applies. If
-        the bucket has none, the value keeps its expiry time.
+        The new value expires after ``ttl`` seconds, or never with ``ttl=NEVER``. Without ``ttl``,
+        the bucket's TTL applies. If the bucket has none, the value keeps its expiry time.
 
         Clients that reach different nodes, as in a network split, can still create siblings.
         ``resolve`` merges them before ``change`` runs. It is a function that receives the list of
@@ -1281,7 +1335,7 @@ class Bucket(Generic[V]):
         return self._runner.run(call(key, change, resolve, ttl=ttl, timeout=timeout))
 
     def expire(self, key: Key, ttl: TtlLike, *, timeout: float = TIMEOUT_S) -> bool:
-        """Make ``key`` expire ``ttl`` seconds from now, or never if ``ttl`` is None.
+        """Make ``key`` expire ``ttl`` seconds from now, or never if ``ttl`` is `NEVER` or None.
 
         Returns False if the key is missing or has already expired. The new time may be earlier or
         later than the old one, and applies to all siblings and to counters, sets and maps.
@@ -1584,7 +1638,8 @@ class Bucket(Generic[V]):
         """Overwrite many keys, and return a dict that maps each key to its `Stored`.
 
         ``values`` maps the keys to their new values. This is many times faster than calling
-        `overwrite` in a loop.
+        `overwrite` in a loop. ``ttl`` is as in `overwrite`. With ``ttl=NEVER``, the keys are
+        written concurrently but not in batches, which is slower.
 
         If some keys could not be written, the call raises `SomeFailed` with their errors. All other
         keys have been written.

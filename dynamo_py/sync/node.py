@@ -41,6 +41,9 @@ class EmbeddedNode:
         self.store = store
         stop_when_dropped(store._runner, node)  # Each bucket, scan and lease has the runner too.
 
+    def __repr__(self) -> str:
+        return f"<EmbeddedNode of {self.store!r}>"
+
     @property
     def addresses(self) -> dict[str, str]:
         """The addresses on which the node listens, by role (``client``, ``peer`` or ``http``).
@@ -106,6 +109,10 @@ class _OneNode(RequestsToOneNode, GuardedRequests):
 class _OwnNode(_OneNode):
     """Sends all requests to a node that is not shared, which a forked process cannot reach."""
 
+    def __init__(self, host: NodeThread) -> None:
+        self._data_dir = host.data_dir
+        super().__init__("this process", host, host.node)
+
     def _restart_after_fork(self) -> None:
         super()._restart_after_fork()
         if not self.is_closed:
@@ -158,7 +165,7 @@ def open_node(
     node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
     try:
         node.wait_started()
-        requests = _OwnNode("this process", node, node.node)
+        requests = _OwnNode(node)
         store = AsyncStore(requests, codec=codec)
         return EmbeddedNode(node, Store(store, connected(requests)))
     except BaseException:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from typing import Any, NewType
@@ -41,6 +42,14 @@ def test_writing_a_table_twice_leaves_one_value_for_each_key(store, name):
     found = {each.key: each.values for each in bucket.scan(values=True)}
     assert found == {"1": ({"n": 5},), "2": ({"n": None},)}
     assert 0 < bucket.ttl("1") <= 600
+
+
+def test_a_writer_in_another_process_overrides_the_ttl_of_the_bucket(store):
+    store.admin.set_bucket("archive", ttl=600)
+    bucket = store.bucket("archive")
+    writer = pickle.loads(pickle.dumps(TableWriter(bucket, "id", None, sync.NEVER)))
+    writer.write(pa.table({"id": [1, 2], "n": [5, 6]}))
+    assert [each.siblings[0].ttl for each in bucket.scan(values=True)] == [None, None]
 
 
 def test_a_model_validates_rows_and_drops_no_column(store):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import quote, unquote
 
 import pytest
 
 import dynamo_py
 from certificates import new_authority, write_node, write_pair
-from dynamo_py import sync
+from dynamo_py import aio, sync
 from dynamo_py.errors import InvalidRequest, PermissionDenied, WrongState
 from dynamo_py.server.access import authentication
 from dynamo_py.server.dispatch import OF_CLIENTS, OF_NODES
@@ -149,3 +150,17 @@ def test_a_user_who_changes_the_own_password_gets_the_answer(run, secure):
     run(main, secure.address, tls=secure.tls, credential=f"{name}:{PASSWORD}")
     with pytest.raises(PermissionDenied, match="login refused"):
         run(nothing, secure.address, tls=secure.tls, credential=f"{name}:{PASSWORD}")
+
+
+@pytest.mark.parametrize("is_in_url", [True, False])
+def test_no_repr_shows_a_password_or_a_token(secure, is_in_url):
+    name = secure.add()
+    for login, secret in ((name, PASSWORD), ("token", secure.root.admin.add_token(name))):
+        in_url = f"{quote(login)}:{quote(secret, safe='')}@" if is_in_url else ""
+        url = f"dynamos://{in_url}{secure.address}"
+        credential = None if is_in_url else f"{login}:{secret}"
+        with sync.open_store(url, tls=secure.tls, credential=credential) as store:
+            bucket, opening = store.bucket(name), aio.open_store(url, credential=credential)
+            shown = repr([store, store.admin, store.low_level, bucket, bucket.parts(1), opening])
+        assert secure.address in shown
+        assert secret not in unquote(shown)

@@ -42,6 +42,9 @@ class Changes(Generic[V_co]):
         self._reader = reader
         self._decode = decode
 
+    def __repr__(self) -> str:
+        return f"<Changes {self._reader}>"
+
     @property
     def cursor(self) -> str:
         """The cursor that resumes after the last change returned.

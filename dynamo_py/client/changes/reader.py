@@ -25,6 +25,7 @@ import msgspec
 from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
+from dynamo_py.client.results import named_prefix
 from dynamo_py.client.routing.requests import TIMEOUT_S, Asker, ask_for
 from dynamo_py.errors import DynamoError, ProtocolError, QuorumNotMet, WrongState
 from dynamo_py.wire.client.changes import (
@@ -192,6 +193,9 @@ class FeedReader:
         self._alone_until_s = -math.inf
         self._is_sharing = False
         """Whether the current or last sweep is shared."""
+
+    def __str__(self) -> str:
+        return f"{named_prefix(self._prefix)} follow={self._follow}"
 
     @property
     def _is_in_sweep(self) -> bool:

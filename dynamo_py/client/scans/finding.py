@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from dynamo_py.client.results import named_prefix
 from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.resolved_matches import ResolvedMatches
 from dynamo_py.client.scans.scanned import Found, Scanned
@@ -98,6 +99,10 @@ class IndexScan(Scanned):
         if cursor is not None:
             self._asked, self._last, self._unread = _read_cursor(asked, query.codec, cursor)
             self._start = self._last
+
+    def __repr__(self) -> str:
+        order = " reverse" if self._asked.reverse else ""
+        return f"<Scanned {named_prefix(self._prefix)} index={self._asked.field!r}{order}>"
 
     @property
     def _is_exhausted(self) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from dynamo_py.causality import decode_outline
 from dynamo_py.causality.visibility import visible_values
+from dynamo_py.client.results import named_prefix
 from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.arcs import ArcWidth, advance_of
 from dynamo_py.client.scans.scan_ranges import ScanRange, cursor_after, read_cursor
@@ -93,6 +94,10 @@ class BucketScan(Scanned):
         self._concurrency_max = CONCURRENT_PARTITIONS_MAX
         """Halved after a round in which most pages have queued, and otherwise raised by one."""
         self._fastest_s = FASTEST_S_MAX
+
+    def __repr__(self) -> str:
+        order = " reverse" if self._range.reverse else ""
+        return f"<Scanned {named_prefix(self._prefix)}{order}>"
 
     @property
     def _is_exhausted(self) -> bool:

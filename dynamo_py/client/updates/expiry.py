@@ -1,4 +1,4 @@
-"""`Bucket.expire`: change the expiry time of a key without writing its value again.
+"""The lifetime of a write, and `Bucket.expire`, which changes it without writing the value again.
 
 In an ordinary bucket, the client reads the key, and derives the timestamp of the change from the
 reply. All attempts carry this timestamp, so a delayed attempt cannot override a later change. In a
@@ -8,6 +8,7 @@ strong bucket, consensus orders the changes, and no read is needed.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,9 +27,11 @@ from dynamo_py.causality.data_types import EXPIRE
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client import strong
+from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import expected
 from dynamo_py.client.routing.writes import Ask, Writes
+from dynamo_py.client.values.markers import NEVER
 from dynamo_py.errors import ConditionFailed, DynamoError, with_final_outcome
 from dynamo_py.wire.client import values as wire
 
@@ -36,6 +39,26 @@ EXACT_ATTEMPTS = 2
 """Number of attempts that apply only to values that the client has seen. A key may be rewritten
 within every round trip, so later attempts also apply to values that will be written soon: within as
 much time as the call has already taken."""
+
+
+class Lifetime(NamedTuple):
+    """The ``ttl`` of a write, as the fields of `wire.Put` that have the same names."""
+
+    ttl_ms: int = 0
+    expires_ms: int | None = None
+
+
+UNSPECIFIED = Lifetime()
+"""The lifetime for ``ttl=None``, which leaves the choice to the bucket's TTL or to the key."""
+ENDLESS = Lifetime(expires_ms=NEVER_EXPIRES)
+"""The lifetime for ``ttl=NEVER``."""
+
+
+def lifetime_of(ttl: TtlLike) -> Lifetime:
+    """Convert the ``ttl`` of a write. Raises `InvalidRequest` if it is invalid."""
+    if ttl is None:
+        return UNSPECIFIED
+    return ENDLESS if ttl is NEVER else Lifetime(ttl_ms(ttl))
 
 
 def expiry_change(key: bytes, ttl_ms: int, quorum: wire.Quorum, ring: int) -> wire.Put:

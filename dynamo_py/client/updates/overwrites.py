@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline, encode_context
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
+from dynamo_py.client.updates.expiry import Lifetime
 from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
@@ -43,7 +44,7 @@ async def overwrite_unread(
     bucket: BucketProperties,
     key: bytes,
     value: bytes,
-    ttl_ms: int,
+    lifetime: Lifetime,
     left: Countdown,
     *,
     is_cache: bool = False,
@@ -64,8 +65,9 @@ async def overwrite_unread(
         attempt=0,
         quorum=Quorum(),
         ring=requests.ring_digest,
-        ttl_ms=ttl_ms,
+        ttl_ms=lifetime.ttl_ms,
         replaces_all=True,
+        expires_ms=lifetime.expires_ms,
     )
     try:
         done = await requests.writes.put(requests.ask, put, left())

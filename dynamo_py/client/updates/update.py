@@ -38,7 +38,13 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ex
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff, by_field
 from dynamo_py.client.updates.deletes import confirm_deletion
-from dynamo_py.client.updates.expiry import expiry_timestamp_in, has_expired_value, ttl_of
+from dynamo_py.client.updates.expiry import (
+    UNSPECIFIED,
+    expiry_timestamp_in,
+    has_expired_value,
+    lifetime_of,
+    ttl_of,
+)
 from dynamo_py.client.updates.update_queue import (
     STALL_S,
     Draft,
@@ -133,7 +139,7 @@ class Update:
         self._target = target
         self._change = change
         self._resolve = resolve
-        self._ttl_ms = ttl_ms(ttl)
+        self._lifetime = lifetime_of(ttl)
         self._left = Countdown(requests, timeout_s)
         self._timeout_s = timeout_s
         self._ticket = Ticket(self._left)
@@ -386,11 +392,13 @@ class Update:
             change = by_field.recorded(baseline, self._target.codec(), self._value, data)
         self._field_change = change
         draft = replace(before, data=data, change=change)
-        has_new_ttl = self._ttl_ms or self._target.properties.ttl_ms
-        if has_new_ttl:
+        lifetime = self._lifetime
+        if lifetime is not UNSPECIFIED or self._target.properties.ttl_ms:
             # This special `expiry_seen` makes the put fail if the value has expired meanwhile.
             seen = IF_NOT_EXPIRED if draft.checks_expiry else None
-            return replace(draft, ttl_ms=self._ttl_ms, expiry_seen=seen, expires_ms=None)
+            return replace(
+                draft, ttl_ms=lifetime.ttl_ms, expiry_seen=seen, expires_ms=lifetime.expires_ms
+            )
         return draft
 
     async def _write(self) -> None:

@@ -1,4 +1,4 @@
-"""The markers that the function of `Bucket.update` can return in place of a value."""
+"""The markers that stand in for a value in `Bucket.update`, or for a TTL."""
 
 from __future__ import annotations
 
@@ -24,6 +24,17 @@ class Unchanged(Enum):
         """Tell type checkers that the key may have no value afterwards."""
 
 
+class Never(Enum):
+    """The type of `NEVER`, for annotations such as ``ttl: float | Never``."""
+
+    NEVER = "NEVER"
+
+    def __repr__(self) -> str:
+        return "NEVER"
+
+
+NEVER: Final = Never.NEVER
+"""Pass this as ``ttl`` for a value that never expires, even if its key or its bucket has a TTL."""
 DELETE: Final = Deletion.DELETE
 """Return this from the function that you pass to `Bucket.update` to delete the key."""
 UNCHANGED: Final = Unchanged.UNCHANGED

@@ -14,14 +14,15 @@ import base64
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 from msgspec.structs import replace
 
 from dynamo_py.causality import decode_context
-from dynamo_py.client.properties import TTL_S_MAX, ttl_ms
+from dynamo_py.client.properties import TTL_S_MAX
+from dynamo_py.client.updates.expiry import ENDLESS, lifetime_of
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.riak.fields import CONTENT_TYPE, CONTENT_TYPE_FORM
@@ -46,7 +47,7 @@ class TransactionKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     The key is `key` or `key_base64`. A condition is `context` (the `X-Riak-Vclock` of a read) or
     `if_absent`. A write is `value` (any JSON), `text`, `value_base64` or `delete`. A new value may
-    have a `content_type`, and a `ttl` in seconds.
+    have a `content_type`, and a `ttl` in seconds or `never`.
     """
 
     bucket: Annotated[str, _BUCKET]
@@ -59,7 +60,7 @@ class TransactionKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     value_base64: str | UnsetType = UNSET
     delete: bool = False
     content_type: Annotated[str, Meta(max_length=CONTENT_TYPE_BYTES_MAX)] | UnsetType = UNSET
-    ttl: Annotated[float, _TTL] | UnsetType = UNSET
+    ttl: Annotated[float, _TTL] | Literal["never"] | UnsetType = UNSET
 
 
 class TransactionDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -152,9 +153,16 @@ def _part_of(item: TransactionKey) -> CommitPart:
     """Convert one item of the document to a put, a delete, or a condition without a write."""
     key, context, value = _key_of(item), _context_of(item), _value_of(item)
     if value is not None:
-        ttl_s = None if item.ttl is UNSET else item.ttl
+        ttl = None if item.ttl is UNSET else item.ttl
+        lifetime = ENDLESS if ttl == "never" else lifetime_of(ttl)
         return CommitPart(
-            key, context, writes=True, value=value, ttl_ms=ttl_ms(ttl_s), fields=_fields_of(item)
+            key,
+            context,
+            writes=True,
+            value=value,
+            ttl_ms=lifetime.ttl_ms,
+            expires_ms=lifetime.expires_ms,
+            fields=_fields_of(item),
         )
     if item.ttl is not UNSET or item.content_type is not UNSET:
         raise InvalidRequest("ttl and content_type need a new value")

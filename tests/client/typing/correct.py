@@ -13,6 +13,7 @@ import dynamo_py
 from dynamo_py import aio, resolve
 from dynamo_py.sync import (
     DELETE,
+    NEVER,
     UNCHANGED,
     Bucket,
     ConditionFailed,
@@ -116,6 +117,7 @@ def transactions(store: Store, users: Bucket[User], plain: Bucket, ann: User) ->
         assert_type(tx.read_many(users, ["ann"]), dict[str, User | None])
         assert_type(tx.read_many(users, [b"ann"], ann), dict[bytes, User])
         tx.write(users, "ann", ann, ttl=60)
+        tx.write(users, "ann", ann, ttl=NEVER)
         tx.write(plain, "a", tx.read(plain, "a")["b"] + tx.read_many(plain, ["a"])["a"]["b"])
         tx.delete(users, "bob")
         return 1

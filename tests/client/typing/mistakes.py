@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dynamo_py import aio
+from dynamo_py import NEVER, aio
 from dynamo_py.sync import DELETE, Bucket, ConditionFailed, Deletion, DynamoError, Store
 
 
@@ -108,6 +108,7 @@ def arguments(store: Store, ann: User) -> None:
     store.bucket("users", codec=User)  # mistake
     store.bucket("users", model=User).get(17)  # mistake
     store.bucket("users", model=User).put("ann", ann, ttl="1h")  # mistake
+    store.lock("nightly", ttl=NEVER)  # mistake
 
 
 async def asynchronous(store: aio.Store, ann: User) -> None:

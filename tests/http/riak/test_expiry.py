@@ -22,8 +22,10 @@ def test_a_ttl_is_read_and_changed_without_changing_the_object(ask, bucket):
         assert after.headers[name] == before.headers[name]
     for wrong in (b"", b"{}", b'{"ttl": 0}', b'{"ttl": "5"}', b'{"ttl": 1e300}'):
         assert ask("PUT", f"{key}/ttl", wrong)[0].status == 400
-    assert ask("PUT", f"{key}/ttl", b'{"ttl": null}')[0].status == 204
-    assert json.loads(ask("GET", f"{key}/ttl")[1]) == {"ttl": None}
+    for never in (b'{"ttl": null}', b'{"ttl": "never"}'):
+        ask("PUT", f"{key}/ttl", b'{"ttl": 5000}')
+        assert ask("PUT", f"{key}/ttl", never)[0].status == 204
+        assert json.loads(ask("GET", f"{key}/ttl")[1]) == {"ttl": None}
     vclock = before.headers["X-Riak-Vclock"]
     condition = {"X_Riak_Vclock": vclock, "X_Riak_If_Not_Modified": vclock}
     for status in (204, 409):

@@ -27,6 +27,7 @@ def document(fields):
         ('"delete": false', "no effect"),
         ('"delete": true, "ttl": 5', "need a new value"),
         ('"value": 1, "ttl": 0', "above 0"),
+        ('"value": 1, "ttl": "forever"', "forever"),
         ('"value": NaN', "malformed"),
         (r'"text": "\ud800"', "not of the form"),
         (r'"value": 1, "content_type": "a/b\r\n;c"', "type/subtype"),

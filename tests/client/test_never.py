@@ -1,0 +1,240 @@
+"""``ttl=NEVER`` overrides a key's expiry time and its bucket's TTL, in every call with a ttl."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import pickle
+
+import pytest
+import trio
+
+import dynamo_py
+from dynamo_py import NEVER, UNCHANGED, ConditionFailed, InvalidRequest, aio, sync
+from dynamo_py.sync import calls
+from dynamo_py.testing import Simulation
+
+HOLD_S = 300
+KINDS = ("", "sorted/", "strong/", "strong/sorted/")
+
+
+async def hold(bucket, key, ttl):
+    await bucket.overwrite(key, "held", ttl=ttl)
+
+
+async def put(bucket, key, ttl):
+    await bucket.put(key, "sold", context=await bucket.get(key), ttl=ttl)
+
+
+async def overwrite(bucket, key, ttl):
+    await bucket.overwrite(key, "sold", ttl=ttl)
+
+
+async def overwrite_many(bucket, key, ttl):
+    await bucket.overwrite_many({key: "sold", f"{key} too": "sold"}, ttl=ttl)
+
+
+async def update(bucket, key, ttl):
+    await bucket.update(key, lambda held: "sold", ttl=ttl)
+
+
+async def expire(bucket, key, ttl):
+    await bucket.expire(key, ttl)
+
+
+async def count(bucket, key, ttl):
+    await bucket.counter(key).add(1, ttl=ttl)
+
+
+async def add_member(bucket, key, ttl):
+    await bucket.set_of(key).add("ann", ttl=ttl)
+
+
+async def remove_member(bucket, key, ttl):
+    await bucket.set_of(key).remove("bo", ttl=ttl)
+
+
+async def change_map(bucket, key, ttl):
+    async with bucket.map(key).change(ttl=ttl) as fields:
+        fields.counter("visits").add()
+
+
+WRITES = {
+    "Bucket.put": (hold, put),
+    "Bucket.overwrite": (hold, overwrite),
+    "Bucket.overwrite_many": (hold, overwrite_many),
+    "Bucket.update": (hold, update),
+    "Bucket.expire": (hold, expire),
+    "Counter.add": (count, count),
+    "SetOf.add": (add_member, add_member),
+    "SetOf.remove": (add_member, remove_member),
+    "MapOf.change": (change_map, change_map),
+}
+"""For each call: a write that creates a suitable key, and the call itself."""
+
+
+async def write_forever(store, name, bucket_ttl) -> list[str]:
+    """Use `NEVER` in each call, on an expiring key and on a new key. Return the keys."""
+    await store.admin.set_bucket(name, ttl=bucket_ttl)
+    bucket, keys = store.bucket(name, codec="json"), []
+    for key, (create, write) in WRITES.items():
+        await create(bucket, key, HOLD_S)
+        assert await bucket.ttl(key), key
+        keys += [key] if write is expire else [key, f"new {key}"]
+        await write(bucket, key, NEVER)
+        await write(bucket, f"new {key}", NEVER)
+    return keys
+
+
+async def expiring(bucket, keys) -> list[str]:
+    found = await bucket.get_many(keys)
+    return [key for key in keys if [each.ttl for each in found[key].siblings] != [None]]
+
+
+def test_each_call_with_a_ttl_is_covered_here():
+    with_ttl = {
+        f"{kind.__name__}.{name}"
+        for kind in vars(calls).values()
+        if inspect.isclass(kind) and kind.__module__ == calls.__name__
+        for name, call in inspect.getmembers(kind, inspect.isfunction)
+        if "ttl" in inspect.signature(call).parameters
+    }
+    assert with_ttl == {*WRITES, "Transaction.write", "Store.lock", "Admin.set_bucket"}
+
+
+def test_each_client_exports_the_same_constant_which_survives_copying():
+    assert dynamo_py.NEVER is sync.NEVER is aio.NEVER
+    assert all({"NEVER", "Never"} <= set(each.__all__) for each in (dynamo_py, sync, aio))
+    assert copy.deepcopy(NEVER) is copy.copy(NEVER) is pickle.loads(pickle.dumps(NEVER)) is NEVER
+
+
+@pytest.mark.slow
+def test_each_write_of_each_client_overrides_both_ttls(run, address, name):
+    async def main(store):
+        keys = await write_forever(store, name, HOLD_S)
+        assert await expiring(store.bucket(name, codec="json"), keys) == []
+
+    run(main, address)
+
+
+@pytest.mark.slow
+async def test_the_values_of_an_embedded_store_outlive_their_old_expiry_time():
+    async with dynamo_py.open_node(None) as node:
+        for kind in KINDS:
+            for bucket_ttl in (None, HOLD_S):
+                name = f"{kind}seats {bucket_ttl}"
+                keys = await write_forever(node.store, name, bucket_ttl)
+                node.advance_clock(2 * HOLD_S)
+                assert await expiring(node.store.bucket(name, codec="json"), keys) == [], name
+
+
+@pytest.mark.slow
+def test_each_write_overrides_both_ttls_in_a_cluster():
+    async def main(sim):
+        for name in ("seats", "strong/sorted/seats"):
+            keys = await write_forever(sim.store, name, HOLD_S)
+            assert await expiring(sim.store.bucket(name, codec="json"), keys) == [], name
+
+    Simulation(seed=1, nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.slow
+def test_a_replica_that_has_missed_the_write_does_not_bring_the_expiry_time_back():
+    async def main(sim):
+        bucket = sim.store.bucket("seats", codec="json")
+        for key, (create, _) in WRITES.items():
+            await create(bucket, key, None)
+            await bucket.expire(key, HOLD_S)
+        await sim.wait_converged()
+        sim.crash(3)
+        for key, (_, write) in WRITES.items():
+            await write(bucket, key, NEVER)
+        sim.restart(3)
+        await sim.wait_converged()
+        for key in WRITES:
+            found = await bucket.get(key, r="all")
+            assert [each.ttl for each in found.siblings] == [None], key
+
+    Simulation(seed=1, nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("bucket_ttl", [None, HOLD_S])
+@pytest.mark.parametrize("reads", [True, False])
+@pytest.mark.parametrize(
+    ("ttls", "is_permanent"), [([NEVER], True), ([60, NEVER], True), ([NEVER, 60], False)]
+)
+def test_the_last_write_of_a_transaction_decides(
+    dynamo_store, bucket_ttl, reads, ttls, is_permanent
+):
+    dynamo_store.admin.set_bucket("strong/seats", ttl=bucket_ttl)
+    seats = dynamo_store.bucket("strong/seats", codec="json")
+    seats.put("14C", "held", ttl=HOLD_S)
+
+    def sell(tx):
+        if reads:
+            tx.read(seats, "14C")
+        for ttl in ttls:
+            tx.write(seats, "14C", "sold", ttl=ttl)
+        tx.write(seats, "order", "14C", ttl=ttls[-1])
+
+    dynamo_store.transaction(sell)
+    dynamo_store.advance_clock(2 * HOLD_S)
+    assert [seats.get(key).exists for key in ("14C", "order")] == [is_permanent] * 2
+
+
+def test_none_still_keeps_the_expiry_time(dynamo_store):
+    seats = dynamo_store.bucket("strong/seats", codec="json")
+    seats.put("14C", "held", ttl=HOLD_S)
+    seats.update("14C", lambda held: "sold", ttl=None)
+    seats.update("14C", lambda held: UNCHANGED, ttl=NEVER)
+    dynamo_store.transaction(lambda tx: tx.write(seats, "14C", tx.read(seats, "14C"), ttl=None))
+    seats.counter("views").add(ttl=HOLD_S)
+    seats.counter("views").add(ttl=None)
+    assert seats.ttl("14C")
+    assert seats.ttl("views")
+
+
+@pytest.mark.parametrize("name", ["seats", "strong/seats"])
+def test_an_update_does_not_revive_a_hold_that_expires_while_it_runs(dynamo_store, name):
+    seats, seen = dynamo_store.bucket(name, codec="json"), []
+    seats.put("14C", "held", ttl=2)
+
+    def sell(held):
+        seen.append(held)
+        dynamo_store.advance_clock(3)
+        return "sold" if held else UNCHANGED
+
+    seats.update("14C", sell, ttl=NEVER, timeout=60)
+    assert (seen, seats.get("14C").exists) == (["held", None], False)
+
+
+async def test_an_update_that_shares_the_write_keeps_the_value_permanent():
+    async with dynamo_py.open_node(None) as node:
+        visits = node.store.bucket("visits", codec="json")
+        await visits.put("home", 0, ttl=HOLD_S)
+
+        async def visit(ttl):
+            await visits.update("home", lambda count: count + 1, ttl=ttl)
+
+        async with trio.open_nursery() as nursery:
+            for ttl in (None, None, NEVER, None, None):
+                nursery.start_soon(visit, ttl)
+        assert ((await visits.get("home")).one(), await visits.ttl("home")) == (5, None)
+
+
+def test_a_rejected_addition_keeps_the_expiry_time(dynamo_store):
+    stock = dynamo_store.bucket("strong/stock")
+    stock.counter("tea").add(1, ttl=HOLD_S)
+    with pytest.raises(ConditionFailed):
+        stock.counter("tea").add(-2, minimum=0, ttl=NEVER)
+    assert stock.ttl("tea")
+
+
+def test_it_removes_the_ttl_of_a_bucket(dynamo_store):
+    dynamo_store.admin.set_bucket("seats", ttl=HOLD_S)
+    assert dynamo_store.admin.set_bucket("seats", ttl=NEVER).ttl is None
+
+
+def test_a_lock_rejects_it(dynamo_store):
+    with pytest.raises(InvalidRequest, match=r"a lock cannot have NEVER.*renew=True"):
+        dynamo_store.lock("nightly", ttl=NEVER)
