@@ -95,14 +95,22 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
     prefix: str = ""
 
     @property
+    def key_prefixes(self) -> tuple[str, ...]:
+        """The prefixes of the selected keys within a bucket. None of them starts with another."""
+        return (self.prefix,)
+
+    @property
     def prefixes(self) -> list[bytes]:
         """The routing key prefixes to scan in order to find all selected keys.
 
         If no bucket is named, this is a single empty prefix, which matches every key. The caller
         must then filter the results with `has`.
         """
-        prefix = self.prefix.encode()
-        return [bucket.encode() + SEPARATOR + prefix for bucket in self.buckets] or [b""]
+        return [
+            bucket.encode() + SEPARATOR + prefix.encode()
+            for bucket in self.buckets
+            for prefix in self.key_prefixes
+        ] or [b""]
 
     @property
     def prefix_by_bucket(self) -> dict[str, bytes]:
@@ -114,18 +122,21 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
         """A value that is equal for scopes that differ only in the order of their buckets."""
         return frozenset(self.buckets), self.prefix
 
+    def in_buckets(self, *buckets: str) -> Scope:
+        """Return the scope that has the same key prefixes in other buckets."""
+        return scope_of(buckets, self.key_prefixes)
+
     def narrowed(self, wanted: Scope) -> Scope:
         """Return the keys to restore if the user asks for ``wanted`` from a backup of this scope.
 
-        Raises `BackupError` if ``wanted`` names a bucket that this scope excludes, or if the two
-        prefixes have no keys in common.
+        Raises `BackupError` if ``wanted`` names a bucket that this scope excludes, or a prefix
+        that has no keys in common with it.
         """
         buckets = wanted.buckets or self.buckets
-        prefix = max(self.prefix, wanted.prefix, key=len)
+        pairs = [sorted((self.prefix, each), key=len) for each in wanted.key_prefixes]
         has_buckets = not self.buckets or set(buckets) <= set(self.buckets)
-        prefixes_overlap = prefix.startswith(self.prefix) and prefix.startswith(wanted.prefix)
-        if has_buckets and prefixes_overlap:
-            return Scope(buckets, prefix)
+        if has_buckets and all(longer.startswith(shorter) for shorter, longer in pairs):
+            return scope_of(buckets, [longer for _, longer in pairs])
         of = f" of {', '.join(self.buckets)}" if self.buckets else ""
         begin = f" that begin with {self.prefix}" if self.prefix else ""
         raise BackupError(f"this backup has only keys{of}{begin}")
@@ -135,7 +146,32 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
         name, _, key = routing_key.partition(SEPARATOR)
         bucket = name.decode()
         has_bucket = bucket in self.buckets if self.buckets else bucket != LOCKS
-        return has_bucket and key.startswith(self.prefix.encode())
+        return has_bucket and key.startswith(tuple(map(str.encode, self.key_prefixes)))
+
+
+class _SeveralPrefixes(Scope, frozen=True):
+    """The scope of a restore with more than one prefix. No backup format can store it."""
+
+    further_prefixes: tuple[str, ...] = ()
+
+    @property
+    def key_prefixes(self) -> tuple[str, ...]:
+        return self.prefix, *self.further_prefixes
+
+
+def scope_of(buckets: tuple[str, ...], key_prefixes: Iterable[str]) -> Scope:
+    """Return the scope to restore for any number of prefixes. Without any, it has all keys."""
+    first, *further = without_overlaps(key_prefixes) or ("",)
+    return _SeveralPrefixes(buckets, first, tuple(further)) if further else Scope(buckets, first)
+
+
+def without_overlaps(prefixes: Iterable[str]) -> tuple[str, ...]:
+    """Sort the prefixes, and omit each that starts with another, so that no key has two."""
+    kept: list[str] = []
+    for prefix in sorted(prefixes):
+        if not kept or not prefix.startswith(kept[-1]):
+            kept.append(prefix)
+    return tuple(kept)
 
 
 class BackupFile(msgspec.Struct, omit_defaults=True):

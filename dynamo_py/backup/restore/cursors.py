@@ -39,8 +39,7 @@ async def expire_cursors(
         return []
     denied = []
     for bucket in target.buckets or bounds:
-        [prefix] = Scope((bucket,), target.prefix).prefixes
-        is_expired = await expire(prefix)
+        is_expired = all([await expire(prefix) for prefix in target.in_buckets(bucket).prefixes])
         if not is_expired and bucket in bounds:
             lowest, highest = bounds[bucket]
             is_expired = await expire(_common_prefix(lowest, highest))

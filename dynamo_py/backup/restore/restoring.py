@@ -113,7 +113,7 @@ class Restoration:
         self._wait_s = wait_s
         self._on_progress = on_progress
         self.scope = scope = manifest.scope.narrowed(wanted.scope)
-        self._target = Scope((wanted.rename_to,), scope.prefix) if wanted.rename_to else scope
+        self._target = scope.in_buckets(wanted.rename_to) if wanted.rename_to else scope
         self._files: list[tuple[ChainLink, BackupFile, range]] = []
         """The intact records files, each with the row numbers of its selected keys."""
         self._statuses = bytearray()
@@ -400,8 +400,8 @@ class Restoration:
         target = self._target
         if target.buckets:
             return [sorted(set(target.prefixes))]
-        # `own` has one prefix for each bucket in the backup. The empty prefix scans all buckets.
-        own = Scope(tuple(self._bounds), target.prefix).prefixes if self._bounds else []
+        # `own` has the prefixes for each bucket in the backup. The empty prefix scans all buckets.
+        own = target.in_buckets(*self._bounds).prefixes if self._bounds else []
         widest = [b""] if self.is_exact or self._counts_all else prefixes_for(own)
         return [widest] if widest == own else [widest, own]
 

@@ -6,7 +6,8 @@ from datetime import datetime
 
 import click
 
-from dyn_cli.framework.bulk_options import buckets_option, prefix_option
+from dyn_cli.framework.bulk_options import buckets_option, prefixes_option
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.key_options import checked_bucket_if_any
 from dyn_cli.framework.options import Settings
@@ -56,7 +57,7 @@ def _checked_time(
     callback=checked_bucket_if_any,
     help="Restore a single --bucket under this name.",
 )
-@prefix_option
+@prefixes_option
 @click.option("--skip-damaged", is_flag=True, help="Skip damaged files and restore the rest.")
 @click.option("--force", is_flag=True, help="Do not ask for confirmation before replacing data.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, without writing anything.")
@@ -70,7 +71,7 @@ def restore(
     directory: str,
     buckets: tuple[str, ...],
     rename_to: str | None,
-    prefix: str,
+    prefixes: tuple[str, ...],
     at: datetime | None,
     **flags: bool,
 ) -> Answer:
@@ -97,7 +98,7 @@ def restore(
     the table above. After an interruption, run the same command again to resume.
     """
     from dyn_cli.backups.restore_job import Flags, run_restore
-    from dynamo_py.backup.format import Scope
+    from dynamo_py.backup.format import scope_of
 
     chosen = Flags(**flags)
     if chosen.merge and chosen.replace:
@@ -106,5 +107,8 @@ def restore(
         raise usage_error("--dry-run and --verify exclude each other")
     if rename_to and len(buckets) != 1:
         raise usage_error("--as needs one --bucket, whose keys go there")
-    settings = settings._replace(may_create_store=not (chosen.dry_run or chosen.verify))
-    return run_restore(settings, directory, Scope(buckets, prefix), rename_to or "", at, chosen)
+    writes = not (chosen.dry_run or chosen.verify)
+    if not (chosen.replace and writes):
+        without_effect("--force", reason="here, because only a real --replace asks to confirm")
+    settings, scope = settings._replace(may_create_store=writes), scope_of(buckets, prefixes)
+    return run_restore(settings, directory, scope, rename_to or "", at, chosen)

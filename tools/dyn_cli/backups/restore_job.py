@@ -44,6 +44,7 @@ from dynamo_py.backup.restore.users import without_revoked
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
+from dynamo_py.observability.shell import quoted
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, is_release_known_to_lack
 
@@ -89,8 +90,8 @@ def run_restore(
     # A fault means that an increment is unreadable, and that the chain ends just before it.
     if chain.fault and not flags.skip_damaged:
         raise Refused(
-            f"nothing was restored: {describe_faults([chain.fault])}; --at {manifest.time} selects"
-            " the last state before it"
+            f"nothing was restored: {describe_faults([chain.fault])}; --at {quoted(manifest.time)}"
+            " selects the last state before it"
         )
     check_buckets(scope, chain.last, state.known)
     if at is not None or len(chain.links) > 1:
@@ -252,11 +253,11 @@ class _Run:
         """Check the backup's files and load its keys.
 
         Raises an error if files are damaged and --skip-damaged is not set. Also raises an error if
-        no keys were loaded, and either a file could not be read or no state has the prefix.
+        no keys were loaded because a file could not be read, or if no state has a wanted prefix.
         """
         read = partial(self._restoration.read, skips_unreadable=self._flags.skip_damaged)
         rows = await self._step("checking the backup", read)
-        faults, prefix = self._restoration.faults, self._wanted.scope.prefix
+        faults = self._restoration.faults
         if faults and not self._flags.skip_damaged:
             raise Refused(
                 f"nothing was restored: {describe_faults(faults)}; --skip-damaged uses all the rest"
@@ -273,12 +274,22 @@ class _Run:
         is_increment = self._link.number > 0
         if is_increment and not self._restoration.has_all_keys:
             note("the keys of a damaged increment get an earlier state, even if they were deleted")
-        if prefix and not rows:
-            if faults or not is_known_prefix(self._restoration.scope, self._link, self._known):
+        self._check_prefixes(has_rows=bool(rows))
+
+    def _check_prefixes(self, *, has_rows: bool) -> None:
+        """Raise `AnswerIsNo` for a prefix that may be misspelled. --replace would empty it."""
+        wanted = self._wanted.scope
+        if has_rows and len(wanted.key_prefixes) == 1:
+            return
+        is_doubtful = not has_rows and bool(self._restoration.faults)
+        for prefix in filter(None, wanted.key_prefixes):
+            scope = self._manifest.scope.narrowed(Scope(wanted.buckets, prefix))
+            if is_doubtful or not is_known_prefix(scope, self._link, self._known):
                 raise AnswerIsNo(
                     f"this backup has no keys that begin with {prefix}: nothing was restored"
                 )
-            note(f"this state has no keys that begin with {prefix}")
+            if not has_rows:
+                note(f"this state has no keys that begin with {prefix}")
 
     async def _apply_settings(self, *, is_dry_run: bool) -> SettingsReport:
         """Restore the bucket properties, users and rights, unless their file is damaged."""

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dyn_cli.framework.command import for_this_store
 from dyn_cli.framework.key_options import checked_bucket
 from dyn_cli.framework.output import counted, note, span
 from dyn_cli.framework.terminal import progress_line
@@ -51,6 +52,23 @@ prefix_option = click.option(
 )
 
 
+def _checked_prefixes(
+    context: click.Context, option: click.Parameter, values: tuple[str, ...]
+) -> tuple[str, ...]:
+    from dynamo_py.backup.format import without_overlaps
+
+    return without_overlaps(_checked_prefix(context, option, value) for value in values)
+
+
+prefixes_option = click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    callback=_checked_prefixes,
+    help="Include only keys with this prefix. May be repeated.",
+)
+
+
 def describe_faults(faults: list[FileFault]) -> str:
     """Describe damaged or missing backup files, with the number of keys per bucket in each."""
     texts = []
@@ -82,7 +100,7 @@ def note_lag(lag: RegionLag | None, *, can_repeat: bool = True) -> None:
     """
     # `lag` is None without regions. `lag.gaps` names the writes that may be missing.
     if lag is not None and lag.gaps:
-        advice = ": make another one after `dyn-cli cluster wait --for regions`"
+        advice = for_this_store(": make another one after `dyn-cli cluster wait --for regions`")
         note(
             f"writes of other regions may be missing, because region {lag.region} was"
             f" {describe_lag(lag)}{advice if can_repeat else ''}"

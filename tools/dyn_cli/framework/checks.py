@@ -16,7 +16,7 @@ import click
 from dyn_cli.framework.output import note
 from dyn_cli.framework.rules import Rule
 
-_GIVEN = "dyn_cli.framework.checks"
+_GIVEN, _RULES = "dyn_cli.given_options", "dyn_cli.rules"
 _NEGATIVE_NUMBER = re.compile(r"-(\.?\d[\d_.eE+-]*|Infinity)")
 _LONG_OPTION = re.compile(r"--([a-z][a-z0-9-]*(=.*)?)?", re.DOTALL)
 """Matches ``--`` and any word that looks like a long option, including a mistyped one."""
@@ -32,13 +32,14 @@ def check_words(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Ru
         return  # Only --help has no rule, and it ends the command.
     # `meta` is shared with the groups, so this also has the options before the command's name.
     given = ctx.meta.setdefault(_GIVEN, {})
+    ctx.meta[_RULES] = rules  # The command is checked last, so its rules replace its group's.
     for option, values in options:
         name = option.opts[0]
         for value in values:
             _check_not_empty(ctx, name, value, rules[name])
-        if not option.multiple and name in given and given[name][1] != values:
+        if not option.multiple and given.get(name, values) != values:
             _report_repetition(ctx, name, rules[name])
-        given[name] = rules[name], values
+        given[name] = values
     if not isinstance(ctx.command, click.Group):
         _check_arguments(ctx, words, rules)
 
@@ -55,15 +56,16 @@ def without_effect(*names: str, reason: str) -> None:
     Call this before the command changes anything. It raises a usage error for an option that
     selects, and warns of any other. ``reason`` completes the sentence "--r has no effect …".
     """
+    unused = list(filter(is_given, names))
+    if not unused:
+        return
     context = click.get_current_context()
-    given = context.meta.get(_GIVEN, {})
-    unused = [name for name in names if name in given]
-    selecting = [name for name in unused if given[name][0].selects]
-    if reported := selecting or unused:
-        text = f"{' and '.join(reported)} {'have' if reported[1:] else 'has'} no effect {reason}"
-        if selecting:
-            raise click.UsageError(text, context)
-        note(text)
+    selecting = [name for name in unused if context.meta[_RULES][name].selects]
+    reported = selecting or unused
+    text = f"{' and '.join(reported)} {'have' if reported[1:] else 'has'} no effect {reason}"
+    if selecting:
+        raise click.UsageError(text, context)
+    note(text)
 
 
 def _options_in(

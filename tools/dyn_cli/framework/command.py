@@ -38,11 +38,12 @@ from dyn_cli.framework.options import (
     REQUEST_TIMEOUT_S,
     SECONDS,
     Settings,
+    UserPath,
     addresses,
 )
 from dyn_cli.framework.output import Answer, print_answer
 from dyn_cli.framework.rules import RULES, SELECTS, Rule
-from dyn_cli.framework.suggestions import suggestion_for
+from dyn_cli.framework.suggestions import for_same_store, suggestion_for
 
 _META_KEY = "dyn_cli.framework.command"
 _SHOWN_DEFAULT_TYPES = int, float, str, tuple, Path
@@ -128,10 +129,21 @@ def next_command(name: str, /, *arguments: object, **options: object) -> str:
     """
     from dynamo_py.observability.shell import command_line
 
+    return command_line(name, *arguments, **options, **_store_options())
+
+
+def for_this_store(advice: str) -> str:
+    """Add the current ``--node`` or ``--data`` to the commands between backticks in a text."""
+    options = _store_options().items()
+    return for_same_store(advice, [f"--{name}={each}" for name, given in options for each in given])
+
+
+def _store_options() -> dict[str, list[str]]:
+    """Return the values of ``--node`` and ``--data`` on the current command line."""
     context = click.get_current_context(silent=True)
     collected = context.meta.get(_META_KEY, {}) if context else {}
-    nodes, data = list(collected.get("asked_nodes", ())), collected.get("data_directory")
-    return command_line(name, *arguments, **options, node=nodes, data=data)
+    data = collected.get("data_directory")
+    return {"node": list(collected.get("asked_nodes", ())), "data": [data] if data else []}
 
 
 def _collect(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
@@ -161,7 +173,7 @@ def _common_options() -> list[click.Parameter]:
         ),
         option(
             ["--data", "data_directory"],
-            type=click.Path(readable=False),
+            type=UserPath(readable=False),
             metavar="DIR",
             help="Use the embedded store in this directory instead of a cluster.",
         ),

@@ -7,6 +7,7 @@ that explains why.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 if TYPE_CHECKING:
+    from dynamo_py.client.properties import TtlLike
     from dynamo_py.client.urls import ClusterUrl
 
 DEFAULT_NODE = "127.0.0.1:7700"
@@ -74,6 +76,31 @@ class Number(click.IntRange):
     name = "number"
 
 
+def _with_home(value: Any) -> Any:
+    """Expand a leading ``~``, unless a file really has that name.
+
+    A shell leaves it in ``--dir=~/a``, and so does a program that starts dyn-cli without a shell.
+    """
+    is_literal = not isinstance(value, str) or os.path.lexists(value)
+    return value if is_literal else os.path.expanduser(value)
+
+
+class UserPath(click.Path):
+    """A path that may start with ``~``."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Expand the path, and check it."""
+        return super().convert(_with_home(value), param, ctx)
+
+
+class UserFile(click.File):
+    """A file to open, whose path may start with ``~``."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Expand the path, and open the file."""
+        return super().convert(_with_home(value), param, ctx)
+
+
 def address(text: str) -> str:
     """Check that ``text`` has the form ``HOST:PORT``, and return it unchanged."""
     if fault := _address_problem(text):
@@ -128,6 +155,19 @@ def seconds(text: str) -> float:
     return found
 
 
+def ttl(text: str) -> TtlLike:
+    """Parse a positive number of seconds, or ``never``."""
+    if text.lower() == "never":
+        from dynamo_py.client.values.markers import NEVER
+
+        return NEVER
+    try:
+        return seconds(text)
+    except ValueError as error:
+        raise ValueError(f"{error}, or never") from None
+
+
 ADDRESS = Type("host:port", address)
 ADDRESSES = Type("host:port", addresses)
 SECONDS = Type("seconds", seconds)
+TTL = Type("seconds|never", ttl)
