@@ -23,6 +23,7 @@ from dyn_cli.framework.failures import (
 )
 from dyn_cli.framework.options import separated
 from dyn_cli.framework.output import PROGRAM, close_output, note, print_json, program_name
+from dyn_cli.framework.suggestions import for_same_store
 
 _NODE = {"run": "dyn_cli.node.run:run"}  # Lazy, because building its many options is slow.
 _SECURITY = {
@@ -156,7 +157,9 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
             close_output()
             note(message_of(error))
     else:
-        note(_no_node_text(error) or message_of(error))
+        text = _no_node_text(error) or message_of(error)
+        is_from_store = not isinstance(error, Failed | click.ClickException)
+        note(for_same_store(text, arguments) if is_from_store else text)
 
 
 def error_document(error: BaseException) -> dict[str, object]:

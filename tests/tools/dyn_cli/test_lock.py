@@ -201,7 +201,7 @@ def test_a_signal_ends_the_wait_for_the_lock_and_then_dyn_cli(fake_store, monkey
     [
         (["nightly"], "write dyn-cli lock [OPTIONS] NAME -- COMMAND..."),
         (["nightly", "ls", "--all"], "no option --all: those of the command go after --"),
-        (["", "--", "ls"], "must not be empty"),
+        (["", "--", "ls"], "NAME is empty"),
         (["nightly", "--ttl", "0.5", "--", "ls"], "at least 1 s"),
     ],
 )

@@ -21,6 +21,7 @@ from dyn_cli.framework.bulk_options import (
     find_faults,
     prefix_option,
 )
+from dyn_cli.framework.checks import is_given
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.estimates import ProgressEstimate
@@ -98,6 +99,9 @@ def backup(
         raise usage_error("--check reads a backup with all its increments: leave out --incremental")
     place, scope = place_of(directory), Scope(buckets, prefix)
     if is_check:
+        # These are no error, because a script may pass them to all its commands.
+        if unused := list(filter(is_given, ("--node", "--data", "--timeout"))):
+            note(f"--check reads only the backup, and does not use {' or '.join(unused)}")
         return _check(place)
     if keep:
         return _save_in_series(settings, place, scope, keep, is_incremental)
@@ -204,7 +208,7 @@ async def _record(store: Store, manifest: Manifest) -> None:
     Complete means that the backup covers all buckets and keys, and that no writes may be missing
     because of lagging or damaged replicas (``degraded``) or a lagging region (``lag.gaps``).
     """
-    from dynamo_py.errors import DynamoError
+    from dynamo_py.errors import DynamoError, PermissionDenied
     from dynamo_py.wire.client.vitals import RecordBackup
 
     is_partial = manifest.scope.buckets or manifest.scope.prefix
@@ -212,7 +216,10 @@ async def _record(store: Store, manifest: Manifest) -> None:
     if is_partial or manifest.degraded or is_behind_other_regions:
         return
     with suppress(DynamoError):  # The backup is good even if the nodes are old or have stopped.
-        await store.low_level.requests.ask(RecordBackup(), timeout_s=REQUEST_TIMEOUT_S)
+        try:
+            await store.low_level.requests.ask(RecordBackup(), timeout_s=REQUEST_TIMEOUT_S)
+        except PermissionDenied:
+            note("`dyn-cli doctor` does not count this backup, because no cluster admin took it")
 
 
 def _connect_and_record(settings: Settings, manifest: Manifest) -> None:

@@ -17,8 +17,9 @@ from dyn_cli.framework.bulk_options import (
     lag_fields,
     note_lag,
 )
+from dyn_cli.framework.command import for_this_store
 from dyn_cli.framework.failures import ExitStatus
-from dyn_cli.framework.output import Answer, TextTable, counted, note
+from dyn_cli.framework.output import Answer, TextTable, counted, note, typed
 
 if TYPE_CHECKING:
     from dynamo_py.backup.chains.chain import Chain
@@ -118,7 +119,7 @@ def _note_if_behind(chain: Chain) -> None:
         if manifest.lag and manifest.lag.region != lag.region:
             note(
                 f"an earlier state from region {manifest.lag.region} may have such writes:"
-                f" `restore --at {manifest.time}` selects it"
+                f" `restore --at {typed(manifest.time.encode())}` selects it"
             )
             return
 
@@ -126,10 +127,10 @@ def _note_if_behind(chain: Chain) -> None:
 def why_degraded(manifest: Manifest) -> str:
     """Return the explanation for a backup that may lack acknowledged writes."""
     if not manifest.damage:
-        return DEGRADED
+        return for_this_store(DEGRADED)
     return (
         f"keys may be missing or outdated, because the store was damaged ({manifest.damage[0]}):"
-        " keep your earlier backups, and run `dyn-cli scrub`"
+        f" keep your earlier backups, and run {for_this_store('`dyn-cli scrub`')}"
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from dyn_cli.framework.command import for_this_store
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.framework.output import Answer, TextTable, counted, note
 from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
@@ -136,7 +137,7 @@ def _answer(
             " because you may write only some of the keys"
         )
     if comparison.is_degraded:
-        notes.append(_UNCERTAIN)
+        notes.append(for_this_store(_UNCERTAIN))
     for line in (*notes, *problems):
         note(line)
     status = ExitStatus.DONE

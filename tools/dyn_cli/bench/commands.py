@@ -12,11 +12,13 @@ from dyn_cli.bench.plans import LoadPlan, bucket_named
 from dyn_cli.bench.records import RECORDS_MAX
 from dyn_cli.bench.workloads import WORKLOADS, Choice
 from dyn_cli.dev import DIRECTORY
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import ExitStatus, Refused
-from dyn_cli.framework.options import REQUEST_TIMEOUT_S, SECONDS, Number, Settings
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S, SECONDS, Number, Settings, UserPath
 from dyn_cli.framework.output import note, print_json, print_text
+from dyn_cli.framework.rules import TUNES
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
@@ -48,7 +50,7 @@ def bench_commands() -> None:
 
 # Options that are not parameters of `run` arrive in ``common``, named like the fields of
 # `LoadPlan`.
-@bench_commands.command("run")
+@bench_commands.command("run", rules={"--dir": TUNES})
 @click.option(
     "--workload",
     "workloads",
@@ -142,14 +144,14 @@ def bench_commands() -> None:
 @click.option(
     "--dir",
     "directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     default=Path(DIRECTORY),
     help="If the target is a dev cluster, its directory. This is needed to report the"
     " nodes' resource usage.",
 )
 @click.option(
     "--output",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     help="Also write the results to this file, as JSON.",
 )
 def run(
@@ -192,7 +194,18 @@ def run(
             range(1, turns + 1), value_sizes, in_flights, workloads
         )
     ]
+    _warn_of_unused_options(plans)
     return _run(settings, plans, directory, output, prepares=prepares)
+
+
+def _warn_of_unused_options(plans: list[LoadPlan]) -> None:
+    if plans[0].operations is not None:
+        without_effect("--seconds", reason="with --operations")
+    # With --separate, --in-flight is still the number of clients.
+    if plans[0].rate_per_s is not None and not plans[0].is_separate:
+        without_effect("--in-flight", reason="with --rate")
+    if all(plan.chosen_by is Choice.LATEST for plan in plans):
+        without_effect("--sample", reason="on the key distribution latest")
 
 
 def _run(
@@ -220,6 +233,8 @@ def _run(
 
     async def measure_all() -> list[ResultRow]:
         servers = servers_at(directory, settings.nodes)
+        if not servers:
+            without_effect("--dir", reason="unless the measured cluster runs in that directory")
         rows = []
         for plan in plans:
             rows.append(

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.cluster.jobs import job_lines
-from dyn_cli.cluster.waiting import CONDITIONS, wait_for
+from dyn_cli.cluster.waiting import CONDITIONS, CONVERGED, REGIONS, wait_for
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import CommandGroup, LazyCommands
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, TextTable, known, size
@@ -210,8 +211,10 @@ def _healthy_line(nodes: list[NodeStatus]) -> str:
     )
 
 
-def _conditions(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, ...]:
-    wanted = tuple(dict.fromkeys(each.strip() for each in value.split(",")))
+def _conditions(
+    ctx: click.Context, param: click.Parameter, values: tuple[str, ...]
+) -> tuple[str, ...]:
+    wanted = tuple(dict.fromkeys(each.strip() for value in values for each in value.split(",")))
     for each in wanted:
         if each not in CONDITIONS:
             raise click.BadParameter(f"{each!r} is not one of {', '.join(CONDITIONS)}", ctx, param)
@@ -223,9 +226,11 @@ def _conditions(ctx: click.Context, param: click.Parameter, value: str) -> tuple
     "--for",
     "conditions",
     required=True,
+    multiple=True,
     callback=_conditions,
     metavar="CONDITION[,CONDITION…]",
-    help="; ".join(f"{name}: {each.meaning}" for name, each in CONDITIONS.items()) + ".",
+    help="; ".join(f"{name}: {each.meaning}" for name, each in CONDITIONS.items())
+    + ". May be repeated.",
 )
 @click.option(
     "--ignore",
@@ -244,6 +249,8 @@ def wait(settings: Settings, conditions: tuple[str, ...], ignore: tuple[str, ...
     Example:
       dyn-cli cluster wait --for converged,hints --timeout 60
     """
+    if {CONVERGED, REGIONS}.issuperset(conditions):
+        without_effect("--ignore", reason=f"on the wait for {' and '.join(conditions)}")
     found = wait_for(settings, [CONDITIONS[name].new_check(ignore) for name in conditions])
     rest = f" (ignoring {', '.join(ignore)})" if ignore else ""
     return Answer(

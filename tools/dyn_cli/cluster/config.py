@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.connection import ask
 from dyn_cli.framework.options import Settings
@@ -73,7 +74,9 @@ def set_config(settings: Settings, node: str, changes: Sequence[str], force: boo
         wanted[name] = value
     if not wanted:
         raise usage_error("name the settings to change: NAME=VALUE")
-    if wanted.get(SETTING) == REQUIRED and not force:
+    if wanted.get(SETTING) != REQUIRED:
+        without_effect("--force", reason=f"without {SETTING}={REQUIRED}")
+    elif not force:
         confirm_required(settings, node)
     done = ask(
         settings,

@@ -7,16 +7,16 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from dyn_cli.framework.command import command
+from dyn_cli.framework.command import command, for_this_store
 from dyn_cli.framework.connection import with_store_in_trio
-from dyn_cli.framework.failures import ExitStatus
+from dyn_cli.framework.failures import ExitStatus, message_of
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer
 from dyn_cli.framework.terminal import progress_line
-from dynamo_py.diagnosis import words
 from dynamo_py.diagnosis.condensing import condensed_findings, is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.machines import Machines
+from dynamo_py.observability import shell
 
 REPORT_S = 15.0
 """Default timeout of a request. It is long, because the nodes may be overloaded."""
@@ -71,30 +71,17 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object],
         if settings.data is None or not is_caused_by_damage(error):
             raise
         culprit = f"store in {settings.data}"
-        remedy = f"restore a backup, or run {words.command('salvage', str(settings.data), 'NEW')}"
-        finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, error.message, remedy)
+        remedy = f"restore a backup, or run {shell.command('salvage', settings.data, 'NEW')}"
+        finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, message_of(error), remedy)
         return "the store cannot be opened", [finding], {}, Machines([])
     # Keys may be secrets, so the inputs have only their salted hashes.
     summary, inputs = summarize(found), inputs_of(found, salt=os.urandom(16))
+    findings = [each._replace(remedy=for_this_store(each.remedy)) for each in summary.findings]
     if settings.data is None:
-        return summary.text, summary.findings, inputs, found.machines
-    # An embedded store always has one node, and the commands in its remedies need --data.
-    findings = [each for each in summary.findings if each.code is not Code.TOO_FEW_NODES]
-    # `words.command` puts backticks around a command. Drop the closing one, so more can follow.
-    prefix = words.command("--data", str(settings.data)).removesuffix("`")
-    return summary.text, [_with_prefix(each, prefix) for each in findings], inputs, Machines([])
-
-
-def _with_prefix(finding: Finding, prefix: str) -> Finding:
-    """Replace ``dyn-cli`` in a finding's remedy with ``prefix``, which adds ``--data DIR``.
-
-    The command `salvage` is left alone, because it takes the directory as an argument.
-    """
-    remedy, *calls = finding.remedy.split("`dyn-cli")
-    for arguments in calls:
-        program = "`dyn-cli" if arguments.startswith(" salvage") else prefix
-        remedy += program + arguments
-    return finding._replace(remedy=remedy)
+        return summary.text, findings, inputs, found.machines
+    # An embedded store always has one node.
+    findings = [each for each in findings if each.code is not Code.TOO_FEW_NODES]
+    return summary.text, findings, inputs, Machines([])
 
 
 def _lines(state: str, findings: Sequence[Finding]) -> Iterator[str]:

@@ -34,11 +34,13 @@ def chosen_name(node: str | None, machine: str | None) -> str:
 
 def note_other_nodes(name: str, nodes: Iterable[NodeStatus | RingNode]) -> None:
     """Warn if the user may have meant the machine, which is named after its first node."""
+    from dynamo_py.observability.shell import quoted
+
     on_machine = {node.name for node in nodes if node.machine == name}
     if on_machine > {name}:
         note(
             f"this applies only to the node {name}, but machine {name} has"
-            f" {counted(len(on_machine), 'node')}: use --machine {name} for all of them"
+            f" {counted(len(on_machine), 'node')}: use --machine {quoted(name)} for all of them"
         )
 
 

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dyn_cli.cluster.machine_option import chosen_name, machine_option, note_other_nodes_in_ring
-from dyn_cli.framework.command import command, usage_error
+from dyn_cli.framework.command import command, next_command, usage_error
 from dyn_cli.framework.connection import ask
+from dyn_cli.framework.failures import message_of
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, note
 
@@ -35,14 +36,16 @@ _force = click.option("--force", is_flag=True, help="Proceed even if data may be
 
 @command("join", timeout_s=CHANGE_S)
 @click.argument("node")
-@click.argument("seed", required=False, expose_value=False)
+@click.argument("seed", required=False)
 @_stage
-async def join(store: Store, timeout_s: float, node: str, staged: bool) -> Answer:
+async def join(store: Store, timeout_s: float, node: str, seed: str | None, staged: bool) -> Answer:
     """Admit a node that is waiting to join.
 
     This is needed only if NODE was started with --stage; other nodes join automatically. If NODE is
     leaving, the command cancels that and NODE remains a member. SEED is ignored.
     """
+    if seed is not None:
+        note(f"SEED has no effect: only {node} is admitted, to the cluster of the connected node")
     done = await store.admin.join(node, staged=staged, timeout=timeout_s)
     return _answer(done, f"{node} is already {'staged or ' if staged else ''}a member")
 
@@ -204,7 +207,7 @@ async def _print_loss(store: Store, node: str | None, machine: str | None) -> No
         if lines and (await store.admin.ring()).has_other_regions:
             note("writes that have reached another region are copied back from there")
     except DynamoError as error:
-        note(f"what may be lost is not known: {error.message}")
+        note(f"what may be lost is not known: {message_of(error)}")
 
 
 def loss_lines(loss: Loss) -> list[str]:
@@ -247,7 +250,8 @@ def _text(done: Changed, no_change_text: str) -> Iterator[str]:
     just_staged = {each.detail for each in changes if each.kind == Kind.JUST_STAGED}
     yield from (f"also staged: {line}" for line in done.staged if line not in just_staged)
     if done.staged:
-        yield "next: dyn-cli cluster plan, then dyn-cli cluster commit or clear"
+        plan = next_command("cluster plan")
+        yield f"next: {plan}, then {next_command('cluster commit')} or clear"
     # Discarding a staged change is the only kind of change that moves no data.
     elif any(each.kind != Kind.UNSTAGED for each in changes):
-        yield "next: dyn-cli cluster transfers --follow"
+        yield f"next: {next_command('cluster transfers', follow=True)}"

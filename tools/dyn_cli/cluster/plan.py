@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from dyn_cli.cluster.membership import CHANGE_S
-from dyn_cli.framework.command import command
+from dyn_cli.framework.command import command, next_command
 from dyn_cli.framework.output import Answer, TextTable, counted, known, size
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def _text(found: Plan) -> Iterator[str | TextTable]:
     if found.problem:
         yield f"a commit would be refused now: {found.problem}"
     elif found.staged:
-        yield "next: dyn-cli cluster commit or clear"
+        yield f"next: {next_command('cluster commit')} or clear"
 
 
 def _node_table(plan: Plan) -> TextTable:

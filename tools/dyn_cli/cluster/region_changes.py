@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.framework.command import settings_of
-from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.failures import Refused, message_of
 from dyn_cli.framework.terminal import poll_until
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ async def add_region(store: Store, name: str, replicas: int | None, show: Show) 
             is_transient = any(has_cause(error, cause) for cause in transient_causes)
             if trio.current_time() >= deadline or not is_transient:
                 raise
-            show(error.message)
+            show(message_of(error))
         await trio.sleep(POLL_S)
     await _wait_until(store, name, lambda region: region.state == "active", show)
     return changed.done
@@ -104,7 +104,7 @@ async def _remove_own_region(store: Store, name: str, show: Show, *, force: bool
                     await _wait_until_gone(remote, name, show)
                     return changed.done
         except NodeUnavailable as error:
-            show(error.message)
+            show(message_of(error))
     raise NodeUnavailable(
         f"the nodes of {name} have stopped answering, and no other region is reachable to confirm"
         " the removal: run `dyn-cli region list` in another region"

@@ -17,11 +17,13 @@ import click
 from dyn_cli.cluster.in_sync import InSync, described
 from dyn_cli.cluster.machine_option import chosen_name, machine_option, note_other_nodes
 from dyn_cli.cluster.waiting import POLL_S, wait_for
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
-from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
+from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, message_of
 from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import Answer, counted
+from dyn_cli.framework.rules import TUNES
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -31,25 +33,33 @@ CHECK_S = 10.0
 """How long `check` waits by default for differing replicas to become equal."""
 
 
-@command("repair")
+@command("repair", rules={"--bucket": TUNES})
 @click.option(
     "--bucket",
     expose_value=False,
     help="Ignored, because every partition holds keys of every bucket.",
 )
-@click.option("--partition", type=Number(min=0), help="Wait for this partition only.")
-def repair(settings: Settings, partition: int | None) -> Answer:
+@click.option(
+    "--partition",
+    "partitions",
+    type=Number(min=0),
+    multiple=True,
+    help="Wait for this partition only. May be repeated.",
+)
+def repair(settings: Settings, partitions: tuple[int, ...]) -> Answer:
     """Compare and repair all replicas now (anti-entropy).
 
     The command waits until all replicas are equal. Nodes also run anti-entropy automatically every
     few seconds. If you interrupt the command, the nodes still finish the repair, and running it
     again shows their progress.
     """
-    condition = InSync(None if partition is None else {partition})
+    without_effect("--bucket", reason="here, because all buckets are repaired together")
+    condition = InSync(set(partitions) or None)
     wait_for(settings, [condition.pending])
     pairs, elapsed_s = condition.pairs, condition.elapsed_s
-    if partition is not None and not pairs:
-        raise AnswerIsNo(f"there is no partition {partition}, or only one node holds it")
+    assert condition.report is not None
+    if unknown := set(partitions).difference(pair.partition for pair in condition.report.pairs):
+        raise AnswerIsNo(f"there is no partition {min(unknown)}, or only one node holds it")
     return Answer(
         {"in_sync": True, "pairs": pairs, "seconds": round(elapsed_s, 3)},
         (f"{counted(pairs, 'pair')} of copies compared in {elapsed_s:.1f} s, all equal",),
@@ -245,7 +255,7 @@ def _find(status: Status, name: str, *, is_machine: bool) -> Stopping:
         try:
             nodes = nodes_on(status, name)
         except WrongState as error:
-            raise AnswerIsNo(error.message) from None
+            raise AnswerIsNo(message_of(error)) from None
         return Stopping(name, is_machine, nodes[0].region, [node.name for node in nodes])
     regions = {seen.name: seen.region for seen in status.nodes}
     if name not in regions:

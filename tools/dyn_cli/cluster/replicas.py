@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.cluster.membership import CHANGE_S
-from dyn_cli.framework.command import command
+from dyn_cli.framework.command import command, next_command
 from dyn_cli.framework.output import Answer, TextTable, counted, known, size
 
 if TYPE_CHECKING:
@@ -66,4 +66,4 @@ def _text(plan: ReplicasPlan, is_dry_run: bool) -> Iterator[str | TextTable]:
     yield TextTable(("node", "disk space now", "disk space needed"), rows)
     yield from (f"waiting: {reason}" for reason in plan.waiting_for)
     if not is_dry_run:
-        yield "next: dyn-cli cluster wait --for transfers"
+        yield f"next: {next_command('cluster wait --for transfers')}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import sys
@@ -17,7 +18,7 @@ from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.failures import Interrupted, OutputClosed, die_of, interruptible
 from dyn_cli.framework.key_options import bucket_option
-from dyn_cli.framework.options import Settings
+from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.framework.output import (
     check_output_open,
     is_terminal,
@@ -51,7 +52,7 @@ CURSOR_FILE_BYTES_MAX = 1024 * 1024
 )
 @click.option(
     "--cursor-file",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     help="Save the cursor in this file. If the file has a cursor, it overrides --cursor.",
 )
 @click.option("--follow", is_flag=True, help="Wait for further changes until interrupted.")
@@ -78,7 +79,10 @@ def changes(
     from dynamo_py.runtime.loop.real_clock import clock_and_random
 
     progress = _Progress(cursor_file, clock_and_random().clock.monotonic)
-    start = progress.load() or cursor
+    saved = progress.load()
+    if saved and cursor:  # This is no error, because a job may pass the start of its first run.
+        note("--cursor has no effect once --cursor-file has a cursor")
+    start = saved or cursor
 
     async def print_feed(store: Store) -> None:
         raw = store.bucket(bucket, codec="raw")  # Values in any format can be printed as bytes.
@@ -90,9 +94,10 @@ def changes(
         try:
             with_store(settings, print_feed, timeout_s=settings.timeout_s)
         except CursorExpired as error:
-            # The error advises "cursor=None", as in Python. Replace that with the equivalent here.
-            advice = "omit --cursor" if cursor_file is None else f"delete {cursor_file}"
-            raise CursorExpired(error.message.replace("cursor=None", advice)) from None
+            advice = f"delete {typed(os.fsencode(cursor_file or ''))}" if saved else "omit --cursor"
+            # Nodes of release 0.5 advise "cursor=None", as in Python.
+            text = error.message.replace(" (cursor=None)", "")
+            raise CursorExpired(f"{text} ({advice})") from None
         except OutputClosed:
             raise  # `changes | head` ends silently.
         except BaseException:
@@ -131,7 +136,9 @@ class _Progress:
         if not self._file.is_file():
             raise usage_error(f"--cursor-file: {self._file} is not a regular file")
         with self._file.open("rb") as file:
-            return file.read(CURSOR_FILE_BYTES_MAX).decode(errors="replace").strip()
+            data = file.read(CURSOR_FILE_BYTES_MAX)
+        # An editor may have saved the file with a byte order mark, or as UTF-16.
+        return data.decode(json.detect_encoding(data), errors="replace").strip()
 
     def advance(self, cursor: str) -> None:
         """Record a new cursor, and save it if that is due."""
@@ -151,7 +158,7 @@ class _Progress:
     def report(self) -> None:
         """Print the cursor to stderr, unless it is kept in a file."""
         if self._file is None and self._cursor:
-            note(f"resume with --cursor {self._cursor}")
+            note(f"resume with --cursor {typed(self._cursor.encode())}")
 
 
 async def _print_changes(

@@ -11,24 +11,25 @@ import click
 
 from dyn_cli.framework.command import command
 from dyn_cli.framework.key_options import one_key
-from dyn_cli.framework.options import SECONDS
+from dyn_cli.framework.options import TTL
 from dyn_cli.framework.output import Answer, shown
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.client.data_types import Member
+    from dynamo_py.client.properties import TtlLike
 
 _members = click.argument("members", metavar="MEMBER...", nargs=-1, required=True)
 
 
-# Unknown options are allowed, so that a negative AMOUNT is not rejected as an option.
+# click must pass on a negative AMOUNT. The framework rejects all other unknown options.
 @command("incr", context_settings={"ignore_unknown_options": True})
 @one_key
 @click.argument("amount", type=int, default=1)
 @click.option(
     "--ttl",
-    type=SECONDS,
-    help="Reset the counter to 0 this many seconds after the first increment.",
+    type=TTL,
+    help="Reset the counter to 0 this many seconds after the first increment, or never.",
 )
 @click.option("--minimum", type=int, help="Fail if the new value would be lower (strong buckets).")
 @click.option("--maximum", type=int, help="Fail if the new value would be higher (strong buckets).")
@@ -52,14 +53,14 @@ async def incr(
 @command("sadd")
 @one_key
 @_members
-@click.option("--ttl", type=SECONDS, help="Expire the whole set after this many seconds.")
+@click.option("--ttl", type=TTL, help="Expire the whole set after this many seconds, or never.")
 async def sadd(
     store: Store,
     timeout_s: float,
     key: bytes,
     bucket: str,
     members: Sequence[str],
-    ttl: float | None,
+    ttl: TtlLike,
 ) -> Answer:
     """Add members to a set.
 

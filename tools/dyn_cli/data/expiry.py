@@ -11,14 +11,15 @@ import click
 from dyn_cli.framework.command import command
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
 from dyn_cli.framework.key_options import one_key
-from dyn_cli.framework.options import SECONDS
+from dyn_cli.framework.options import TTL
 from dyn_cli.framework.output import Answer, shown, typed
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
+    from dynamo_py.client.properties import TtlLike
 
 
-def _unless_never(ctx: click.Context, _: click.Parameter, seconds: float | None) -> float | None:
+def _unless_never(ctx: click.Context, _: click.Parameter, seconds: TtlLike) -> TtlLike:
     """Check that exactly one of SECONDS and ``--never`` is given, as a click callback.
 
     The check is skipped during shell completion (``resilient_parsing``).
@@ -32,10 +33,10 @@ def _unless_never(ctx: click.Context, _: click.Parameter, seconds: float | None)
 
 @command("expire")
 @one_key
-@click.argument("seconds", type=SECONDS, required=False, callback=_unless_never)
+@click.argument("seconds", type=TTL, required=False, callback=_unless_never)
 @click.option("--never", is_flag=True, is_eager=True, help="Remove the key's expiry time.")
 async def expire(
-    store: Store, timeout_s: float, key: bytes, bucket: str, seconds: float | None, never: bool
+    store: Store, timeout_s: float, key: bytes, bucket: str, seconds: TtlLike, never: bool
 ) -> Answer:
     """Make a key expire SECONDS from now.
 
@@ -47,9 +48,10 @@ async def expire(
       dyn-cli expire session 1800
       dyn-cli expire session --never
     """
-    exists = await store.bucket(bucket, codec="raw").expire(key, seconds, timeout=timeout_s)
-    text = "never expires" if never else f"expires in {seconds:.10g} s"
-    return _answer(bucket, key, seconds, text, exists=exists)
+    ttl_s = seconds if isinstance(seconds, float) else None  # SECONDS may also be "never".
+    exists = await store.bucket(bucket, codec="raw").expire(key, ttl_s, timeout=timeout_s)
+    text = "never expires" if ttl_s is None else f"expires in {ttl_s:.10g} s"
+    return _answer(bucket, key, ttl_s, text, exists=exists)
 
 
 @command("ttl")

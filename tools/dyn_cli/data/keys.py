@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from dyn_cli.data.data_types import bytes_of, document_of
-from dyn_cli.framework.command import command
+from dyn_cli.framework.checks import is_given, without_effect
+from dyn_cli.framework.command import command, next_command
 from dyn_cli.framework.connection import GRACE_S, with_store
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, Refused, SeveralValues
 from dyn_cli.framework.key_options import (
@@ -23,7 +24,7 @@ from dyn_cli.framework.key_options import (
     value_to_store,
     write_options,
 )
-from dyn_cli.framework.options import SECONDS, Number, Settings
+from dyn_cli.framework.options import TTL, Number, Settings
 from dyn_cli.framework.output import (
     PROGRAM,
     Answer,
@@ -40,6 +41,7 @@ from dyn_cli.framework.output import (
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket, Store
+    from dynamo_py.client.properties import TtlLike
     from dynamo_py.client.results import Fetched, Stored
     from dynamo_py.client.scans.scanned import Scanned
 
@@ -49,7 +51,11 @@ COUNT_S = GRACE_S / 2
 """Timeout of the extra read with which `put` counts siblings. It may run past ``--timeout``."""
 CONCURRENT = "another client has written the key too"
 
-_ttl = click.option("--ttl", type=SECONDS, help="Expire the value after this many seconds.")
+_ttl = click.option(
+    "--ttl",
+    type=TTL,
+    help="Expire the value after this many seconds, or never.  [default: the bucket's ttl]",
+)
 
 # These commands read and write raw bytes, regardless of the bucket's codec.
 
@@ -77,6 +83,8 @@ async def get(
       dyn-cli get alice
       dyn-cli get logo > logo.png
     """
+    if options["node"] is not None:
+        without_effect("--r", "--pr", reason="with --from, which reads one replica")
     found = await store.bucket(bucket, codec="raw").get(key, timeout=timeout_s, **options)
     values = found.values
     if sibling is not None and found.exists:
@@ -112,10 +120,10 @@ def _value(bucket: str, key: bytes, found: Fetched, values: tuple[bytes, ...]) -
         raise AnswerIsNo(f"key {typed(key)} not found in bucket {bucket}")
     if len(values) > 1 and not found.are_equal:
         _list_siblings(found)
+        put = _key_command("put", bucket, key, "VALUE", context=context_text(found))
         raise SeveralValues(
             f"the key has {len(values)} values: print one with --sibling NUMBER, or store one in"
-            f" place of them: {PROGRAM} put --context {context_text(found)}"
-            f" {_key_arguments(bucket, key)} VALUE"
+            f" place of them: {put}"
         )
     yield bytes_of(values[0])
     # Raw bytes go to a pipe or file unchanged. Counters, sets and maps always end their line.
@@ -178,7 +186,7 @@ async def put(
             why = CONCURRENT if options["context"] else "a put without --context replaces nothing"
             note(
                 f"{why}: the key now has {values} values."
-                f" To store one in place of them: {PROGRAM} set {_key_arguments(bucket, key)} VALUE"
+                f" To store one in place of them: {_key_command('set', bucket, key, 'VALUE')}"
             )
 
     return Answer(stored_document(done), text())
@@ -209,7 +217,7 @@ def _reject_empty_input() -> NoReturn:
 @value_to_store(_reject_empty_input)
 @_ttl
 async def set_value(
-    store: Store, timeout_s: float, key: bytes, bucket: str, value: bytes, ttl: float | None
+    store: Store, timeout_s: float, key: bytes, bucket: str, value: bytes, ttl: TtlLike
 ) -> Answer:
     """Store a value, overwriting any existing values.
 
@@ -226,7 +234,7 @@ async def set_value(
     _check_readable(value, bucket, properties.codec)
     raw = store.bucket(bucket, codec="raw")
     done = await raw.overwrite(key, value, ttl=ttl, timeout=timeout_s)
-    return Answer(stored_document(done), _stored_text(done, "stored", _key_arguments(bucket, key)))
+    return Answer(stored_document(done), _stored_text(done, "stored", (bucket, key)))
 
 
 def _check_readable(data: bytes, bucket: str, codec: str | None) -> None:
@@ -261,13 +269,15 @@ async def delete(store: Store, timeout_s: float, key: bytes, bucket: str, **opti
     concurrently is kept.
     """
     done = await store.bucket(bucket, codec="raw").delete(key, timeout=timeout_s, **options)
-    return Answer(stored_document(done), _stored_text(done, "deleted", _key_arguments(bucket, key)))
+    return Answer(stored_document(done), _stored_text(done, "deleted", (bucket, key)))
 
 
-def _stored_text(done: Stored, what: str, conflict_at: str = "") -> Iterator[str]:
+def _stored_text(
+    done: Stored, what: str, conflict_at: tuple[str, bytes] | None = None
+) -> Iterator[str]:
     """Yield the line that names the nodes that stored a write, and print warnings to stderr.
 
-    If the write left siblings, suggest a `get` command with ``conflict_at`` as its arguments.
+    If the write left siblings, suggest a `get` of the bucket and key in ``conflict_at``.
     """
     if not done.acked:  # Only a delete that found no value succeeds without writing.
         yield "nothing to delete"
@@ -278,13 +288,15 @@ def _stored_text(done: Stored, what: str, conflict_at: str = "") -> Iterator[str
     if done.degraded:
         note("a read may miss it until hints are delivered: fewer than W primaries have it")
     if done.siblings_count > 1 and conflict_at:
-        note(f"{CONCURRENT}: {PROGRAM} get {conflict_at} shows what it has")
+        note(f"{CONCURRENT}: {_key_command('get', *conflict_at)} shows what it has")
 
 
-def _key_arguments(bucket: str, key: bytes) -> str:
-    """Format a bucket and a key as shell arguments for a suggested command."""
-    option = "" if bucket == DEFAULT_BUCKET else f"--bucket {typed(bucket.encode())} "
-    return f"{option}{'-- ' if key.startswith(b'-') else ''}{typed(key)}"
+def _key_command(name: str, bucket: str, key: bytes, *values: str, **options: object) -> str:
+    """Format a suggested command for a key."""
+    options["bucket"] = None if bucket == DEFAULT_BUCKET else bucket
+    if b"\0" in key:  # No argument of a program can contain NUL.
+        key, options["key_base64"] = base64.b64encode(key), True
+    return next_command(name, key, *values, **options)
 
 
 def stored_document(done: Stored) -> dict[str, object]:
@@ -373,6 +385,8 @@ def count_keys(settings: Settings, bucket: str, prefix: str) -> Answer:
         async for _ in scan:
             number += 1
         _note_if_degraded(scan)
+        if not number:
+            _note_if_default_bucket()
         return number
 
     number = with_store(settings, count, timeout_s=timeout_s)
@@ -382,6 +396,12 @@ def count_keys(settings: Settings, bucket: str, prefix: str) -> Answer:
 def _note_if_degraded(scan: Scanned) -> None:
     if scan.degraded:
         note("keys may be missing: too few replicas in sync have answered")
+
+
+def _note_if_default_bucket() -> None:
+    """Explain an empty result, because the user may have given a bucket's name as the prefix."""
+    if not is_given("--bucket"):
+        note(f"no such keys in bucket {DEFAULT_BUCKET}: name another bucket with --bucket")
 
 
 async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bool = True) -> None:
@@ -404,11 +424,13 @@ async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bo
                 print_bytes(b"".join(value_lines(name, fetched)))
         count += 1
     _note_if_degraded(scan)
-    if not count and is_terminal(sys.stdout):
+    if not count and is_given("--bucket") and is_terminal(sys.stdout):
         note(f"no such keys in bucket {bucket}")
+    elif not count and not is_given("--cursor"):
+        _note_if_default_bucket()
     # A cursor remains only if --limit ended the scan early. JSON output has already shown it.
     if scan.cursor is not None and not is_json:
-        note(f"there are more keys: continue with --cursor {scan.cursor}")
+        note(f"there are more keys: continue with --cursor {typed(scan.cursor.encode())}")
 
 
 def value_lines(name: str, found: Fetched) -> Iterator[bytes]:

@@ -31,6 +31,7 @@ from dyn_cli.dev.state import (
 )
 from dyn_cli.framework.failures import Refused, TimedOut
 from dyn_cli.security.files import ADMIN, SecurityFiles
+from dynamo_py.observability.shell import command_line, quoted
 
 if TYPE_CHECKING:
     from dynamo_py.client.arguments import ConnectOptions
@@ -78,10 +79,10 @@ class DevCluster:
         # The user may have named the parent of the cluster's directory.
         within = path / DIRECTORY
         if (within / STATE_FILE).exists():
-            raise Refused(f"the dev cluster is in {within}: say --dir {within}")
+            raise Refused(f"the dev cluster is in {within}: say --dir {quoted(within)}")
         raise Refused(
             f"there is no dev cluster in {directory.path}: say where it is with --dir, or create"
-            f" one with dyn-cli dev up{dir_option(path)}"
+            f" one with {command_line('dev up', dir=dir_option(path))}"
         )
 
     @property
@@ -215,7 +216,8 @@ class DevCluster:
         Raises `Refused` or `TimedOut` on failure, in which case the new node is removed again.
         """
         if not any(self.state(node.number) is ProcessState.RUNNING for node in self._members):
-            raise Refused("no node is running: start the cluster with dyn-cli dev up")
+            start = command_line("dev up", dir=dir_option(self.directory.path))
+            raise Refused(f"no node is running: start the cluster with {start}")
         from dyn_cli.dev.readiness import why_not_joined
 
         before = self._entry
@@ -334,7 +336,7 @@ class DevCluster:
             name = self.node(number).name
             raise TimedOut(
                 f"{name} has not stopped within {STOP_S + KILLED_S:g} s: end it with"
-                f" dyn-cli dev kill {number}"
+                f" {command_line('dev kill', number, dir=dir_option(self.directory.path))}"
             )
 
     async def kill(self, number: int) -> None:
@@ -478,6 +480,6 @@ def python_path(source: Path) -> str:
     return f"PYTHONPATH={source}:{source / 'tools'}"
 
 
-def dir_option(path: Path) -> str:
-    """Return the ``--dir`` option for a suggested command, or "" for the default directory."""
-    return "" if path == Path(DIRECTORY) else f" --dir {path}"
+def dir_option(path: Path) -> Path | None:
+    """Return the value of ``--dir`` for a suggested command, or None for the default directory."""
+    return None if path.absolute() == Path(DIRECTORY).absolute() else path

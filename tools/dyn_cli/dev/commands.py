@@ -14,7 +14,7 @@ import click
 from dyn_cli.dev import BASE_PORT, DIRECTORY, NODES, PARTITIONS, REPLICAS
 from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.failures import ExitStatus, Refused
-from dyn_cli.framework.options import Number, Settings, Type
+from dyn_cli.framework.options import Number, Settings, Type, UserPath
 from dyn_cli.framework.output import (
     Answer,
     TextTable,
@@ -36,7 +36,7 @@ FOLLOW_S = 0.2
 _directory_option = click.option(
     "--dir",
     "directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     default=Path(DIRECTORY),
     help="The directory that holds the cluster's data and logs.",
 )
@@ -132,6 +132,7 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
       dyn-cli dev up --detach --nodes 5 --dir other --base-port 7900
     """
     from dyn_cli.dev.up import open_or_create, run_up
+    from dynamo_py.observability.shell import quoted
 
     cluster = open_or_create(directory, **wanted)
     was_up = all(cluster.state(node.number).value == "running" for node in cluster.nodes)
@@ -144,9 +145,9 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
         yield ""
         yield "To use it from other commands and programs:"
         if os.environ.get("DYN_URL"):  # `open_store` prefers it to DYN_NODES.
-            yield f"export DYN_URL=dynamo://{','.join(cluster.addresses)}"
-        yield f"export DYN_NODES={','.join(cluster.addresses)}"
-        yield from (f"export {name}={value}" for name, value in cluster.variables.items())
+            yield f"export DYN_URL={quoted('dynamo://' + ','.join(cluster.addresses))}"
+        yield f"export DYN_NODES={quoted(','.join(cluster.addresses))}"
+        yield from (f"export {name}={quoted(value)}" for name, value in cluster.variables.items())
         if is_foreground:
             yield "Ctrl-C stops the nodes."
 
@@ -223,6 +224,8 @@ def add(
     """
     import trio
 
+    from dynamo_py.observability.shell import command_line
+
     cluster = _opened(directory)
     with cluster.directory.locked():
         # Reload the state, because another command may have changed it before we got the lock.
@@ -230,10 +233,14 @@ def add(
         added = trio.run(
             partial(cluster.add, is_staged=stage, zone=zone, weight=weight, region=region)
         )
-    done, then = "is a member", "transfers --follow"
+    # Without --node, the next commands would use the default store, which may be another one.
+    is_default = any(node.client in settings.nodes for node in cluster.nodes)
+    suggest = partial(command_line, node=None if is_default else cluster.addresses[0])
+    done, then = "is a member", suggest("cluster transfers", follow=True)
     if stage:
-        done, then = "is waiting to join", "plan, then dyn-cli cluster commit or clear"
-    text = (f"{added.name} {done}", _table(cluster), f"next: dyn-cli cluster {then}")
+        done = "is waiting to join"
+        then = f"{suggest('cluster plan')}, then {suggest('cluster commit')} or clear"
+    text = (f"{added.name} {done}", _table(cluster), f"next: {then}")
     return Answer(_document(cluster), text)
 
 

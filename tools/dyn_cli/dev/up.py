@@ -19,6 +19,7 @@ from dyn_cli.framework.options import PORT_MAX
 from dyn_cli.framework.output import note
 from dyn_cli.node.settings import config_of
 from dynamo_py.observability.output import write_in_threads
+from dynamo_py.observability.shell import command_line
 
 WATCH_S = 0.3
 
@@ -59,16 +60,17 @@ def open_or_create(
         "partitions": (partitions, existing.partitions, wanted.partitions),
         "replicas": (replicas, existing.replicas, wanted.replicas),
     }
+    purge = command_line("dev down", purge=True, dir=dir_option(path))
     for name, (given, present, asked) in options.items():
         if given is not None and present != asked:
             raise Refused(
                 f"the cluster in {path} has --{name} {present}: leave the option out, or delete"
-                f" that cluster and its data with dyn-cli dev down --purge{dir_option(path)}"
+                f" that cluster and its data with {purge}"
             )
     if is_secure and not existing.is_secure:
         raise Refused(
             f"the cluster in {path} has no certificates: choose another directory with --dir, or"
-            f" delete it and its data with dyn-cli dev down --purge{dir_option(path)}"
+            f" delete it and its data with {purge}"
         )
     return DevCluster(directory, existing)
 

@@ -15,7 +15,7 @@ from typing import Any, Literal, TypeVar
 
 import click
 
-from dyn_cli.framework.options import Type
+from dyn_cli.framework.options import Type, UserFile
 from dyn_cli.framework.output import is_terminal, note
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -153,7 +153,7 @@ def value_to_store(on_empty_input: Callable[[], None]) -> Callable[[F], F]:
     def decorate(command: F) -> F:
         command = click.option(
             "--file",
-            type=click.File("rb"),
+            type=UserFile("rb"),
             is_eager=True,
             expose_value=False,
             callback=lambda ctx, param, value: ctx.meta.update({_FILE: value}),

@@ -9,7 +9,6 @@ import base64
 import json
 import os
 import re
-import shlex
 import sys
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, TextIO
@@ -24,12 +23,9 @@ program_name = [PROGRAM]
 TABLE_WIDTH_MAX = 10_000
 """The width, in characters, at which tables are rendered. It is larger than any table, so a narrow
 terminal wraps lines instead of truncating them."""
-_SHELL_SAFE = re.compile(r"[\w@%+=:,./-]+")
-"""Matches text that needs no quoting in a shell."""
 _DECODED_TEXT = re.compile("[^\udc80-\udcff]+")
 """Matches everything except the surrogates with which `os.fsdecode` represents undecodable
 bytes."""
-_ESCAPES = {"\\": "\\\\", "'": "\\'", "\n": "\\n", "\t": "\\t", "\r": "\\r"}
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
@@ -189,10 +185,9 @@ def shown(data: bytes) -> str | dict[str, str]:
 
 def typed(key: bytes) -> str:
     """Quote a key for a shell, if necessary. Unprintable keys look like ``$'new\\nline'``."""
-    text = key.decode(errors="surrogateescape")
-    if text.isprintable():
-        return text if _SHELL_SAFE.fullmatch(text) else shlex.quote(text)
-    return f"$'{''.join(map(_escaped, text))}'"
+    from dynamo_py.observability.shell import quoted
+
+    return quoted(key)
 
 
 def line_of(key: bytes) -> str:
@@ -203,14 +198,6 @@ def line_of(key: bytes) -> str:
     """
     text = key.decode(errors="surrogateescape")
     return text if text.isprintable() and not text.startswith("$'") else typed(key)
-
-
-def _escaped(character: str) -> str:
-    if character in _ESCAPES:
-        return _ESCAPES[character]
-    if character.isprintable():
-        return character
-    return "".join(f"\\{byte:03o}" for byte in character.encode(errors="surrogateescape"))
 
 
 def size(data_bytes: float) -> str:

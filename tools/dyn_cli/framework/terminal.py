@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from dyn_cli.framework.failures import message_of
 from dyn_cli.framework.output import counted, is_terminal
 
 if TYPE_CHECKING:
@@ -80,5 +81,5 @@ async def poll_until(
         except DynamoError as error:
             if not error.retryable:
                 raise
-            on_error(error.message)
+            on_error(message_of(error))
         await trio.sleep(poll_s)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.framework.command import command
-from dyn_cli.framework.failures import Interrupted, Refused, die_of, interruptible
+from dyn_cli.framework.failures import Interrupted, Refused, die_of, interruptible, message_of
 from dyn_cli.framework.options import Settings, Type, seconds
 from dyn_cli.framework.output import note
 
@@ -25,13 +25,9 @@ RELEASE_S_MIN = 1.0
 case a longer wait would gain nothing."""
 
 
-def _name(text: str) -> str:
-    if not text:
-        raise ValueError("a lock's name must not be empty")
-    return text
-
-
 def _ttl(text: str) -> float:
+    if text.lower() == "never":
+        raise ValueError("a lock must expire, because a holder that has crashed would keep it")
     if (found := seconds(text)) < 1:
         raise ValueError("a lock is held for at least 1 s")
     return found
@@ -42,7 +38,7 @@ def _wait(text: str) -> float:
 
 
 @command("lock")
-@click.argument("name", type=Type("name", _name))
+@click.argument("name")
 @click.argument("program", metavar="-- COMMAND...", nargs=-1, required=True)
 @click.option(
     "--ttl",
@@ -122,4 +118,4 @@ def _release(lease: Lease) -> None:
             note("the lock was deleted or replaced while the command was running")
     except DynamoError as error:
         if left_s:
-            note(f"the lock was not released, and expires after its ttl: {error}")
+            note(f"the lock was not released, and expires after its ttl: {message_of(error)}")

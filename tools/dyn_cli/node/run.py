@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import faulthandler
 import os
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -15,8 +14,8 @@ import click
 
 from dyn_cli.framework.checks import is_given, without_effect
 from dyn_cli.framework.command import command, usage_error
-from dyn_cli.framework.failures import ExitStatus, status_of
-from dyn_cli.framework.options import Settings
+from dyn_cli.framework.failures import ExitStatus, message_of, status_of
+from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.node.setting_options import SETTING_RULES, with_setting_options
 from dyn_cli.node.settings import config_of
 
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 @click.option(
     "--config",
     "config_file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=UserPath(exists=True, dir_okay=False, path_type=Path),
     help="A TOML file with settings, which options override. `dyn-cli config get` lists"
     " all settings. A setting has the same name as its option, unless another name is shown"
     " in parentheses.",
@@ -56,6 +55,8 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     if given["data_dir"] is None and is_given("--data"):
         given["data_dir"] = str(settings.data)
     config = config_of(config_file, given)
+    if not config.http_listen:
+        without_effect("--http-advertise", reason="without --http")
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.node import process
     from dynamo_py.node.process_configs import configs_of, sisters_of
@@ -74,7 +75,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
         try:
             configs = configs_of(config)
         except InvalidRequest as error:
-            raise usage_error(error.message) from None
+            raise usage_error(message_of(error)) from None
         _warn_of_other_disks(config)
         return run_nodes(configs, notifier, sisters)
     if notifier is not None:
@@ -88,6 +89,7 @@ def _offer_security(config: NodeConfig) -> None:
 
     This prints only at the node's first start. The log has its own warning at every start.
     """
+    from dynamo_py.observability.shell import quoted
     from dynamo_py.security.exposure import exposure, hosts_of_cluster, init_command
     from dynamo_py.storage.directory import NODE_FILE
 
@@ -101,7 +103,7 @@ def _offer_security(config: NodeConfig) -> None:
     # `NODE_FILE` exists if the node has run before.
     if not warning or (Path(config.data_dir) / NODE_FILE).exists():
         return
-    start = shlex.join(["dyn-cli", *sys.argv[1:], "--security", "certs/nodes"])
+    start = " ".join(map(quoted, ["dyn-cli", *sys.argv[1:], "--security", "certs/nodes"]))
     click.echo(
         f"{warning[0].upper()}{warning[1:]}.\n"
         "To choose who may, stop it, and start it with certificates:\n\n"

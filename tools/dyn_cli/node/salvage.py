@@ -22,7 +22,7 @@ _DIRECTORY = click.Path(readable=False, path_type=Path)
 _NOUNS = {Space.RECORDS: "records", Space.HINTS: "hints", Space.META: "metadata rows"}
 
 
-@command("salvage", acts_on="DAMAGED_DIR", rules={"--node": TUNES})
+@command("salvage", acts_on="DAMAGED_DIR", rules={"--node": TUNES, "--data": TUNES})
 @click.argument("damaged_dir", type=_DIRECTORY)
 @click.argument("new_dir", type=_DIRECTORY)
 @click.option(

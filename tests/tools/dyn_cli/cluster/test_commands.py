@@ -192,7 +192,7 @@ def test_wait_for_two_conditions_ends_when_both_hold(admin, capsys):
     assert shown.out.splitlines() == ["converged at table version 7", "no node holds hints"]
 
 
-@pytest.mark.parametrize("conditions", ["godot", "converged,", ""])
+@pytest.mark.parametrize("conditions", ["godot", "converged,"])
 def test_an_unknown_condition_is_a_usage_error_that_lists_the_known_ones(capsys, conditions):
     assert run(["cluster", "wait", "--for", conditions]) == 2
     assert "is not one of converged, transfers, hints, sync" in capsys.readouterr().err

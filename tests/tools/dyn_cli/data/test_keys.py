@@ -144,7 +144,7 @@ def test_get_of_several_values_lists_them_on_stderr_and_is_status_1(bucket, caps
     assert shown.out == ""
     assert "1  2023-11-14T22:13:20.000+00:00  3 bytes  'one'" in shown.err
     assert "300 bytes" in shown.err
-    assert f"--context {CONTEXT_TEXT}" in shown.err
+    assert f"dyn-cli put k VALUE --context={CONTEXT_TEXT}" in shown.err
 
 
 def test_get_sibling_prints_one_of_several_values(bucket, capsysbinary):
@@ -292,7 +292,7 @@ def test_put_says_how_to_replace_where_it_has_added_a_value(bucket, capsys):
     assert run(["put", "a b", "v", "--bucket", "x"]) == 0
     said = capsys.readouterr().err
     assert "replaces nothing: the key now has 2 values" in said
-    assert "dyn-cli set --bucket x 'a b' VALUE" in said
+    assert "dyn-cli set 'a b' VALUE --bucket x" in said
     bucket.found = fetched(b"one")  # The other version is a delete.
     assert run(["put", "k", "v"]) == 0
     assert capsys.readouterr().err == ""
@@ -377,7 +377,7 @@ def test_find_suggests_parse(bucket, capsys, monkeypatch, typed, warning, is_sug
 
 def test_find_takes_no_mistyped_option_for_a_value(bucket, capsys):
     assert run(["find", "age", "--limt", "3"]) == 2
-    assert "no option --limt" in capsys.readouterr().err
+    assert "--limit" in capsys.readouterr().err
 
 
 def test_scan_stops_at_the_limit_and_shows_the_cursor_if_there_is_more(bucket, capsys):
