@@ -10,6 +10,7 @@ from __future__ import annotations
 from dynamo_py.backup.format import Manifest
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import DynamoError
+from dynamo_py.observability.shell import command
 from dynamo_py.strong.ballots import COUNT_BITS
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 
@@ -65,5 +66,5 @@ async def raise_tokens_after(
     value = "HIGHEST_OLD_TOKEN" if manifest.token_bound is None else above
     return (
         f"fencing tokens may be lower than those of the old cluster ({reason}); if you use locks,"
-        f" an admin must run `dyn-cli cluster fencing --above {value}` first"
+        f" an admin must run {command('cluster fencing', above=value)} first"
     )

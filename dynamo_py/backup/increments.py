@@ -63,6 +63,7 @@ from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import PAST_MOST_KEYS, RecordPages
 from dynamo_py.errors import CursorExpired, Damaged
+from dynamo_py.observability.shell import quoted
 from dynamo_py.wire.client.changes import Backlog, ChangePage
 from dynamo_py.wire.keys import split_routing_key
 
@@ -141,8 +142,8 @@ def _checked_chain(run: BackupRun, place: BackupPlace) -> Chain:
             f" {manifest.cluster_id}: name another folder"
         )
     if manifest.scope.identity != run.scope.identity:
-        options = [f"--bucket {bucket}" for bucket in manifest.scope.buckets]
-        options += [f"--prefix {manifest.scope.prefix}"] if manifest.scope.prefix else []
+        options = [f"--bucket {quoted(bucket)}" for bucket in manifest.scope.buckets]
+        options += [f"--prefix {quoted(manifest.scope.prefix)}"] if manifest.scope.prefix else []
         advice = f"pass {' '.join(options)}" if options else "leave out --bucket and --prefix"
         raise BackupError(
             f"the backup here is of other buckets, or another prefix: {advice}, or name another"

@@ -142,7 +142,8 @@ def place_of(where: str) -> BackupPlace:
         shown = without_secrets(where, where)
         raise BackupError(f"{shown} is no URL: write it as {scheme[1]}://BUCKET/NAME")
     else:
-        path = Path(where)
+        # A folder that an earlier release has created under a literal "~" stays in use.
+        path = Path(where if os.path.exists(where) else os.path.expanduser(where))
     if path.exists() and not path.is_dir():
         raise BackupError(f"{path} is a file: a backup is a folder")
     return Folder(path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 
@@ -19,7 +20,7 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_keys
-from dynamo_py.client.users import User, scope_of, user_from
+from dynamo_py.client.users import WHOLE_BUCKET, User, has_wildcard, scope_of, user_from
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
 from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest
@@ -75,6 +76,13 @@ def _region_name(name: object) -> str:
     raise InvalidRequest(f"region: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}")
 
 
+def _node_name(name: object) -> str:
+    # In some messages, an empty name stands for the node that happens to receive the request.
+    if isinstance(name, str) and 0 < len(name) <= NAME_CHARACTERS_MAX:
+        return name
+    raise InvalidRequest(f"node: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}")
+
+
 def _machine_name(name: object) -> str:
     if isinstance(name, str) and name and name.isprintable():
         return name
@@ -101,10 +109,16 @@ class Admin:
     The calls that end in ``_machine`` act on all nodes of a machine together, and are safe to
     repeat. A machine's name is its ``machine`` setting, which defaults to the name of its first
     node. Write ``REGION/NAME`` if several regions have a machine of that name.
+
+    A call that changes something raises `InvalidRequest` for an empty name, token id or prefix. It
+    never takes an empty value to mean "all" or "any".
     """
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
+
+    def __repr__(self) -> str:
+        return f"<Admin {self._requests.description}>"
 
     async def status(self, *, timeout: float = TIMEOUT_S) -> wire.Status:
         """Return the cluster's status.
@@ -147,21 +161,23 @@ class Admin:
 
         If the node is a member that is currently leaving, this cancels its departure.
         """
-        return await self._change(ChangeMember(JOIN, node, is_staged=staged), timeout)
+        return await self._change(ChangeMember(JOIN, _node_name(node), is_staged=staged), timeout)
 
     async def leave(
         self, node: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
     ) -> Changed:
         """Decommission a node: it transfers all of its partitions to other nodes, and then
         exits."""
-        return await self._change(ChangeMember(LEAVE, node, "", force, staged), timeout)
+        message = ChangeMember(LEAVE, _node_name(node), "", force, staged)
+        return await self._change(message, timeout)
 
     async def remove(
         self, node: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
     ) -> Changed:
         """Permanently remove a dead node. The other nodes rebuild its data from their own
         replicas."""
-        return await self._change(ChangeMember(REMOVE, node, "", force, staged), timeout)
+        message = ChangeMember(REMOVE, _node_name(node), "", force, staged)
+        return await self._change(message, timeout)
 
     async def replace(
         self,
@@ -174,7 +190,7 @@ class Admin:
     ) -> Changed:
         """Permanently remove a dead node, and give its tokens on the ring to the node
         ``successor``."""
-        message = ChangeMember(REPLACE, node, successor, force, staged)
+        message = ChangeMember(REPLACE, _node_name(node), _node_name(successor), force, staged)
         return await self._change(message, timeout)
 
     async def drain(
@@ -195,7 +211,7 @@ class Admin:
 
         Raises `WrongState` if too few nodes would remain for quorums, unless ``force`` is set.
         """
-        message = DrainNode(node, force)
+        message = DrainNode(_node_name(node), force)
         # If a poll fails, its error must say that the drain may have started.
         with as_one_call(self._requests) as requests:
             return await draining.drain_node(requests, message, on_progress or ignore, timeout)
@@ -348,7 +364,8 @@ class Admin:
 
         Without arguments, the estimate is for the nodes that are staged for removal.
         """
-        return await ask_for(self._requests, GetLoss(list(nodes)), timeout_s=timeout)
+        message = GetLoss([_node_name(node) for node in nodes])
+        return await ask_for(self._requests, message, timeout_s=timeout)
 
     async def transfers(self, *, timeout: float = TIMEOUT_S) -> Transfers:
         """Return the partitions that are currently being transferred between nodes."""
@@ -400,7 +417,7 @@ class Admin:
         cannot be changed at runtime.
         """
         texts = [(n, v if isinstance(v, str) else written(v)) for n, v in changes.items()]
-        return await ask_for(self._requests, SetConfig(node, texts), timeout_s=timeout)
+        return await ask_for(self._requests, SetConfig(_node_name(node), texts), timeout_s=timeout)
 
     async def buckets(self, *, timeout: float = TIMEOUT_S) -> dict[str, BucketProperties]:
         """Return the properties of all buckets that have any, by bucket name.
@@ -433,7 +450,7 @@ class Admin:
         """Change properties of a bucket, and return all of its properties after the change.
 
         Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
-        describes each of them.
+        describes each of them. ``ttl=NEVER`` removes the bucket's TTL, as None does.
 
         When the call returns, this store and the nodes of its region use the new properties. The
         call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
@@ -450,6 +467,9 @@ class Admin:
         """
         quorums = {"r": r, "w": w, "dw": dw, "pr": pr, "pw": pw}
         names = {"resolver": resolver, "codec": codec, "ttl": ttl, "index": index}
+        for name, value in names.items():
+            if isinstance(value, str) and not value.strip(", "):
+                raise InvalidRequest(f"{name}: it is empty; pass None to unset the property")
         message = change_of(bucket, {**quorums, **names})
         if is_strong(bucket_prefix(bucket)):
             # In the message, 0 and "" unset a property, which a strong bucket allows too.
@@ -532,6 +552,8 @@ class Admin:
 
     async def set_password(self, user: str, password: str, *, timeout: float = TIMEOUT_S) -> None:
         """Set a user's password, replacing any previous password."""
+        if not password:
+            raise InvalidRequest("password: it is empty")
         await self._change_user(ChangeUser(CHANGE, user, password), timeout)
 
     async def add_token(self, user: str, *, timeout: float = TIMEOUT_S) -> str:
@@ -548,6 +570,9 @@ class Admin:
     async def remove_token(self, user: str, token: str, *, timeout: float = TIMEOUT_S) -> None:
         """Revoke an access token. ``token`` is its id, or a prefix of that id. `users` lists the
         ids in the ``tokens`` of each user."""
+        # Without a token, the message would remove the user.
+        if not token:
+            raise InvalidRequest(f"token: the id of an access token, not {token!r}")
         await self._change_user(ChangeUser(REMOVE_USER, user, token=token), timeout)
 
     async def _change_user(self, message: ChangeUser | ChangeGrant, timeout_s: float) -> None:
@@ -556,6 +581,8 @@ class Admin:
             raise InvalidRequest(f"a user's name has 1 to {NAME_CHARACTERS_MAX} characters")
         if isinstance(message, ChangeGrant) and not 0 < len(message.right) <= NAME_CHARACTERS_MAX:
             raise InvalidRequest(f"right: read, write or admin, not {message.right!r}")
+        if isinstance(message, ChangeGrant) and message.right == ROLE and not message.scope:
+            raise InvalidRequest("role: it is empty")
         await ask_for(self._requests, message, timeout_s=timeout_s)
 
     async def grant(
@@ -564,7 +591,7 @@ class Admin:
         right: str,
         *,
         bucket: str | None = None,
-        prefix: str | bytes = "",
+        prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:
@@ -573,8 +600,17 @@ class Admin:
         ``"write"`` includes ``"read"``, and ``"admin"`` includes both. Pass either ``bucket``,
         optionally with a key ``prefix``, or ``everything=True``. All reachable nodes apply the
         change within seconds.
+
+        There are no wildcards, so a ``*`` causes a warning. ``bucket="strong/"`` covers all
+        buckets of a type.
         """
         scope = scope_of(bucket, prefix, everything=everything)
+        if has_wildcard(bucket, prefix):
+            warnings.warn(
+                'a * in a right is no wildcard: use prefix="a/" for keys, bucket="strong/" for all'
+                " buckets of a type, or everything=True",
+                stacklevel=2,
+            )
         await self._change_user(ChangeGrant(user, right, scope), timeout)
 
     async def revoke(
@@ -583,7 +619,7 @@ class Admin:
         right: str,
         *,
         bucket: str | None = None,
-        prefix: str | bytes = "",
+        prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:

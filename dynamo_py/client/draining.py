@@ -17,6 +17,7 @@ from dynamo_py.errors import DynamoError, ProtocolError, WrongState
 from dynamo_py.wire.client.cluster import GetStatus, NodeStatus, Status
 from dynamo_py.wire.client.members import CheckDrain, Drained, DrainNode
 from dynamo_py.wire.machine_names import nodes_on
+from dynamo_py.wire.reasons.advice import needs_force
 from dynamo_py.wire.reasons.released import is_unknown_message
 
 OnHints = Callable[[int], object]
@@ -73,7 +74,7 @@ def _check_from_status(status: Status, machine: str, nodes: list[NodeStatus]) ->
         reason = "too few machines would remain for a quorum"
     else:
         return
-    raise WrongState(f"machine {machine} is not drained: {reason}. --force drains it even so")
+    raise needs_force(f"machine {machine} is not drained: {reason}. --force drains it even so")
 
 
 async def _drain_all(

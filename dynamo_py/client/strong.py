@@ -18,6 +18,7 @@ from dynamo_py.config import STRONG_VALUE_BYTES_MAX
 from dynamo_py.errors import ConditionFailed, InvalidRequest, SiblingsFound
 from dynamo_py.wire.client.buckets import SORTED, STRONG
 from dynamo_py.wire.client.values import Fetched, Put, Quorum
+from dynamo_py.wire.reasons.advice import advised
 
 
 def warn_of_wrong_order(bucket: object) -> None:
@@ -41,9 +42,14 @@ def refuse_quorums(**quorums: QuorumLike) -> None:
     """Raise `InvalidRequest` unless all ``quorums`` are None."""
     for name, quorum in quorums.items():
         if quorum is not None:
-            more = "; get(key, r=1) reads a single copy, which may be old" if name == "r" else ""
-            raise InvalidRequest(
-                f"{name}: a majority decides in a strong bucket: leave {name} out{more}"
+            text = f"{name}: a majority decides in a strong bucket: leave {name} out"
+            if name != "r":
+                raise InvalidRequest(text)
+            effect = "reads a single copy, which may be old"
+            raise advised(
+                InvalidRequest(text),
+                python=f"; get(key, r=1) {effect}",
+                shell=f"; `dyn-cli get KEY --r 1` {effect}",
             )
 
 

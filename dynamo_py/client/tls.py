@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from contextlib import suppress
 from pathlib import Path
@@ -26,6 +27,9 @@ class ClientTls:
         ``certificate`` is a PEM file with the user's certificate and key. Raises `InvalidRequest`
         if a file cannot be used.
         """
+        # No shell expands a "~" inside a URL or after "cert:".
+        trusted = os.path.expanduser(trusted) if isinstance(trusted, str) else trusted
+        certificate = certificate and os.path.expanduser(certificate)
         self._trusted = trusted
         self._certificate = certificate
         self._files = [each for each in (trusted, certificate) if isinstance(each, str)]

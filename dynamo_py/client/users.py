@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+from typing import Final
+
 import msgspec
 
 from dynamo_py.errors import InvalidRequest
@@ -9,6 +12,18 @@ from dynamo_py.wire.client import users as wire
 from dynamo_py.wire.client.buckets import TYPE_END
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix, key_bytes
 from dynamo_py.wire.rights import ROLE
+
+
+class _Scope(StrEnum):
+    WHOLE_BUCKET = ""
+
+    def __repr__(self) -> str:
+        return "''"
+
+
+WHOLE_BUCKET: Final[str] = _Scope.WHOLE_BUCKET
+"""The prefix of a right on a whole bucket. It equals ``""``, but is a different object, so that
+`scope_of` can reject an empty variable and still accept the ``prefix`` of a `Grant`."""
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -20,7 +35,7 @@ class Grant(msgspec.Struct, frozen=True):
     bucket: str | None = None
     """The bucket to which the right applies, or None for everything. A name that ends in ``/``
     stands for all buckets of that type."""
-    prefix: str = ""
+    prefix: str = WHOLE_BUCKET
     """The right applies only to keys that start with this prefix."""
 
 
@@ -41,6 +56,8 @@ def scope_of(bucket: str | None, prefix: str | bytes, *, everything: bool) -> by
 
     Raises `InvalidRequest` unless the arguments specify either a bucket or everything.
     """
+    if not prefix and prefix is not WHOLE_BUCKET:
+        raise InvalidRequest("prefix: it is empty; omit it if you mean the whole bucket")
     is_both_or_neither = everything == (bucket is not None)
     if is_both_or_neither or (prefix and everything):
         raise InvalidRequest("say what the right is for: everything, or a bucket and a prefix")
@@ -54,6 +71,11 @@ def scope_of(bucket: str | None, prefix: str | bytes, *, everything: bool) -> by
     if prefix:
         raise InvalidRequest(f"{bucket} stands for all buckets of a type: it has no prefix")
     return start.removesuffix(SEPARATOR)
+
+
+def has_wildcard(bucket: str | None, prefix: str | bytes) -> bool:
+    """Return whether a scope looks like a pattern. A right treats ``*`` as a plain character."""
+    return "*" in (bucket or "") or key_bytes(prefix).endswith(b"*")
 
 
 def user_from(found: wire.User) -> User:
@@ -72,4 +94,4 @@ def user_from(found: wire.User) -> User:
 def _grant(found: wire.Grant) -> Grant:
     bucket, _, prefix = found.scope.partition(SEPARATOR)
     name = bucket.decode(errors="replace") if bucket else None
-    return Grant(found.right, name, prefix.decode(errors="surrogateescape"))
+    return Grant(found.right, name, prefix.decode(errors="surrogateescape") or WHOLE_BUCKET)

@@ -18,6 +18,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_SORTED,
     LEVEL_WITH_STRONG,
 )
+from dynamo_py.wire.reasons.advice import advised
 
 _EVERYWHERE = Quorum(EVERYWHERE)
 
@@ -48,9 +49,8 @@ def check_strong(message: Get | Put, view: ClusterView) -> None:
     # A quorum option that is not set is 0. The only one that a strong request may set is
     # w="everywhere".
     if any(message.quorum) and not (isinstance(message, Put) and message.quorum == _EVERYWHERE):
-        raise InvalidRequest(
-            "a majority decides in a strong bucket: leave the quorum out, or read one copy with r=1"
-        )
+        text = "a majority decides in a strong bucket: leave the quorum out, or read one copy with "
+        raise advised(InvalidRequest(text), python="r=1", shell="--r 1")
     if isinstance(message, Put) and _is_too_large(message):
         raise InvalidRequest(
             f"a value in a strong bucket has at most {STRONG_VALUE_BYTES_MAX} bytes; this one has"

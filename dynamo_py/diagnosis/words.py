@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
+
+from dynamo_py.observability.shell import command
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 NAMED_MAX = 3
@@ -98,14 +99,8 @@ def client(user: str, host: str) -> str:
     return f"user {user} at {host}" if user else f"client at {host}"
 
 
-def command(*arguments: str) -> str:
-    """Format a call of dyn-cli that is safe to paste into a shell, whatever its arguments are."""
-    return f"`dyn-cli {shlex.join(arguments)}`"
-
-
 def key_command(name: str, routing_key: bytes) -> str:
     """Format the command ``name`` for a key. A key that cannot be typed is replaced by KEY."""
     bucket, _, key = routing_key.decode(errors="surrogateescape").partition("\0")
     key = key if key.isprintable() and "`" not in key else "KEY"
-    end_of_options = ["--"] if key.startswith("-") else []
-    return command(name, "--bucket", bucket, *end_of_options, key)
+    return command(name, key, bucket=bucket)

@@ -47,6 +47,9 @@ class EmbeddedNode:
         self._node = node
         self._store = store
 
+    def __repr__(self) -> str:
+        return f"<EmbeddedNode of {self._store!r}>"
+
     @property
     def store(self) -> Store:
         """The store through which you read and write the node's data."""

@@ -13,6 +13,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import encoded_refusal
+from dynamo_py.observability.shell import command
 from dynamo_py.runtime.environment import Connection, Listening
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 from dynamo_py.wire.handshake import HANDSHAKE_S
@@ -64,8 +65,9 @@ class RegionWait:
     def _error(self) -> NodeUnavailable:
         # The client is not authenticated, so the error does not list the cluster's regions.
         advice = (
-            f"region {self._region!r} does not exist yet: run `dyn-cli region add {self._region}`"
-            " through a node of an existing region, or correct this node's --region"
+            f"region {self._region!r} does not exist yet: run"
+            f" {command('region add', self._region)} through a node of an existing region, or"
+            " correct this node's --region"
             if self._region
             else "the cluster has several regions: restart this node with --region"
         )

@@ -31,14 +31,14 @@ def command_line(name: str, /, *arguments: object, **options: object) -> str:
     ``bucket="b"`` becomes ``--bucket b``, and ``force=True`` becomes ``--force``. A list repeats
     its option, and None or False omits it.
     """
-    return " ".join(["dyn-cli", name, *map(quoted, _words(arguments, options))])
+    return " ".join(["dyn-cli", *name.split(), *map(quoted, _words(arguments, options))])
 
 
 def command(name: str, /, *arguments: object, **options: object) -> str:
     """Return `command_line` between backticks, for use in a sentence."""
     # A backtick in a name would seem to end the command.
     words = [quoted(each, also_escaped="`") for each in _words(arguments, options)]
-    return f"`{' '.join(['dyn-cli', name, *words])}`"
+    return f"`{' '.join(['dyn-cli', *name.split(), *words])}`"
 
 
 def _words(arguments: tuple[object, ...], options: dict[str, object]) -> list[str]:

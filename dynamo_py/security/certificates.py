@@ -9,7 +9,6 @@ signatures, names and validity periods when a connection is established (see
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -23,6 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.net.tls.security_files import CERTIFICATE, REVOCATION_LIST, is_present, read_objects
+from dynamo_py.observability.shell import command_line
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.security.node_names import names_of
 from dynamo_py.wire.client.vitals import Concern
@@ -66,10 +66,9 @@ class Validity(NamedTuple):
         place = f"in {self.file}" if self.file else "with which a client connects"
         whose = f"the certificate of {self.subject or 'nobody'} {place}"
         # The option selects the certificate to renew. One without a file is a client's.
-        option = " --authority" if self.is_authority else ""
-        if not self.file:
-            option = f" --user {shlex.quote(self.subject)}"
-        return Concern(f"{whose} {when}", f"renew it (dyn-cli security renew DIR{option})")
+        option = {"authority": self.is_authority} if self.file else {"user": self.subject}
+        renew = command_line("security renew", "DIR", **option)
+        return Concern(f"{whose} {when}", f"renew it ({renew})")
 
 
 class RevocationLists(NamedTuple):

@@ -32,6 +32,7 @@ from dynamo_py.runtime.environment import Certificate, Connection, Environment, 
 from dynamo_py.security.exposure import exposure, remedy
 from dynamo_py.wire.client.vitals import Concern
 from dynamo_py.wire.handshake import PEER
+from dynamo_py.wire.reasons.advice import advised
 from dynamo_py.wire.reasons.sentences import concern_line
 
 if TYPE_CHECKING:
@@ -137,9 +138,10 @@ class NodeSecurity:
         if self.mode != "required":
             return
         if not connection.is_encrypted:
-            raise WrongState(
-                "this node takes encrypted connections alone: a client needs tls=, or DYN_TLS, a"
-                " node --security"
+            raise advised(
+                WrongState("this node takes encrypted connections alone: a client needs "),
+                python="tls=, or DYN_TLS, a node --security",
+                shell="DYN_TLS, a node --security",
             )
         if role == PEER:
             self._check_node(shown)

@@ -206,7 +206,8 @@ def test_only_a_steady_fall_of_the_free_space_is_a_trend(free, rate):
 @pytest.mark.parametrize("key", ["a b", "$(reboot)", "it's; rm x", "--force"])
 def test_a_key_cannot_change_the_command_of_a_remedy(key):
     words = shlex.split(key_command("get", b"b\0" + key.encode()).strip("`"))
-    assert words[4:] == (["--", key] if key.startswith("-") else [key])
+    bucket = ["--bucket", "b"]
+    assert words[2:] == ([*bucket, "--", key] if key.startswith("-") else [key, *bucket])
 
 
 @pytest.mark.parametrize(

@@ -176,7 +176,7 @@ async def test_entries_of_a_field_that_is_indexed_no_longer_are_removed(cluster)
         await index(store, "age")
         await wait_indexed(cluster)
         assert await find(store, "age") == ["ann"]
-        with pytest.raises(InvalidRequest, match="bucket set people index=age,city"):
+        with pytest.raises(InvalidRequest, match="bucket ensure-index people city`"):
             await find(store, "city")
 
 

@@ -27,6 +27,7 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import FileFault, read_manifest
+from dynamo_py.observability.shell import quoted
 
 INCREMENT = re.compile(r"increment-(\d{6})")
 DONE = re.compile(rf"{INCREMENT.pattern}\.done")
@@ -106,7 +107,7 @@ def read_chain(place: BackupPlace, *, tolerates_denial: bool = False) -> Chain:
     if links[0].manifest.increment is not None:
         raise BackupError(
             f"{place} is only an increment: name the folder above it, and choose a state with"
-            f" `restore --at {links[0].manifest.time}`"
+            f" `restore --at {quoted(links[0].manifest.time)}`"
         )
     try:
         names = place.names()

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from dynamo_py.backup.chains.chain import Chain, ChainLink
 from dynamo_py.backup.chains.discovery import FoundBackup
 from dynamo_py.backup.format import BackupError
+from dynamo_py.observability.shell import quoted
 
 LISTED_TIMES_MAX = 20
 """Maximum number of times in an error message."""
@@ -65,8 +66,8 @@ def state_at(
             f" as {backup.place}"
         )
     if earlier[-1].link is not link:
-        skipped = earlier[-1].link.manifest.time
-        warn(f"a later backup is skipped because it is not a cut; --at {skipped} selects it")
+        option = f"--at {quoted(earlier[-1].link.manifest.time)}"
+        warn(f"a later backup is skipped because it is not a cut; {option} selects it")
     # The fault of a damaged backup that may hold a state closer to `at`, if there is one.
     hiding = None
     for each in backups:

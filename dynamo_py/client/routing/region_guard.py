@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.wire.client.cluster import Ring
+from dynamo_py.wire.reasons.advice import advised
 
 NEAR_CHECK_S = 0.4
 """Timeout for a given address that probably belongs to a dead node of the client's own region."""
@@ -72,7 +73,7 @@ class RegionGuard:
             return None
         found = ", ".join(f"{address} is in {name}" for address, name in regions.items())
         wanted = f"region {self._required}" if self._required else "one region"
-        return WrongState(
-            f"all nodes must be in {wanted}, but {found}: correct the addresses"
-            f"{', or region= or DYN_REGION' if self._required else ''}"
-        )
+        error = WrongState(f"all nodes must be in {wanted}, but {found}: correct the addresses")
+        if not self._required:
+            return error
+        return advised(error, python=", or region= or DYN_REGION", shell=", or DYN_REGION")

@@ -15,8 +15,10 @@ import msgspec
 
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.shell import command, quoted
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.keys import SEPARATOR, key_bytes, text_or_bytes
+from dynamo_py.wire.reasons.advice import advised
 
 GROUP_END = b"/"
 
@@ -67,16 +69,15 @@ def scan_range(
     bounds = {name: key for name, key in (("start", low), ("stop", high)) if key}
     for name, key in bounds.items():
         if not key.startswith(key_prefix):
-            raise InvalidRequest(
-                f"{name} does not begin with the prefix: write"
-                f" scan({_shown(key_prefix)}, {name}={_shown(key_prefix + key)}),"
-                " or leave the prefix out"
+            whole, otherwise = key_prefix + key, "or leave the prefix out"
+            raise advised(
+                InvalidRequest(f"{name} does not begin with the prefix: write "),
+                python=f"scan({_shown(key_prefix)}, {name}={_shown(whole)}), {otherwise}",
+                shell=f"--{name} {quoted(whole)}, {otherwise}",
             )
     if high and low > high:
-        raise InvalidRequest(
-            "start is the lesser key, also of a scan in reverse:"
-            f" scan(start={_shown(high)}, stop={_shown(low)})"
-        )
+        error = InvalidRequest("start is the lesser key, also of a scan in reverse: ")
+        raise _with_example(error, start=high, stop=low)
     # In a sorted bucket, the bounds must lie in one group, which narrows the prefix.
     if bounds and is_sorted(bucket):
         key_prefix = max(key_prefix, _group_of(*bounds.values()), key=len)
@@ -107,22 +108,34 @@ def _group_of(first: bytes, *others: bytes) -> bytes:
     if group and all(other.startswith(group) for other in others):
         return group
     name = first.partition(GROUP_END)[0]
-    raise InvalidRequest(
-        "start and stop lie in one group, the keys with the same text before their first '/':"
-        f" scan(start={_shown(name + b'/1')}, stop={_shown(name + b'/2')})"
+    error = InvalidRequest(
+        "start and stop lie in one group, the keys with the same text before their first '/': "
+    )
+    raise _with_example(error, start=name + b"/1", stop=name + b"/2")
+
+
+def _with_example(error: InvalidRequest, *, start: bytes, stop: bytes) -> InvalidRequest:
+    """End the error's message with the bounds of a correct scan."""
+    return advised(
+        error,
+        python=f"scan(start={_shown(start)}, stop={_shown(stop)})",
+        shell=f"--start {quoted(start)} --stop {quoted(stop)}",
     )
 
 
 def _no_order(bucket: bytes, key_prefix: bytes) -> InvalidRequest:
     # The message shows a correct call, with the user's own group or an example.
-    group = key_prefix.partition(GROUP_END)[0] or b"ann"
-    call = f"scan({_shown(group + GROUP_END)}, reverse=True)"
-    if is_sorted(bucket):
-        return InvalidRequest(f"reverse: only the keys of one group have an order: {call}")
-    name = _shown(b"sorted/" + bucket[:-1])
-    return InvalidRequest(
-        "reverse: keys have an order only in buckets whose names begin with sorted/:"
-        f" store.bucket({name}).{call}"
+    group = (key_prefix.partition(GROUP_END)[0] or b"ann") + GROUP_END
+    name, call = bucket[:-1], f"scan({_shown(group)}, reverse=True)"
+    problem = "only the keys of one group have an order"
+    if not is_sorted(bucket):
+        name = b"sorted/" + name
+        call = f"store.bucket({_shown(name)}).{call}"
+        problem = "keys have an order only in buckets whose names begin with sorted/"
+    return advised(
+        InvalidRequest(f"reverse: {problem}: "),
+        python=call,
+        shell=command("scan", prefix=group, bucket=name, reverse=True),
     )
 
 

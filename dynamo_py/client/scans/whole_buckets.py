@@ -6,7 +6,7 @@ leaves no work running on the nodes.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -18,12 +18,14 @@ from dynamo_py.client.scans.partition_walk import OnProgress, PartitionWalk, Wal
 from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
+    PermissionDenied,
     QuorumNotMet,
     WrongState,
     only_replica_damaged,
 )
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import STRONG_KEYS, CountKeys, is_strong
+from dynamo_py.wire.keys import bucket_prefix
 
 CONCURRENT_DELETES = 16
 """Maximum number of concurrent deletes per partition, for keys that a node leaves to the client."""
@@ -37,6 +39,8 @@ RECORDS_PAGE_S = 10.0
 """Timeout for one page of whole records, after which the page is requested again."""
 BEHIND_PAUSE_S = 1.0
 """Maximum pause before a page is read again because its replicas were down or out of date."""
+PROBE_S = 1.0
+"""Timeout for finding out whether the user may read a bucket."""
 PAST_MOST_KEYS = b"\xff" * 8
 """The start of a scan that is only sent to learn the state of its replicas."""
 
@@ -81,6 +85,24 @@ async def count_buckets(
 
     await walk.run(count)
     return found
+
+
+async def unreadable_buckets(requests: Requests, buckets: Iterable[str]) -> set[str]:
+    """Select the buckets that the user may not read completely, which `count_buckets` omits.
+
+    A user cannot see the rights of its roles, so this tries to read a page of each bucket.
+    """
+    denied: set[str] = set()
+    # The count itself reports an outage. Stop at the first one, to wait for only one timeout.
+    with suppress(DynamoError):
+        for bucket in sorted(buckets):
+            prefix = bucket_prefix(bucket)
+            scan = wire.Scan(0, prefix, prefix + PAST_MOST_KEYS, 1, wire.Quorum(), 0)
+            try:
+                await ask_for(requests, scan, timeout_s=PROBE_S)
+            except PermissionDenied:
+                denied.add(bucket)
+    return denied
 
 
 class RecordPages:

@@ -13,6 +13,7 @@ from itertools import cycle
 from dynamo_py.cluster.changes.staging import StateRequest, machine_of, stage
 from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED, MemberMap
 from dynamo_py.errors import WrongState
+from dynamo_py.observability.shell import command
 from dynamo_py.wire.machine_names import MachineName, find_machine
 from dynamo_py.wire.peer.membership import MemberEntry
 
@@ -49,7 +50,7 @@ def stage_replacement(members: MemberMap, old: str, new: str) -> list[MemberEntr
         if not waiting:
             raise WrongState(
                 f"no node of machine {new} waits to join: start a new machine with --stage; if"
-                f" {old} is lost, `dyn-cli cluster remove --machine {old}` needs no new machine"
+                f" {old} is lost, {command('cluster remove --machine', old)} needs no new machine"
             )
     # If every weight is 0, `stage` explains why the first node cannot be a successor.
     successors = [entry for entry in new_nodes if entry.weight] or new_nodes

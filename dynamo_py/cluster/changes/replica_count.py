@@ -23,6 +23,7 @@ from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.peer.membership import NodeFacts
 from dynamo_py.wire.reasons import sentences
+from dynamo_py.wire.reasons.advice import needs_force
 from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 
 
@@ -90,7 +91,7 @@ def check_target(view: ClusterView, region: RegionEntry, replicas: int, *, is_fo
     # No bucket's quorum may exceed the new N, even if the change is forced.
     view.buckets.check_replicas(replicas)
     if replicas == 1 and not is_forced:
-        raise WrongState("with 1 replica, losing any disk loses data: use --force to accept that")
+        raise needs_force("with 1 replica, losing any disk loses data: use --force to accept that")
     if not is_forced:
         # Buckets whose read and write quorums overlap (R + W > N) must keep that property.
         view.buckets.check_overlap(region.current.replicas, replicas)

@@ -35,6 +35,7 @@ from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.peer.membership import MemberEntry
 from dynamo_py.wire.reasons import sentences
+from dynamo_py.wire.reasons.advice import needs_force
 
 _PRESENT_STATE = {MEMBER: "is a member", LEAVING: "is leaving", REMOVED: "is removed"}
 """The end of the line about a staged change in the cluster status."""
@@ -325,7 +326,7 @@ def refuse_unsafe(
     # This comes first, because the operator may have mistyped the name of a dead node.
     for entry in removed:
         if entry.node in status and status[entry.node].is_up:
-            raise WrongState(
+            raise needs_force(
                 f"{entry.name} is up: let it leave, which saves what it holds; --force removes it"
                 " without that"
             )
@@ -336,7 +337,7 @@ def refuse_unsafe(
     # machines. If that many are removed, they may be the only ones that have it.
     lost = [entry.node for entry in removed]
     if max(units.count(lost), _most_replicas_on(lost, status)) > replicas // 2:
-        raise WrongState(
+        raise needs_force(
             f"{_names(removed)} may have the only copies of some writes, since {replicas} replicas"
             " are kept: start them if that is possible, or remove fewer at a time; --force gives"
             " these writes up"
@@ -388,7 +389,7 @@ def _refuse_too_few(before: MemberMap, after: MemberMap, replicas: int) -> None:
     ):
         # A cluster that already has too few may still make changes that do not shrink it.
         if left < replicas and left < count:
-            raise WrongState(
+            raise needs_force(
                 f"{left} {noun}{'' if left == 1 else 's'} would be left, and {replicas} replicas"
                 f" are to be kept: let another {joiner} join first, or --force"
             )
@@ -419,12 +420,12 @@ def _refuse_while_incomplete(
             continue
         incomplete = status[entry.node].incomplete if entry.node in status else None
         if incomplete is None:
-            raise WrongState(
+            raise needs_force(
                 f"{entry.name} does not answer, and may need data of {_names(removed)}: wait until"
                 " it answers, or --force"
             )
         if incomplete:
-            raise WrongState(
+            raise needs_force(
                 f"{entry.name} has {incomplete} incomplete"
                 f" {'copy' if incomplete == 1 else 'copies'}, and may need data of"
                 f" {_names(removed)}: wait until it has none; --force if it waits for that data"

@@ -164,7 +164,7 @@ class FounderElection:
             raise _undecided("no seed has led to this node itself yet, so that it can only join")
         if len(addresses) >= 2 * self._expect:
             raise _undecided(
-                f"the seeds stand for {len(addresses)} nodes, and --expect {self._expect} is not"
+                f"the seeds stand for {len(addresses)} nodes, and --expect {self._expect:d} is not"
                 " more than half of them"
             )
         try:

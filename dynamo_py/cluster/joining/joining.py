@@ -40,6 +40,7 @@ from dynamo_py.errors import (
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import quoted
 from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.runtime.environment import LookUp
 from dynamo_py.wire.failures import to_message
@@ -334,7 +335,8 @@ def _check_same_region(state: ClusterState, member: bytes, join: Join) -> None:
     if join.region not in ("", region):
         raise WrongState(
             f"node {entry.name!r} is a member of region {region}, and cannot move to {join.region}:"
-            f" start it with --region {region}, or with another name and an empty directory"
+            f" start it with --region {quoted(region)}, or with another name and an empty"
+            " directory"
         )
 
 

@@ -31,10 +31,12 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import command, quoted
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.levels import Terms, decode_terms
 from dynamo_py.wire.messages import Hello
+from dynamo_py.wire.reasons.advice import advised
 
 _WIPED = b"second_cluster"
 _ROLLED_BACK = b"predates_members"
@@ -174,16 +176,26 @@ def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
 
 def _error(config: NodeConfig, cause: bytes, name: str, address: str) -> WrongState:
     if cause == _ROLLED_BACK:
-        return WrongState(
+        return _with_old_data(
+            config,
             f"{config.data_dir} is from a time when {config.name} was the only member, but {name}"
             " has joined since, and keys have been purged or trimmed, so it is an old copy."
-            f" Start it on an empty directory with --seed {address}. A program can still"
-            " read this one by dynamo_py.open_node(data_dir=...), without seeds"
+            f" Start it on an empty directory with --seed {quoted(address)}. You can still"
+            " read this one by ",
         )
-    return WrongState(
+    return _with_old_data(
+        config,
         f"{config.data_dir} holds a second cluster {config.cluster!r}, founded without a seed:"
         f" {config.name} is a member of the first one, as is {name} at {address}. Start it on an"
-        f" empty directory with --seed {address}. What was written to the second cluster stays in"
-        " this one: a program can read it by dynamo_py.open_node(data_dir=...), without seeds, and"
-        " put it into the first one"
+        f" empty directory with --seed {quoted(address)}. What was written to the second cluster"
+        " stays in this one. To put it into the first one, read it by ",
+    )
+
+
+def _with_old_data(config: NodeConfig, message: str) -> WrongState:
+    """Return an error whose ``message`` ends with the way to read the node's directory."""
+    return advised(
+        WrongState(message),
+        python="dynamo_py.open_node(data_dir=...), without seeds",
+        shell=command("export", "FILE.jsonl", bucket="BUCKET", data=config.data_dir),
     )

@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from dynamo_py.cluster.maps.regions import RegionMap
 from dynamo_py.errors import NodeUnavailable, with_cause
+from dynamo_py.observability.shell import command
 from dynamo_py.wire.peer.membership import Join
 from dynamo_py.wire.reasons.kinds import Cause
 
@@ -26,8 +27,9 @@ def region_to_join(regions: RegionMap, join: Join) -> str:
     if entry := regions.named(join.region):
         return entry.id
     problem = (
-        f"the cluster has no region {join.region!r}, only {regions.names}: run `dyn-cli region add"
-        f" {join.region}` to create it, or restart this node with another --region"
+        f"the cluster has no region {join.region!r}, only {regions.names}: run"
+        f" {command('region add', join.region)} to create it, or restart this node with another"
+        " --region"
         if join.region
         else f"the cluster has the regions {regions.names}: restart this node with --region"
     )

@@ -24,6 +24,7 @@ import msgspec
 from dynamo_py.cluster.maps.versioned_map import Limit, VersionedMap
 from dynamo_py.config import NAME_CHARACTERS_MAX
 from dynamo_py.errors import InvalidRequest, WrongState, with_cause
+from dynamo_py.observability.shell import command
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.rights import (
@@ -201,8 +202,8 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
             )
         if self.is_user(name):
             raise WrongState(
-                f"there is a user {name} already: `dyn-cli security user password` sets a new"
-                f" password, `dyn-cli security user add {name} --token` adds a token"
+                f"there is a user {name} already: {command('security user password', name)} sets a"
+                f" new password, {command('security user add', name, token=True)} adds a token"
             )
         # Version 0 means never granted, so toggling this entry grants it.
         return self._toggled(AccessEntry(name, user_version=0, kind=USER, scope=b"", version=0))

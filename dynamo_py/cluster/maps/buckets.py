@@ -45,6 +45,7 @@ from dynamo_py.wire.client.buckets import (
 )
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Put, Quorum
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
+from dynamo_py.wire.reasons.advice import advised, needs_force
 from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
 from dynamo_py.wire.terms import HEADER_INDEX
 
@@ -201,7 +202,7 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             if affected:
                 names = ", ".join(affected)
                 when = f"with N={other}" if other == replicas else f"while N is lowered to {other}"
-                raise WrongState(
+                raise needs_force(
                     f"{when}, reads in {names} could miss acknowledged writes, because"
                     ' r + w would not exceed N: set r and w to "quorum" first'
                     " (only `cluster replicas` can accept this, with --force)"
@@ -339,9 +340,10 @@ def _with_codec_for(
     """Give a bucket without a codec the codec of the client that ensures an index."""
     codec = properties.codec or inherited
     if not codec and index.codec not in BUCKET_CODECS:
-        raise InvalidRequest(
-            f"the index {index.name} needs JSON or CBOR values: open the bucket with a model or"
-            ' with codec="json", or set its codec property'
+        raise advised(
+            InvalidRequest(f"the index {index.name} needs JSON or CBOR values: "),
+            python='open the bucket with a model or with codec="json", or set its codec property',
+            shell="add --codec json or --codec cbor",
         )
     index.check_codec(codec)
     return properties if codec else properties._replace(codec=index.codec)

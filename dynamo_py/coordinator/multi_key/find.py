@@ -46,6 +46,7 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.coordinator.strong_expiry import unexpired
 from dynamo_py.errors import DeadlineExceeded, DynamoError, InvalidRequest, QuorumNotMet
+from dynamo_py.observability.shell import command
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.replica.index.entries import has_long_term, key_of_entry
 from dynamo_py.replica.index.fields import indexed_fields
@@ -67,6 +68,7 @@ from dynamo_py.wire.levels import (
 )
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.index import Entries, GetEntries
+from dynamo_py.wire.reasons.advice import advised
 from dynamo_py.wire.terms import HEADER_INDEX, has_quoted_step, is_top_level
 
 LIMIT_MAX = 128
@@ -648,9 +650,10 @@ def _check(view: ClusterView, asked: Find, properties: BucketProperties) -> None
     if _has_index(asked, properties):
         return
     bucket = asked.bucket.rstrip(SEPARATOR).decode(errors="replace")
-    names = ",".join((*indexed_fields(properties).names, asked.field))
-    codec = "" if properties.codec else " codec=json"
-    raise InvalidRequest(
-        f"{bucket} has no index of {asked.field}: call ensure_index({asked.field!r}), or run"
-        f" dyn-cli bucket set {bucket}{codec} index={names}"
+    codec = None if properties.codec else "json"
+    run = f"run {command('bucket ensure-index', bucket, asked.field, codec=codec)}"
+    raise advised(
+        InvalidRequest(f"{bucket} has no index of {asked.field}: "),
+        python=f"call ensure_index({asked.field!r}), or {run}",
+        shell=run,
     )

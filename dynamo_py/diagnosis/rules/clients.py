@@ -17,7 +17,8 @@ from dynamo_py.config import SIBLINGS_WARNING
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.rules.data import GROUP_ADVICE
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import NAMED_MAX, client, command, key_command, share
+from dynamo_py.diagnosis.words import NAMED_MAX, client, key_command, share
+from dynamo_py.observability.shell import command
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
@@ -165,7 +166,7 @@ def _tombstone_scans(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
             evidence = f"{skipped:,} of {rows:,} rows in recent scans were deleted or expired"
             remedy = (
                 f"make {sender} resume its scans of {bucket} after the last key that it has"
-                f" handled, or use the change feed: {command('changes', '--bucket', bucket)}"
+                f" handled, or use the change feed: {command('changes', bucket=bucket)}"
             )
             finding = Finding(Code.TOMBSTONE_SCANS, Severity.WARNING, culprit, evidence, remedy)
             yield _Attributed(finding, sender)

@@ -11,12 +11,12 @@ from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import (
     NAMED_MAX,
     client,
-    command,
     counted,
     key_command,
     size,
     span,
 )
+from dynamo_py.observability.shell import command
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.wire.client.activity import HeldLock, KeyFigure
 from dynamo_py.wire.locks import LOCK_PREFIX
@@ -112,7 +112,7 @@ def _growing_buckets(found: Situation) -> Iterator[Finding]:
                 f"bucket {bucket}",
                 f"its replicas take about {size(sizes[bucket])}, and grow by {size(rate)} an hour",
                 f"if {bucket} should not grow, delete its old keys, or let new values expire with"
-                f" {command('bucket', 'set', bucket, 'ttl=SECONDS')}",
+                f" {command('bucket set', bucket, 'ttl=SECONDS')}",
             )
 
 

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.shared_faults import Affected, NodeRule, by_machine
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, counted, disks_of, listed, share, size, span
+from dynamo_py.diagnosis.words import counted, disks_of, listed, share, size, span
+from dynamo_py.observability.shell import command
 from dynamo_py.storage.disk_health import HUNG_S
 from dynamo_py.wire.client.cluster import NodeStatus
 from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import NAMED_MAX, command, listed, share, span
+from dynamo_py.diagnosis.words import NAMED_MAX, listed, share, span
 
 CONNECTING_MS = 5000
 """A node that has started more recently may not have its links yet."""
@@ -307,6 +307,6 @@ def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator
                 f"region {region.name}",
                 "; ".join([f"it may lack other regions' writes of the last {lag}", *causes[:1]]),
                 f"check the link to region {region.name}, which is {lag} behind;"
-                f" {command('region', 'list')} shows its progress",
+                " `dyn-cli region list` shows its progress",
                 tuple(region.nodes),
             )

@@ -92,7 +92,7 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
         warning_if(partitions < nodes * TOKENS_MIN),
         "cluster",
         f"{nodes:,} nodes share only {counted(partitions, 'partition')}, so {effect}",
-        f"before you add nodes, move to a new cluster with `--partitions {advised}`:"
+        f"before you add nodes, move to a new cluster with `--partitions {advised:d}`:"
         " restore a backup there, and then copy the later writes from the change feed;"
         f" allow {ADVISED_TOKENS} partitions for each node that the cluster will ever have",
     )

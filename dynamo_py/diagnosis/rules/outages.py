@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import (
-    command,
     listed,
     share,
     span,
     without_majority,
 )
+from dynamo_py.observability.shell import command
 from dynamo_py.wire.client.cluster import LostMajority, NodeStatus
 from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES, LEVEL_WITH_VITALS, is_release_known_to_lack
@@ -50,12 +50,11 @@ def _rejected_certificates(found: Situation) -> Iterator[Finding]:
         evidence = f"other nodes reject the certificate of {owners}"
         if lacks_host:
             hosts = sorted({each.missing_host for each in rejected.values()})
-            options = [word for host in hosts for word in ("--host", host)]
             evidence += f", because it does not name the advertised address {listed(hosts)}"
             remedy = (
                 f"set `advertise` and `peer_advertise` of {owners} to a host name in the"
                 " certificate, or install a certificate from"
-                f" {command('security', 'renew', 'DIR', *options)}"
+                f" {command('security renew', 'DIR', host=hosts)}"
             )
             if older := _older_services(names, found):
                 remedy = f"upgrade {older}, which then advertises its certified name; or {remedy}"
@@ -96,7 +95,7 @@ def _start_advice(down: Sequence[NodeStatus], found: Situation) -> str:
         return f"start {found.machines.listed(names)}"
     # A restart of the service also stops the machine's healthy nodes.
     first, *others = found.machines.hosting(names)
-    check = command("check", "--machine", "MACHINE" if others else first.title)
+    check = command("check --machine", "MACHINE" if others else first.title)
     return (
         f"look for {listed(names)} in the log of {found.machines.services(names)}, which restarts"
         f" crashed processes by itself; if a process hangs or is missing, run {check} and restart"
@@ -175,7 +174,7 @@ def _removal(
 ) -> str:
     """Word the command that removes or replaces ``down``, by machine if a whole machine is down."""
     dead = found.machines.hosting(node.name for node in down if found.is_machine_down(node))
-    noun, option = ("machine", ["--machine"]) if dead else ("node", [])
+    noun, option = ("machine", " --machine") if dead else ("node", "")
     labels = found.machines.labels([n.name for n in down]) if dead else [n.name for n in down]
     if labels[1:]:
         name, when = noun.upper(), f"for each permanently lost {noun}"
@@ -185,11 +184,10 @@ def _removal(
         when = f"if {'it' if is_only else labels[0]} is permanently lost"
     if all(_has_live_machine(node, found) for node in down):
         when = "for a node that the service should no longer run"
-    flags = ["--force"] if force else []
     if is_replaced:
-        replace = command("cluster", "replace", *option, name, "NEW", *flags)
+        replace = command("cluster replace" + option, name, "NEW", force=force)
         return f"; if a {noun} is permanently lost, start NEW with --stage and run {replace}"
-    return f", or run {command('cluster', 'remove', *option, name, *flags)} {when}"
+    return f", or run {command('cluster remove' + option, name, force=force)} {when}"
 
 
 def _needs_force(

@@ -10,7 +10,8 @@ from functools import cache
 from dynamo_py.config import SETTINGS, variable_of
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import command, listed
+from dynamo_py.diagnosis.words import listed
+from dynamo_py.observability.shell import command, quoted
 from dynamo_py.wire.reasons.sentences import warning_line
 
 _GUARANTEES = (
@@ -63,11 +64,13 @@ def _difference(name: str, by_node: Mapping[str, str], region: str, found: Situa
     odd = [node for node, value in by_node.items() if value != usual]
     # A running node can apply some settings immediately. The others need a restart.
     if SETTINGS[name].change.when == "now":
-        change = command("config", "set", "NODE" if odd[1:] else odd[0], f"{name}={usual}")
+        change = command("config set", "NODE" if odd[1:] else odd[0], f"{name}={usual}")
         remedy = f"run {change}, or change the other nodes too"
     else:
         services = machines.services(odd)
-        remedy = f"restart {services} with `{variable_of(name)}={usual}`, or change the others"
+        remedy = (
+            f"restart {services} with `{variable_of(name)}={quoted(usual)}`, or change the others"
+        )
     whole = {each for nodes in users.values() for each in machines.split(nodes).machines}
     places = {machines.of[n].label if machines.of[n] in whole else n: by_node[n] for n in odd}
     values = listed([f"{value} on {place}" for place, value in places.items()])
@@ -88,5 +91,5 @@ def _other_warnings(found: Situation) -> Iterator[Finding]:
             nodes[text].append(name)
     for text, names in nodes.items():
         culprit = found.machines.named(names) if names else "cluster"
-        remedy = f"review the settings with {command('config', 'get', *names[:1])}"
+        remedy = f"review the settings with {command('config get', *names[:1])}"
         yield Finding(Code.CONFIGURATION, Severity.NOTE, culprit, text, remedy)

@@ -22,6 +22,7 @@ from dynamo_py.http.riak.names import DATA_TYPES, requested_bucket, to_read_the_
 from dynamo_py.http.serving.descriptions import DONE, PROPERTIES, SET_PROPERTIES
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_as
+from dynamo_py.observability.shell import command
 from dynamo_py.wire.client.buckets import INDEX, TYPE_END, BucketProperties, SetBucket, type_of
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY
 from dynamo_py.wire.messages import Message
@@ -165,7 +166,8 @@ def _check_names(wanted: dict[str, Any], indexed: str) -> None:
     known = {*_NAMES, INDEX} if wanted.get(INDEX) == indexed else set(_NAMES)
     for name in sorted(wanted.keys() - known):
         if name in ("codec", "resolver", "ttl", INDEX):
-            raise HttpError(400, f"{name}: it is set by `dyn-cli bucket set BUCKET {name}=VALUE`")
+            set_it = command("bucket set", "BUCKET", f"{name}=VALUE")
+            raise HttpError(400, f"{name}: it is set by {set_it}")
         # An unknown name that resembles no known one is accepted, and stored.
         if near := get_close_matches(name.lower(), _NAMES, n=1, cutoff=0.8):
             raise HttpError(400, f"{name} is no property: did you mean {near[0]}?")

@@ -25,6 +25,7 @@ from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, Proto
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.net.tls import exit as process_exit
 from dynamo_py.net.tls.security_files import CERTIFICATE, read_objects
+from dynamo_py.observability.shell import command_line
 from dynamo_py.wire.reasons.kinds import Cause
 
 HANDSHAKE = 0x16
@@ -270,7 +271,8 @@ class TlsSession:
             case 10:
                 # Only the accepting side has no ``_host``. There, the other side may be a client.
                 option = ", with --user NAME for a client" if self._host is None else ""
-                return f"{whose} has expired: renew it (dyn-cli security renew DIR{option})"
+                renew = command_line("security renew", "DIR")
+                return f"{whose} has expired: renew it ({renew}{option})"
             case 9:
                 return f"{whose} is not valid yet: compare the clocks of both machines"
             # The certificate or its chain is self-signed, or its issuer cannot be found.
@@ -285,7 +287,7 @@ class TlsSession:
             case code if code in _HOST_MISMATCHES:
                 return (
                     f"{whose} does not name {self._host}: connect by a name that it has, or renew"
-                    f" it with that one (dyn-cli security renew DIR --host {self._host})"
+                    f" it with that one ({command_line('security renew', 'DIR', host=self._host)})"
                 )
         return f"{whose} is not valid: {error.verify_message}"
 

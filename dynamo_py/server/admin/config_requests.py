@@ -35,6 +35,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import quoted
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig, SettingInForce
 
@@ -185,12 +186,12 @@ def is_secret(name: str) -> bool:
 
 
 def _plain(value: object) -> str:
-    """Format ``value`` as a user would type it on the command line."""
+    """Format ``value`` as a user would type it in a shell."""
     if isinstance(value, float):
         return repr(value).removesuffix(".0")
     if isinstance(value, bool):
         return written(value)
-    return ",".join(value) if isinstance(value, tuple) else str(value)
+    return quoted(",".join(value) if isinstance(value, tuple) else value)
 
 
 class ConfigRequests:

@@ -21,7 +21,6 @@ from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.cluster.view import DOWN, ClusterView, NodeView
 from dynamo_py.diagnosis.examination import probed
 from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
-from dynamo_py.errors import WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.client.cluster import HintFigures
@@ -30,6 +29,7 @@ from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY
 from dynamo_py.wire.client.vitals import GetVitals, NodeVitals, Vitals
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import NodeFacts
+from dynamo_py.wire.reasons.advice import needs_force
 
 PROGRESS_S = 0.5
 """How long a drain request waits for hints to be delivered before it replies with the progress."""
@@ -94,7 +94,7 @@ class Draining:
         view = self._view()
         stopping = [entry.node for entry in members_on(view.members, asked.machine)]
         if reason := await self._why_needed(view, stopping):
-            raise WrongState(
+            raise needs_force(
                 f"machine {asked.machine} is not drained: {reason}. --force drains it even so"
             )
         return Done()
@@ -106,7 +106,7 @@ class Draining:
         try:
             view = self._view()
             if not is_forced and (reason := await self._why_needed(view, [view.me])):
-                raise WrongState(
+                raise needs_force(
                     f"{view.name_of(view.me)} is not drained: {reason}. --force drains it even so"
                 )
         except BaseException:

@@ -35,6 +35,7 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.diagnosis.words import listed
 from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, after_earlier_step
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import command
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.admin.removal_risks import replicas_at_risk
@@ -64,6 +65,7 @@ from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import GetNodeFacts, GetTable, MemberEntry, NodeFacts, Table
 from dynamo_py.wire.peer.transfers import GetSizes
 from dynamo_py.wire.reasons import sentences
+from dynamo_py.wire.reasons.advice import needs_force, with_keyword
 from dynamo_py.wire.region_entries import RegionEntry, VersionedCount
 
 ALONE_AFTER_S = 3.0
@@ -152,14 +154,14 @@ class MemberRequests:
         if self._monotonic() - self._started_s < ALONE_AFTER_S or not is_stuck:
             raise not_serving_yet(view)
         if not _is_forced_removal(message):
-            raise WrongState(
+            raise needs_force(
                 "most members do not answer: start them. Only if their disks are lost, remove them"
                 " with --force"
             )
         members = self._membership.state.members
         # `other` is the node that is to replace the removed node.
         if isinstance(message, ChangeMember) and message.other and not members.named(message.other):
-            raise WrongState(
+            raise needs_force(
                 f"{message.other} is no member, and none can join while most do not answer: remove"
                 f" {message.node} with --force, then start {message.other}"
             )
@@ -302,7 +304,8 @@ class MemberRequests:
         entries = changes.commit(members.present)
         # On a retry, nothing may be staged because the first attempt has committed it.
         if not entries and not asked.attempt:
-            raise WrongState("nothing is staged: join, leave, remove and replace take --stage")
+            error = WrongState("nothing is staged: join, leave, remove and replace take --stage")
+            raise with_keyword(error, "staged=True")
         await self._refuse_unsafe(members, members.merged(entries), is_forced=asked.force)
         return await self._decide(entries)
 
@@ -339,10 +342,10 @@ class MemberRequests:
 
     def _unknown_joiner(self, name: str) -> WrongState:
         view = self._membership.view
+        seed = view.address_of(view.me)
         return WrongState(
             f"cluster {view.cluster!r} has no node {name!r} that waits to join: start it, with"
-            f" `dyn-cli node run --name {name} --data DIRECTORY --seed"
-            f" {view.address_of(view.me)} --stage`"
+            f" {command('node run', name=name, data='DIRECTORY', seed=seed, stage=True)}"
         )
 
     async def _refuse_unsafe(
@@ -363,7 +366,8 @@ class MemberRequests:
                 # Its nodes may be serving, and may be removing their other members right now.
                 raise WrongState(
                     f"region {entry.name} is unreachable: connect to one of its nodes, or use"
-                    " `dyn-cli region remove --force` if the whole region is lost"
+                    f" {command('region remove', entry.name, force=True)} if the whole region is"
+                    " lost"
                 )
             if not self._is_majority_up(region):
                 # With most members down, those that are up may have the last replicas. They cannot
@@ -522,9 +526,8 @@ def _region_named(view: ClusterView, name: str) -> RegionEntry:
     if name:
         return view.regions.require(name)
     if view.remote:
-        raise InvalidRequest(
-            f"the cluster has the regions {view.regions.names}: choose one with --region"
-        )
+        text = f"the cluster has the regions {view.regions.names}: choose one with --region"
+        raise with_keyword(InvalidRequest(text), "region=")
     return view.regions[view.region]
 
 

@@ -13,6 +13,7 @@ from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.observability.shell import command
 from dynamo_py.regions.delivery import why_undelivered
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.wire.client.regions import GetRegions, OtherRegion, Region, RegionLags, Regions
@@ -41,7 +42,7 @@ async def list_regions(peers: PeerAsking, view: ClusterView, asked: GetRegions) 
     present = [_region(view, each, reports, undelivered[each.id]) for each in view.regions.present]
     waiting = []
     for name, joins in waiting_nodes(view, reports.values()).items():
-        advice = f"its nodes wait for `dyn-cli region add {name}`"
+        advice = f"its nodes wait for {command('region add', name)}"
         waiting.append(Region(name, WAITING, [join.name for join in joins], waiting_for=[advice]))
     return Regions(present + waiting)
 

@@ -25,6 +25,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, with_cause
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import command
 from dynamo_py.regions.home.majorities import why_no_majorities
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.runtime.lifetimes import for_each
@@ -45,6 +46,7 @@ from dynamo_py.wire.levels import LEVEL_WITH_REGIONS
 from dynamo_py.wire.peer.membership import Join, TableEntry
 from dynamo_py.wire.peer.regions import GetRegionReport
 from dynamo_py.wire.reasons import sentences
+from dynamo_py.wire.reasons.advice import needs_force
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.region_entries import HomeState, RegionEntry
 
@@ -195,12 +197,12 @@ class RegionRequests:
         if asked.force:
             return await self._remove_by_force(view, entry, reopened)
         if entry.id == regions.home:
-            raise WrongState(
+            raise needs_force(
                 f"{name} is the home region of strong buckets: move the home with `dyn-cli region"
                 " home` first, or use --force if the region is lost"
             )
         if entry.id in (regions.next_home, *regions.possible_homes):
-            raise WrongState(
+            raise needs_force(
                 f"{name} takes part in a move of the home region: run `dyn-cli cluster wait --for"
                 " regions` first, or use --force if the region is lost"
             )
@@ -208,12 +210,12 @@ class RegionRequests:
             return []
         nodes = view.nodes_in(entry.id).values()
         if down := sorted(seen.name for seen in nodes if seen.node not in view.up):
-            raise WrongState(
+            raise needs_force(
                 f"region {name} cannot hand its data over without {', '.join(down)}: start them, or"
                 " use --force to give up the writes that no other region has"
             )
         if why := why_no_majorities(view):
-            raise WrongState(
+            raise needs_force(
                 f"region {name} cannot hand its data over, because {why}: start them, or remove"
                 " that region with --force if it is lost"
             )
@@ -228,7 +230,7 @@ class RegionRequests:
     ) -> list[str]:
         """Remove a lost region without its data. ``reopened`` are leaving regions that now stay."""
         if entry.id == view.region:
-            raise WrongState(
+            raise needs_force(
                 f"this node belongs to {entry.name}, and --force is for a lost region: connect to a"
                 " node of a region that stays"
             )
@@ -264,7 +266,7 @@ def _check_repeated(entry: RegionEntry, asked: AddRegion) -> None:
     if asked.replicas not in (0, entry.target.replicas):  # 0 means that no N was given.
         raise WrongState(
             f"region {entry.name} already exists, with {entry.target.replicas} replicas: change"
-            f" that with `dyn-cli cluster replicas {asked.replicas} --region {entry.name}`"
+            f" that with {command('cluster replicas', asked.replicas, region=entry.name)}"
         )
 
 
@@ -291,8 +293,8 @@ def _founders(
         )
         error = WrongState(
             f"region {name} needs at least {replicas} nodes for {replicas} replicas, but has"
-            f" {_names(holders) or 'none'}{others}: start more with `dyn-cli node run --region"
-            f" {name} --seed {view.address_of(view.me)}`"
+            f" {_names(holders) or 'none'}{others}: start more with"
+            f" {command('node run', region=name, seed=view.address_of(view.me))}"
         )
         raise with_cause(error, Cause.TOO_FEW_NODES)
     names = Counter([*(join.name for join in joins), *(n.name for n in view.nodes.values())])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from dynamo_py.errors import DynamoError, stated_cause, with_cause
+from dynamo_py.errors import DynamoError, WrongState, stated_cause, with_cause
 from dynamo_py.observability.printable import printable
 from dynamo_py.wire.reasons.kinds import Cause
 
@@ -22,9 +22,14 @@ def advised(error: D, *, python: str, shell: str) -> D:
     return with_cause(error, Cause.ADVICE_DIFFERS, f"{python}\n{shell}")
 
 
-def with_keyword(error: D, keyword: str = "force=True") -> D:
+def with_keyword(error: D, keyword: str) -> D:
     """Tell callers in Python the ``keyword`` for the option that a new error's message names."""
     return advised(error, python=f" (in Python: {keyword})", shell="")
+
+
+def needs_force(message: str) -> WrongState:
+    """Return the error for a risky change, whose ``message`` advises ``--force``."""
+    return with_keyword(WrongState(message), "force=True")
 
 
 def message_for_shell(error: DynamoError) -> str:

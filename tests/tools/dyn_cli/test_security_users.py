@@ -38,6 +38,23 @@ def test_a_password_is_read_from_standard_input(admin, capsys, monkeypatch):
     assert "s3cret" not in printed.out + printed.err
 
 
+@pytest.mark.parametrize("end", ["", "\n", "\r\nmore\r\n"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_the_encoding_of_a_password_does_not_change_it(admin, monkeypatch, encoding, end):
+    password = "pass wörd \u010a"  # In UTF-16, the last character has the byte of a line feed.
+    saved = io.BytesIO((password + end).encode(encoding))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(saved))
+    assert security("user", "password", "bob") == 0
+    assert admin.asked.pop()[1] == ("bob", password)
+
+
+def test_a_password_in_an_unknown_encoding_is_rejected(admin, capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO("wörd\n".encode("cp1252"))))
+    assert security("user", "password", "bob") == 2
+    assert "save the file as UTF-8" in capsys.readouterr().err
+    assert not admin.asked
+
+
 def test_without_a_password_there_is_a_usage_error(admin, capsys, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
     assert security("user", "add", "bob") == 2

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.command import CommandGroup, usage_error
+from dyn_cli.framework.command import CommandGroup, next_command, usage_error
 from dyn_cli.framework.connection import ask, with_store, with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.key_options import checked_bucket, quorum
 from dyn_cli.framework.options import Settings, seconds
-from dyn_cli.framework.output import PROGRAM, Answer, TextTable, counted, note, size
+from dyn_cli.framework.output import Answer, TextTable, counted, is_terminal, note, size
 from dyn_cli.framework.terminal import progress_line, progress_text
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.scans.whole_buckets import BucketSizes
 
 UNSET = "none"
+NEVER = "never"
 QUORUMS = ("r", "w", "dw", "pr", "pw")
 CHOICES = {"resolver": ("last_write_wins", "union", "cart", "fields"), "codec": ("json", "cbor")}
 PROPERTIES = (*QUORUMS, *CHOICES, "ttl", "index")
@@ -58,7 +60,8 @@ def list_buckets(settings: Settings, is_all: bool) -> Answer:
 
     Each key and value is counted once, regardless of the number of replicas. Deleted keys and
     expired values are not counted. The counts are exact if no client is writing and no node has
-    missed a write. Concurrent writes may or may not be counted.
+    missed a write. Concurrent writes may or may not be counted. A bucket that you may read only in
+    part is not counted.
     """
     if is_all:
         return _all_buckets(*with_store(settings, _sizes, timeout_s=settings.timeout_s))
@@ -75,15 +78,22 @@ def _with_properties(buckets: dict[str, BucketProperties]) -> dict[str, BucketPr
     return {name: each for name, each in buckets.items() if any(asdict(each).values())}
 
 
-async def _sizes(store: Store) -> tuple[dict[str, BucketProperties], BucketSizes]:
+async def _sizes(store: Store) -> tuple[dict[str, BucketProperties], BucketSizes, set[str]]:
+    """Return the buckets' properties and sizes, and the buckets that the user may not count."""
+    from dynamo_py.client.scans.whole_buckets import unreadable_buckets
+
     with progress_line("counting keys") as show:
         sizes = await store.admin.bucket_sizes(
             on_progress=lambda progress: show(progress_text(progress, "counted"))
         )
-    return await store.admin.buckets(), sizes
+    properties = await store.admin.buckets()
+    without_keys = _with_properties(properties).keys() - sizes.by_bucket.keys()
+    return properties, sizes, await unreadable_buckets(store.low_level.requests, without_keys)
 
 
-def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) -> Answer:
+def _all_buckets(
+    properties: dict[str, BucketProperties], sizes: BucketSizes, unreadable: set[str]
+) -> Answer:
     """Build the output of `bucket list --all`: every bucket that has keys or properties."""
     from msgspec import structs
 
@@ -95,13 +105,18 @@ def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) ->
     for name in sorted({*_with_properties(properties), *sizes.by_bucket}):
         bucket_size = sizes.by_bucket.get(name, BucketSize())
         bucket_properties = properties.get(name, BucketProperties())
-        documents.append(_document(name, bucket_properties) | structs.asdict(bucket_size))
-        property_cells = asdict(bucket_properties).values()
-        rows.append((name, bucket_size.keys, size(bucket_size.bytes), *property_cells))
+        figures = structs.asdict(bucket_size)
+        cells: tuple[object, ...] = (bucket_size.keys, size(bucket_size.bytes))
+        if name in unreadable:
+            figures, cells = dict.fromkeys(figures), (None, None)
+        documents.append(_document(name, bucket_properties) | figures)
+        rows.append((name, *cells, *asdict(bucket_properties).values()))
 
     def text() -> Iterator[str | TextTable]:
         table = TextTable(("bucket", "keys", "size", *PROPERTIES), rows)
         yield table if rows else "no bucket has keys or properties"
+        if unreadable:
+            note(f"{counted(len(unreadable), 'bucket')} not counted: you may not read all keys")
         if sizes.uncounted_partitions:
             partitions = counted(sizes.uncounted_partitions, "partition")
             note(
@@ -125,7 +140,7 @@ def drop_bucket(settings: Settings, bucket: str, force: bool) -> Answer:
     Values that are written while the command runs may survive. The exit status is 1 if the bucket
     has neither keys nor properties.
     """
-    if not force and not sys.stdin.isatty():
+    if not force and not is_terminal(sys.stdin):
         raise usage_error(
             f"this deletes all keys of bucket {bucket}: add --force, since there is no terminal"
             " to ask for the name again"
@@ -184,6 +199,8 @@ async def _check_exists(store: Store, bucket: str) -> None:
 
 async def _drop(store: Store, bucket: str) -> int:
     """Drop the bucket with a progress line, and return the number of deleted keys."""
+    from dynamo_py.errors import PermissionDenied
+
     latest: WorkProgress | None = None
 
     def on_progress(progress: WorkProgress) -> None:
@@ -192,7 +209,9 @@ async def _drop(store: Store, bucket: str) -> int:
         show(progress_text(progress, "deleted"))
 
     # A drop cannot see writes that exist only as hints, so warn afterwards if there were any.
-    hints = (await store.admin.hints()).kept
+    has_hints = False
+    with suppress(PermissionDenied):  # The bucket's admin may not see the state of the cluster.
+        has_hints = bool((await store.admin.hints()).kept)
     try:
         with progress_line(f"deleting the keys of {bucket}") as show:
             deleted = await store.admin.drop_bucket(bucket, on_progress=on_progress)
@@ -203,10 +222,10 @@ async def _drop(store: Store, bucket: str) -> int:
             " give the command again to go on"
         )
         raise
-    if hints:
+    if has_hints:
         note(
             "some nodes held hints for others: writes that only these contain are not deleted."
-            f" Wait with `{PROGRAM} cluster wait --for hints`, and give the command again"
+            f" Wait with `{next_command('cluster wait --for hints')}`, and give the command again"
         )
     return deleted
 
@@ -225,7 +244,7 @@ async def get_bucket(store: Store, timeout_s: float, bucket: str) -> Answer:
     nargs=-1,
     required=True,
     metavar="NAME=VALUE…",
-    callback=lambda ctx, param, given: dict(map(_read, given)),
+    callback=lambda ctx, param, given: _read_all(given),
 )
 async def set_bucket(
     store: Store, timeout_s: float, bucket: str, properties: dict[str, Any]
@@ -246,7 +265,7 @@ async def set_bucket(
     Other properties:
       resolver  how siblings are merged: last_write_wins, fields, union or cart
       codec     how values are encoded: json or cbor
-      ttl       seconds until a value expires
+      ttl       seconds until a value expires, or never
       index     fields with a secondary index for `find`, such as city,age
 
     \b
@@ -258,7 +277,8 @@ async def set_bucket(
     if "index" in properties and done.index:
         listed = {name.strip() for name in (properties["index"] or "").split(",")}
         if kept := ", ".join(name for name in done.index.split(",") if name not in listed):
-            note(f"ensured indexes stay ({kept}): remove them with `{PROGRAM} bucket drop-index`")
+            drop = next_command("bucket drop-index", bucket, "FIELD")
+            note(f"ensured indexes stay ({kept}): remove them with {drop}")
     return _properties(bucket, done)
 
 
@@ -309,18 +329,33 @@ def _properties(bucket: str, found: BucketProperties) -> Answer:
     )
 
 
+def _read_all(texts: Iterable[str]) -> dict[str, Any]:
+    """Parse all ``NAME=VALUE``. Only ``index`` may have several values, which are combined."""
+    properties: dict[str, Any] = {}
+    for name, value in map(_read, texts):
+        earlier = properties.setdefault(name, value)
+        if earlier == value:
+            continue
+        if name != "index" or None in (earlier, value):
+            raise usage_error(f"{name} has several values: give it only once")
+        properties[name] = ",".join(dict.fromkeys(f"{earlier},{value}".split(",")))
+    return properties
+
+
 def _read(text: str) -> tuple[str, int | float | str | None]:
     """Parse ``NAME=VALUE``. If it is invalid, raise a usage error that lists the valid choices."""
     name, equals, value = text.partition("=")
     if name not in PROPERTIES or not equals:
         raise usage_error(f"{text!r}: write NAME=VALUE, with one of {', '.join(PROPERTIES)}")
-    if value == UNSET:
+    if value == UNSET or (name, value.lower()) == ("ttl", NEVER):
         return name, None
     if name == "index":
+        if not value.strip(", "):  # Probably an unset variable, which must not drop the indexes.
+            raise usage_error(f"{text!r} names no field: to remove the indexes, write index=none")
         return name, value
     # `possible` describes the valid values for the error message. It starts as the text for `ttl`,
     # the only property that reaches the end of the block.
-    possible = "a number of seconds above 0"
+    possible = f"{NEVER}, a number of seconds above 0"
     try:
         if name in CHOICES:
             possible = ", ".join(CHOICES[name])

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import click
 
 from dyn_cli.data.keys import list_keys
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.key_options import bucket_option
@@ -18,13 +19,6 @@ from dyn_cli.framework.output import note
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.client.scans.finding import IndexScan
-
-
-def _argument(context: click.Context, argument: click.Parameter, typed: str | None) -> str | None:
-    """Reject an unknown option, which click passes on as an argument to allow negative numbers."""
-    if typed is not None and typed.startswith("-") and isinstance(_value(typed), str):
-        raise click.UsageError(f"no option {typed}: for a text write '\"{typed}\"'", context)
-    return typed
 
 
 def _value(typed: str) -> object:
@@ -85,8 +79,8 @@ def _may_need_parse(asked: list[Any], typed: tuple[str | None, ...], warning: st
 
 @command("find", context_settings={"ignore_unknown_options": True})
 @click.argument("field")
-@click.argument("value", required=False, callback=_argument)
-@click.argument("to", required=False, callback=_argument)
+@click.argument("value", required=False)
+@click.argument("to", required=False)
 @bucket_option
 @click.option("--from", "start", metavar="VALUE", help="List from this value onwards.")
 @click.option("--to", "end", metavar="VALUE", help="List up to this value.")
@@ -136,6 +130,8 @@ def find(
     """
     if to is not None and end is not None:
         raise click.UsageError("give either TO or --to, not both")
+    if value is start is to is end is None and not where:
+        without_effect("--parse", reason="without a value to compare")
     asked = _range(field, value, start, end if to is None else to, parse=parse)
     options["where"] = _where(where, parse=parse)
 

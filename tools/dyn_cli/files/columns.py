@@ -37,6 +37,7 @@ from dyn_cli.files.saved import check_readable
 from dyn_cli.framework.failures import Refused
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.shell import quoted
 
 _SHOWN_MAX = 20
 _NAME_CHARACTERS_MAX = 200
@@ -92,7 +93,8 @@ def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Col
     # In these two cases, the chosen key may be only a part of a row's identity, or unrelated to it.
     # Setting `advice` also turns on the check for duplicate keys.
     if plan.json and plan.json.unwrap == "dynamodb":
-        advice = f"If the table has a sort key, name it too: --key {key.split(',')[0]},SORT_KEY"
+        with_sort_key = f"{key.split(',')[0]},SORT_KEY"
+        advice = f"If the table has a sort key, name it too: --key {quoted(with_sort_key)}"
     elif has_mongodb_id and key == "key" and options.key is None:
         advice = "Give --key _id to keep all documents, or --key key to keep the last of each key"
     are_plain_columns = key in columns and (value is None or value in columns)
@@ -259,9 +261,10 @@ def _key_part(row: Fields, name: str) -> bytes:
     inner = next(iter(_members(cell)), None)
     if inner is None:
         raise InvalidRequest(f"there is no key in column {name}")
+    inner_path = f"{name}.{inner[:_NAME_CHARACTERS_MAX]}"
     raise InvalidRequest(
         f"there is no key in column {name}, but an object: name a path into it, such as"
-        f" --key {name}.{inner[:_NAME_CHARACTERS_MAX]}"
+        f" --key {quoted(inner_path)}"
     )
 
 

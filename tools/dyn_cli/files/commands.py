@@ -9,12 +9,13 @@ from typing import Any
 import click
 
 from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, lag_fields, note_lag
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, Refused
 from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
-from dyn_cli.framework.options import Settings
+from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 
@@ -22,6 +23,10 @@ FORMATS = ("jsonl", "csv", "parquet")
 _NOT_FOR_FILES = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "utf-7")
 """Python codecs that ``--encoding`` rejects, because they are not meant for files or because they
 buffer an unlimited amount of input."""
+_FILE_OPTIONS = (
+    *("--key", "--value", "--format", "--encoding", "--delimiter", "--columns", "--header-line"),
+    *("--quoting", "--decimal", "--text", "--unwrap"),
+)
 
 _format = click.option(
     "--format",
@@ -80,13 +85,18 @@ def _check_is_file(path: Path) -> None:
 
 
 @command("export")
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=UserPath(path_type=Path))
 @bucket_option
-@click.option("--prefix", default="", help="Export only keys with this prefix.")
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    help="Export only keys with this prefix. May be repeated.",
+)
 @_format
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 def export(
-    settings: Settings, file: Path, bucket: str, prefix: str, format: Any, force: bool
+    settings: Settings, file: Path, bucket: str, prefixes: tuple[str, ...], format: Any, force: bool
 ) -> Answer:
     """Export the keys of a bucket to a file.
 
@@ -105,6 +115,7 @@ def export(
     """
     from dyn_cli.files.exporting import Exporter
     from dyn_cli.files.plans import format_of
+    from dynamo_py.backup.format import without_overlaps
 
     _check_is_file(file)
     if file.exists() and not force:
@@ -118,7 +129,7 @@ def export(
             file,
             chosen,
             bucket,
-            os.fsencode(prefix),
+            *map(os.fsencode, without_overlaps(prefixes) or [""]),
             wait_s=settings.timeout_s or WAIT_S,
             on_progress=lambda done: show(
                 f"{counted(done.keys, 'key')} written{estimate.suffix(done.share, done.keys)}"
@@ -131,7 +142,7 @@ def export(
     elif done.degraded:
         note(DEGRADED)
     if not done.keys:
-        begin = f" that begin with {prefix}" if prefix else ""
+        begin = f" that begin with {' or '.join(prefixes)}" if prefixes else ""
         result = f"{file} is unchanged" if file.exists() else "there is no file"
         raise AnswerIsNo(f"bucket {bucket} has no keys{begin}: {result}")
     text = f"{counted(done.keys, 'key')} of bucket {bucket} written to {file}"
@@ -224,6 +235,8 @@ def import_(settings: Settings, source: str, bucket: str | None, **options: Any)
 
     scheme, is_url, _ = source.partition("://")
     if is_url:
+        without_effect(*_FILE_OPTIONS, reason="for a server, whose keys are stored as they are")
         return import_server(settings, scheme, source, bucket)
-    _check_is_file(Path(source))
-    return import_file(settings, Path(source), bucket, ImportOptions(**options))
+    path = UserPath(readable=False, path_type=Path).convert(source, None, None)
+    _check_is_file(path)
+    return import_file(settings, path, bucket, ImportOptions(**options))

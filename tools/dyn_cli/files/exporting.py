@@ -61,19 +61,21 @@ class Exported(msgspec.Struct):
     """The start time of the first run. Exported values may be this old, because a resumed run does
     not read them again."""
     read: dict[int, bytes | None] = {}
-    """For each partition, the last routing key that has been written to the file, or None if the
-    partition is complete."""
+    """For each range (a prefix in a partition), the last routing key that has been written to the
+    file, or None if the range is complete."""
     degraded: bool = False
     """Whether the export may lack acknowledged writes, because too few replicas were up to date."""
     lag: RegionLag | None = None
     """The lag of the first run that was behind another region, or otherwise of the last run."""
     is_damaged: bool = False
     """Whether the export is degraded because an only replica is damaged."""
+    prefixes: int = 1
 
     @property
     def share(self) -> float:
-        """The fraction of the partitions that are complete."""
-        return sum(key is None for key in self.read.values()) / max(1, self.partitions)
+        """The fraction of the ranges that are complete."""
+        ranges = self.partitions * self.prefixes
+        return sum(key is None for key in self.read.values()) / max(1, ranges)
 
 
 class Exporter:
@@ -84,22 +86,21 @@ class Exporter:
         path: Path,
         format: Format,
         bucket: str,
-        prefix: bytes,
-        *,
+        *prefixes: bytes,
         wait_s: float,
         on_progress: Callable[[Exported], object],
     ) -> None:
         """Prepare the export. A partition that cannot be read is retried for up to ``wait_s``
-        seconds."""
+        seconds. None of the ``prefixes`` may start with another."""
         self._path = path
         self._format = format
         self._bucket = bucket
-        self._prefix = bucket_prefix(bucket) + prefix
+        self._prefixes = [bucket_prefix(bucket) + prefix for prefix in prefixes]
         self._wait_s = wait_s
         self._on_progress = on_progress
         self._part = path.with_name(f"{path.name}.part")
         self._delimiter = delimiter_of(path) or ","
-        arguments = (__version__, format, self._delimiter, bucket, prefix.hex())
+        arguments = (__version__, format, self._delimiter, bucket, *map(bytes.hex, prefixes))
         self._job = ResumableJob(path.with_name(f"{path.name}.exporting"), arguments, Exported)
         self._is_compressed = path.suffix == ".gz" and format != "parquet"
         self._done = Exported()
@@ -125,6 +126,7 @@ class Exporter:
             done = Exported(*cluster, began=datetime.now(UTC).isoformat(timespec="seconds"))
         elif done.keys:
             note(f"going on after {counted(done.keys, 'key')}, as of {done.began} or later")
+        done.prefixes = len(self._prefixes)
         self._done = done
         # Rows that an earlier run read while its region was behind stay in the file.
         # So if that run recorded a lag, keep it instead of measuring the lag again.
@@ -144,7 +146,7 @@ class Exporter:
                 self._next_checkpoint_s = requests.monotonic() + CHECKPOINT_S
             return advance_of(page)
 
-        walk = PartitionWalk(requests, [self._prefix], concurrency=READERS)
+        walk = PartitionWalk(requests, self._prefixes, concurrency=READERS)
         await walk.run(export_page, dict(done.read))
         self._write()
         if done.keys:  # An export without keys neither creates nor replaces the file.

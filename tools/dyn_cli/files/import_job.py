@@ -10,8 +10,9 @@ from typing import Any
 from dyn_cli.files.columns import Columns, choose_columns
 from dyn_cli.files.importing import Importer, RowSource
 from dyn_cli.files.ledger import Ledger
-from dyn_cli.files.plans import FileSource, ImportOptions, find_plan
+from dyn_cli.files.plans import FileSource, ImportOptions, ReadingPlan, find_plan
 from dyn_cli.framework.bulk_options import WAIT_S
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
@@ -20,6 +21,12 @@ from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.backup.restore.expected import as_os_errors
 from dynamo_py.client.bucket import Store
+
+_UNUSED_OPTIONS = {
+    "csv": ("--unwrap",),
+    "jsonl": ("--delimiter", "--quoting", "--decimal", "--text"),
+    "parquet": ("--encoding", "--delimiter", "--quoting", "--decimal", "--unwrap"),
+}
 
 
 def import_file(
@@ -42,9 +49,15 @@ def import_file(
             note(f"{path} is read as: {', '.join(guesses)}")
         ledger.done.plan = plan
     columns = choose_columns(path, plan, options)
+    _report_unused_options(path, plan, options)
     skipped = plan.layout.skipped if plan.layout else []
     for line, excerpt in skipped:
         note(f"line {line} is skipped as a title above the header (--header-line): {excerpt!r}")
+    for line, label in plan.layout.totals if plan.layout else []:
+        note(
+            f"line {line} looks like a row of totals ({label!r}), but is read like any other row:"
+            " if it is not data, remove the line, and delete its key"
+        )
     _run(settings, ledger, FileSource(path, plan), columns, bucket)
     answer = _summary(ledger, [line for line, _ in skipped])
     after = path.stat() if path.exists() else before
@@ -59,6 +72,19 @@ def import_file(
         )
         answer = answer._replace(status=ExitStatus.ANSWER_IS_NO)
     return answer
+
+
+def _report_unused_options(path: Path, plan: ReadingPlan, options: ImportOptions) -> None:
+    """Warn of each option that does not apply to the file's format."""
+    unused = list(_UNUSED_OPTIONS[plan.format])
+    if options.format not in (None, plan.format):  # Parquet is recognized by its content.
+        unused.append("--format")
+    without_effect(*unused, reason=f"for {path}, which is read as {plan.format}")
+    if plan.is_exported:
+        conversions = [each for each in ("--decimal", "--text", "--unwrap") if each not in unused]
+        without_effect(*conversions, reason="for a file that `export` wrote")
+    elif plan.format == "csv" and options.is_text:
+        without_effect("--decimal", reason="with --text")
 
 
 def import_server(settings: Settings, scheme: str, url: str, bucket: str | None) -> Answer:

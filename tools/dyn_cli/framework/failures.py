@@ -132,6 +132,7 @@ def message_of(error: BaseException) -> str:
     """Return a one-line message for the error."""
     from dynamo_py.backup.urls import without_secrets
     from dynamo_py.errors import DynamoError
+    from dynamo_py.wire.reasons.advice import message_for_shell
 
     match error:
         case click.UsageError():
@@ -143,7 +144,9 @@ def message_of(error: BaseException) -> str:
             text = error.format_message()
         case KeyboardInterrupt() | click.Abort():
             text = "interrupted"
-        case Failed() | DynamoError() | OutputClosed():
+        case DynamoError():
+            text = message_for_shell(error)
+        case Failed() | OutputClosed():
             text = str(error)
         case ImportError():
             text = f"this Python lacks what dyn-cli needs: {error}"

@@ -1,11 +1,13 @@
 """Suggests the right command if the user types another tool's command or picks the wrong group.
 
 The suggestions cover redis-cli, etcdctl, nodetool, riak admin and common shell commands.
+`for_same_store` completes the commands that the store's own errors suggest.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Sequence
 
 import click
 
@@ -123,6 +125,27 @@ OPTIONS = {
 }
 """Maps options of other tools to advice on the equivalent in dyn-cli. A key such as ``node run/-p``
 applies only to that command."""
+_COMMAND_WITH_STORE = re.compile(r"`dyn-cli (?!salvage|node |dev |security (?:init|renew))(?=\w)")
+"""Matches the start of a suggested command that connects to a store."""
+
+
+def for_same_store(message: str, arguments: Sequence[str]) -> str:
+    """Add the ``--node`` or ``--data`` of ``arguments`` to the commands in a store's error message.
+
+    A node does not know these options, but without them the command would act on another store.
+    """
+    from dynamo_py.observability.shell import command
+
+    found: dict[str, list[str]] = {"--node": [], "--data": []}
+    words = iter(arguments)
+    for word in words:
+        if word == "--":
+            break
+        name, equals, value = word.partition("=")
+        if name in found:
+            found[name].append(value if equals else next(words, ""))
+    start = command("", node=found["--node"], data=found["--data"]).removesuffix("`")
+    return _COMMAND_WITH_STORE.sub(lambda _: start + " ", message)
 
 
 def suggestion_for(word: str, context: click.Context) -> str | None:

@@ -6,20 +6,26 @@ import re
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command
-from dyn_cli.framework.options import Settings
+from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.framework.output import Answer
+from dyn_cli.framework.rules import TUNES
 
 if TYPE_CHECKING:
     from dyn_cli.security.files import SecurityFiles
 
-_directory = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+_local_command = partial(
+    command, acts_on="the files in DIR", rules={"--node": TUNES, "--data": TUNES}
+)
+_directory = click.argument("directory", metavar="DIR", type=UserPath(path_type=Path))
 
 
 def _checked_hosts(
@@ -57,7 +63,7 @@ _hosts = click.option(
 )
 
 
-@command("init")
+@_local_command("init")
 @_directory
 @_hosts
 @click.option("--admin", default="admin", help="The name of the first admin.")
@@ -81,23 +87,24 @@ def init(settings: Settings, directory: Path, hosts: Sequence[str], admin: str) 
       nodes/     copy this directory to each node and pass it to --security
     """
     from dyn_cli.security.files import SecurityFiles
+    from dynamo_py.observability.shell import quoted
 
     files = SecurityFiles(directory)
     files.create(hosts or [socket.gethostname()], admin)
     return Answer(
         _document(files),
         (
-            f"copy {files.nodes} to each node, and start it with --security {files.nodes}",
+            f"copy {files.nodes} to each node, and start it with --security {quoted(files.nodes)}",
             f"its certificate is for: {', '.join(files.hosts())}",
             f"keep {directory / 'ca.key'} safe: it can let anybody in",
             "",
             f"To use the cluster as {admin}:",
-            *(f"export {name}={value}" for name, value in files.variables.items()),
+            *(f"export {name}={quoted(value)}" for name, value in files.variables.items()),
         ),
     )
 
 
-@command("renew")
+@_local_command("renew")
 @_directory
 @_hosts
 @click.option(
@@ -128,18 +135,23 @@ def renew(
       4. Copy DIR/nodes to all nodes again.
     """
     from dyn_cli.security.files import SecurityFiles
+    from dynamo_py.observability.shell import command_line, quoted
 
     files = SecurityFiles(directory)
     if user is not None:
+        without_effect("--host", "--authority", reason="with --user")
         path = files.sign_user(user)
         credential = f"cert:{path.absolute()}"
-        then = f"give {path} to {user}, and run dyn-cli security user add {user} --no-password"
-        return Answer({"credential": credential}, (then, f"export DYN_CREDENTIAL={credential}"))
+        add = command_line("security user add", user, no_password=True)
+        then = f"give {path} to {user}, and run {add}"
+        export = f"export DYN_CREDENTIAL={quoted(credential)}"
+        return Answer({"credential": credential}, (then, export))
     if authority:
+        without_effect("--host", reason="with --authority: add the host at the next renewal")
         files.add_authority()
         text: tuple[str, ...] = (
             f"copy {files.nodes} to each node, and {files.authorities} to each client; then",
-            f"run dyn-cli security renew {directory}",
+            f"run {command_line('security renew', directory)}",
         )
     else:
         files.renew(hosts)
@@ -147,9 +159,9 @@ def renew(
     return Answer(_document(files), text)
 
 
-@command("revoke-certificate")
+@_local_command("revoke-certificate")
 @_directory
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=UserPath(exists=True, dir_okay=False, path_type=Path))
 def revoke_certificate(settings: Settings, directory: Path, file: Path) -> Answer:
     """Revoke a certificate that the CA in DIR has signed.
 

@@ -57,6 +57,12 @@ class SecurityFiles:
             "DYN_CREDENTIAL": f"cert:{self.admin.absolute()}",
         }
 
+    @property
+    def _renew_command(self) -> str:
+        from dynamo_py.observability.shell import command_line
+
+        return command_line("security renew", self.directory)
+
     def hosts(self) -> list[str]:
         """Return the hosts for which the node certificate is valid."""
         from dynamo_py.security.certificates import hosts_of, read_certificates
@@ -68,8 +74,8 @@ class SecurityFiles:
         for path in (self._key, self.authorities, self.admin, self.nodes):
             if path.exists():
                 raise Refused(
-                    f"{path} exists already, and is not overwritten: dyn-cli security renew"
-                    f" {self.directory} makes new certificates"
+                    f"{path} exists already, and is not overwritten: {self._renew_command} makes"
+                    " new certificates"
                 )
         # `name` is a random URI in the nodes' certificate, by which they recognize each other.
         authority, name = self._new_authority(), _new_node_name()
@@ -126,9 +132,8 @@ class SecurityFiles:
         certificate, path = read_certificates(file)[0], self.nodes / REVOKED
         if certificate == read_certificates(self.nodes / "tls.crt")[0]:
             raise Refused(
-                f"{file} is the certificate that the nodes use: keep a copy of it, run dyn-cli"
-                f" security renew {self.directory}, copy {self.nodes} to all nodes, and then revoke"
-                " the copy"
+                f"{file} is the certificate that the nodes use: keep a copy of it, run"
+                f" {self._renew_command}, copy {self.nodes} to all nodes, and then revoke the copy"
             )
         # Fail if the list is damaged, because rewriting it would lose revocations.
         read_revocation_lists(path)
@@ -143,7 +148,7 @@ class SecurityFiles:
         if self._next_key.exists():
             raise Refused(
                 f"{self.directory} has a next authority already: once all nodes and clients have"
-                f" {self.authorities}, run dyn-cli security renew {self.directory}"
+                f" {self.authorities}, run {self._renew_command}"
             )
         known, authority = self._known_authorities(), self._new_authority()
         write_private(self._next_key, authority.key)
@@ -192,9 +197,10 @@ class SecurityFiles:
             ) from error
 
     def _authority(self) -> Authority:
+        from dynamo_py.net.tls.security_files import read_text
         from dynamo_py.security.authority import Authority
 
-        return Authority.load(self._known_authorities(), self._key.read_bytes(), _now())
+        return Authority.load(self._known_authorities(), read_text(self._key).encode(), _now())
 
     def _known_authorities(self) -> bytes:
         """Return ``ca.crt`` as PEM. Raises `InvalidRequest` if any part of it is damaged."""

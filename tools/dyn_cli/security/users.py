@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import difflib
+import json
 import os
 import sys
+import warnings
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 
@@ -27,6 +29,8 @@ TIMEOUT_S = 20.0
 """Default timeout for user commands. Hashing a password takes a node up to a second, or longer if
 the node is busy."""
 SHORT_PASSWORD_CHARACTERS = 8
+PASSWORD_FILE_BYTES_MAX = 64 * 1024
+"""Maximum number of bytes that are read from stdin after the first line feed."""
 
 _user = click.argument("user")
 _RIGHT = click.Choice(RIGHTS, case_sensitive=False)
@@ -71,9 +75,9 @@ def add_user(settings: Settings, user: str, has_token: bool, no_password: bool) 
 
     async def add(store: Store, timeout_s: float) -> str:
         # With --token, an existing user only gets another token.
-        if not has_token or user not in await store.admin.users():
-            await store.admin.add_user(user, password=password, timeout=TIMEOUT_S)
-        return f"token:{await store.admin.add_token(user)}" if has_token else ""
+        if not has_token or user not in await store.admin.users(timeout=timeout_s):
+            await store.admin.add_user(user, password=password, timeout=timeout_s)
+        return f"token:{await store.admin.add_token(user, timeout=timeout_s)}" if has_token else ""
 
     token = ask(settings, add, timeout_s=TIMEOUT_S)
     if token and not settings.is_json:
@@ -85,21 +89,41 @@ def add_user(settings: Settings, user: str, has_token: bool, no_password: bool) 
 @user_commands.command("remove")
 @_user
 @click.option(
-    "--token", metavar="ID", help="Remove only this access token. `user list` shows the ids."
+    "--token",
+    "tokens",
+    multiple=True,
+    metavar="ID",
+    help="Remove only this access token. `user list` shows the ids. May be repeated.",
 )
-def remove_user(settings: Settings, user: str, token: str | None) -> Answer:
+def remove_user(settings: Settings, user: str, tokens: tuple[str, ...]) -> Answer:
     """Remove a user, with all credentials and rights.
 
     The user's connections are closed. If you later add a user with the same name, it starts without
     rights.
     """
-    _change(
-        settings,
-        user,
-        lambda admin: admin.remove_token(user, token) if token else admin.remove_user(user),
-    )
-    what = f"{user} has the token {token} no longer" if token else f"{user} is removed"
-    return Answer({"user": user, "token": token}, (what,))
+    if tokens:
+        return _remove_tokens(settings, user, list(dict.fromkeys(tokens)))
+    _change(settings, user, lambda admin, timeout_s: admin.remove_user(user, timeout=timeout_s))
+    return Answer({"user": user, "token": None}, (f"{user} is removed",))
+
+
+def _remove_tokens(settings: Settings, user: str, tokens: list[str]) -> Answer:
+    """Remove access tokens in order. After a failure, say which of them are still valid."""
+    left = list(tokens)
+
+    async def remove(admin: Admin, timeout_s: float) -> None:
+        for token in tokens:
+            await admin.remove_token(user, token, timeout=timeout_s)
+            left.remove(token)
+
+    try:
+        _change(settings, user, remove)
+    finally:
+        if left and tokens[1:]:
+            note(f"of {len(tokens)} tokens, these are not removed: {', '.join(left)}")
+    # The field "token" is older than the repetition of the option.
+    document = {"user": user, "token": tokens[-1], **({"tokens": tokens} if tokens[1:] else {})}
+    return Answer(document, [f"{user} has the token {token} no longer" for token in tokens])
 
 
 @user_commands.command("password")
@@ -115,7 +139,11 @@ def set_password(settings: Settings, user: str | None) -> Answer:
     """
     name = user or _own_name()
     password = _new_password(name)
-    _change(settings, name, lambda admin: admin.set_password(name, password, timeout=TIMEOUT_S))
+    _change(
+        settings,
+        name,
+        lambda admin, timeout_s: admin.set_password(name, password, timeout=timeout_s),
+    )
     return Answer({"user": name}, (f"{name} has a new password",))
 
 
@@ -179,13 +207,39 @@ def grant(settings: Settings, user: str, role: str | None, **what: Any) -> Answe
 
     The change takes effect within seconds on all nodes that are up.
     """
+    from dynamo_py.client.users import WHOLE_BUCKET, has_wildcard
+
     text = _checked(role, **what)
-    _change(
-        settings,
-        user,
-        lambda admin: admin.give_role(user, role) if role else admin.grant(user, **what),
-    )
+    what["prefix"] = what["prefix"] or WHOLE_BUCKET
+
+    async def give(admin: Admin, timeout_s: float) -> None:
+        if role:
+            await admin.give_role(user, role, timeout=timeout_s)
+            return
+        # The note below replaces the warning for Python programs.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
+            await admin.grant(user, **what, timeout=timeout_s)
+
+    _change(settings, user, give)
+    if has_wildcard(what["bucket"], what["prefix"]):
+        instead = _without_wildcard(what["bucket"], what["prefix"])
+        note(f"* is no wildcard, so this right covers only names that contain a *: {instead}")
     return Answer({"user": user, "role": role, **what}, (f"{user} has {text}",))
+
+
+def _without_wildcard(bucket: str, prefix: str) -> str:
+    """Advise the options that cover what a pattern was probably meant to cover."""
+    from dynamo_py.observability.shell import quoted
+
+    if bucket == "*":
+        return "for all buckets, use --all"
+    if "*" not in bucket:
+        start = prefix.rstrip("*")
+        return f"use --prefix {quoted(start)}" if start else "for all keys, omit --prefix"
+    start, _, rest = bucket.partition("/")
+    if rest == "*" and "*" not in start:
+        return f"for all buckets of the type, use --bucket {quoted(start + '/')}"
+    return "grant the right on each bucket, or on a bucket type, as in --bucket strong/"
 
 
 @command("revoke")
@@ -196,17 +250,23 @@ def revoke(settings: Settings, user: str, role: str | None, **what: Any) -> Answ
     Pass the same arguments as for `grant`. The user keeps any access that other rights or roles
     allow. `security user list` shows them.
     """
-    # A file name as USER suggests that the user wants to revoke a certificate.
-    if Path(user).is_file():
+    from dynamo_py.client.users import WHOLE_BUCKET
+
+    # A file name without a right or a role suggests that the user wants to revoke a certificate.
+    if not (role or what["right"]) and os.path.isfile(user):
         raise usage_error(
             "security revoke-certificate revokes a certificate; this withdraws rights"
         )
     text = _checked(role, **what)
-    _change(
-        settings,
-        user,
-        lambda admin: admin.take_role(user, role) if role else admin.revoke(user, **what),
-    )
+    what["prefix"] = what["prefix"] or WHOLE_BUCKET
+
+    async def take(admin: Admin, timeout_s: float) -> None:
+        if role:
+            await admin.take_role(user, role, timeout=timeout_s)
+        else:
+            await admin.revoke(user, **what, timeout=timeout_s)
+
+    _change(settings, user, take)
     return Answer({"user": user, "role": role, **what}, (f"{user} has {text} no longer",))
 
 
@@ -248,7 +308,7 @@ def _own_name() -> str:
     if name == "cert":
         from dynamo_py.security.certificates import common_name, read_certificates
 
-        return common_name(read_certificates(Path(rest))[0])
+        return common_name(read_certificates(Path(os.path.expanduser(rest)))[0])
     if name in ("", "token"):
         raise usage_error("say whose password: DYN_CREDENTIAL does not name a user")
     return name
@@ -280,7 +340,7 @@ def _new_password(user: str, instead: str = "") -> str:
         question = f"New password of {user}"
         password = click.prompt(question, hide_input=True, confirmation_prompt=True, err=True)
     elif sys.stdin:
-        password = sys.stdin.readline().rstrip("\r\n")
+        password = _first_line(sys.stdin)
     if not password:
         raise usage_error(f"there is no password: type it, or pass it on standard input{instead}")
     if len(password) < SHORT_PASSWORD_CHARACTERS:
@@ -288,7 +348,25 @@ def _new_password(user: str, instead: str = "") -> str:
     return password
 
 
-def _change(settings: Settings, user: str, change: Callable[[Admin], Awaitable[None]]) -> None:
+def _first_line(stream: TextIO) -> str:
+    """Read a line in UTF-8, UTF-16 or UTF-32, with or without a byte order mark."""
+    source = getattr(stream, "buffer", None)
+    data = stream.readline().encode() if source is None else source.readline()
+    encoding = json.detect_encoding(data)
+    if source is not None and not encoding.startswith("utf-8"):
+        data += source.read(PASSWORD_FILE_BYTES_MAX)  # The byte 10 may be part of any character.
+    try:
+        line = data.decode(encoding).partition("\n")[0].rstrip("\r").lstrip("\ufeff")
+    except UnicodeDecodeError:
+        line = "\0"
+    if "\0" in line:
+        raise usage_error("the password on standard input is not text: save the file as UTF-8")
+    return line
+
+
+def _change(
+    settings: Settings, user: str, change: Callable[[Admin, float], Awaitable[None]]
+) -> None:
     """Apply a change to a user. If the user does not exist, the error suggests a similar name."""
     from dynamo_py.errors import WrongState
     from dynamo_py.wire.reasons.kinds import Cause
@@ -296,13 +374,13 @@ def _change(settings: Settings, user: str, change: Callable[[Admin], Awaitable[N
 
     async def apply(store: Store, timeout_s: float) -> None:
         try:
-            await change(store.admin)
+            await change(store.admin, timeout_s)
             return
         except WrongState as error:
             if not has_cause(error, Cause.UNKNOWN_USER):
                 raise
             why = error.message
-        known = await store.admin.users()
+        known = await store.admin.users(timeout=timeout_s)
         # If the user does exist, the unknown name is a role's, so there is nothing to suggest.
         near = [] if user in known else difflib.get_close_matches(user, known, n=1)
         raise Refused(why + (f". Did you mean {near[0]}?" if near else ""))

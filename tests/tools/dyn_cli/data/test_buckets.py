@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -178,9 +179,11 @@ class FullAdmin(FakeAdmin):
 
 
 @pytest.fixture
-def full(use_store) -> FullAdmin:
-    fake = FullAdmin()
-    use_store(SimpleNamespace(admin=fake, bucket=fake.bucket_of))
+def full(use_store, monkeypatch) -> FullAdmin:
+    fake, low_level = FullAdmin(), SimpleNamespace(requests=None)
+    use_store(SimpleNamespace(admin=fake, bucket=fake.bucket_of, low_level=low_level))
+    # The user may read every bucket.
+    monkeypatch.setattr("dynamo_py.client.scans.whole_buckets.ask_for", AsyncMock())
     return fake
 
 

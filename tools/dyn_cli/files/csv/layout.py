@@ -101,6 +101,8 @@ class CsvLayout(msgspec.Struct):
     skipped: list[tuple[int, str]] = []
     """The line number and an excerpt of each non-blank line that is skipped above a detected
     header."""
+    totals: list[tuple[int, str]] = []
+    """The line number and the label of the first few rows that look like totals."""
 
     @property
     def is_exported(self) -> bool:
@@ -301,13 +303,13 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     if is_like_data and (not _has_column(header, key) or _is_position(key, header)):
         raise Refused(
             f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
-            f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
+            f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line:d}"
         )
     if rows_above := rows.index(header):
         if _has_name(header, key) and _interrupts_table(rows, rows_above, _column_of(header, key)):
             raise Refused(
                 f"line {header.line} has the column {key}, but the lines above it look like"
-                f" rows. To skip the lines above, add --header-line {header.line}."
+                f" rows. To skip the lines above, add --header-line {header.line:d}."
                 f" {NO_HEADER_ADVICE}"
             )
         skipped = counted(rows_above, "title")

@@ -31,6 +31,15 @@ _ESCAPED_TEXT = rb"[^\\]*+(?:\\(?:[\\Nbfnrtv]|%b)[^\\]*+)*+"
 placeholder for the delimiter."""
 _KEYS_REMEMBERED = 10_000
 """Maximum number of keys that are remembered in order to detect duplicates."""
+_TOTALS_NOTED_MAX = 5
+"""Maximum number of rows of totals that are reported."""
+_TOTALS_LABEL = re.compile(
+    rb"\W{0,4}(?:(?:grand|overall|sub)[ -]?)?"
+    rb"(?:tota(?:l|ls|le|al)|sum|summe|gesamt(?:summe|ergebnis)?|zwischensumme|average)"
+    rb"(?: general| g\xc3\xa9n\xc3\xa9ral| ?\([^()]{0,30}\))?\W{0,4}",
+    re.I,
+)
+"""Matches the first cell of a row of totals, such as ``Grand Total`` or ``Total (3 rows):``."""
 _IDENTIFIER = re.compile(rb"[0-9@]")
 
 
@@ -103,6 +112,7 @@ class _Survey:
     has_other_backslash: bool = False
     """Whether the file has a backslash that does not start a PostgreSQL escape."""
     has_padding: bool = False
+    totals: list[tuple[int, str]] = field(default_factory=list)
 
     @property
     def rejected(self) -> int:
@@ -143,6 +153,7 @@ def survey(
         columns=layout.columns[: stats.width],
         numbers=numbers,
         decimal=decimal,
+        totals=stats.totals,
     )
 
 
@@ -222,6 +233,9 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
             stats.broken += 1
             continue
         cells = record.cells
+        label = cells[0] or next(filter(None, cells))
+        if _TOTALS_LABEL.fullmatch(label) and len(stats.totals) < _TOTALS_NOTED_MAX:
+            stats.totals.append((record.line, label.decode(errors="replace").strip()))
         if key_at is not None:
             stats.keys.add(cells[key_at] if key_at < len(cells) else b"")
         if record.hides_rows:
@@ -239,7 +253,7 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
             if len(rows) >= _BLOCK_ROWS or record.end - block_start >= _BLOCK_BYTES:
                 numbers.add(rows, lines)
                 rows, lines, block_start = [], [], record.end
-        del record, cells  # Free a large row before reading the next.
+        del record, cells, label  # Free a large row before reading the next.
     numbers.add(rows, lines)
     return stats
 

@@ -12,7 +12,6 @@ DynamoDB responses, whose rows are in the member ``Items``.
 from __future__ import annotations
 
 import json
-import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -39,6 +38,7 @@ from dyn_cli.files.saved import KINDS, UNREADABLE_ROW, Saved, from_line
 from dyn_cli.files.stream import EXCERPT_BYTES, ROW_TOO_LARGE, Encoding, open_text
 from dyn_cli.framework.failures import Refused
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.shell import quoted
 
 SAMPLED_ROWS_MAX = 1000
 SAMPLED_BYTES_MAX = 4 * 1024 * 1024
@@ -377,8 +377,8 @@ def _advice(path: Path, document: bytes) -> str:
     if not jq_filter:
         return ""
     return (
-        f". It is one object: if its rows are in there, `jq -c {shlex.quote(jq_filter)}"
-        f" {shlex.quote(str(path))} > rows.jsonl` writes them one a line"
+        f". It is one object: if its rows are in there, `jq -c {quoted(jq_filter)}"
+        f" {quoted(path)} > rows.jsonl` writes them one a line"
     )
 
 

@@ -40,6 +40,7 @@ from dynamo_py.config import SIBLINGS_BYTES_MAX, SIBLINGS_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.names import DATA_TYPES, DEFAULT_TYPE, bucket_of, path_of
+from dynamo_py.observability.shell import quoted
 from dynamo_py.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue
 
@@ -218,7 +219,8 @@ class RiakServer:
         names = ", ".join(each.native for each in found[:10])
         raise Refused(
             f"{self.name} has no bucket {self._bucket}, but {names}: to store one of them under"
-            f" another name write riak://{self._link.address}/BUCKET --bucket {self._bucket}"
+            f" another name write riak://{self._link.address}/BUCKET"
+            f" --bucket {quoted(self._bucket)}"
         )
 
     def _names(self, bucket_type: str) -> set[str]:
