@@ -10,9 +10,12 @@ import pytest
 import trio
 
 import dynamo_py
-from dynamo_py import NEVER, UNCHANGED, ConditionFailed, InvalidRequest, aio, sync
+from dynamo_py import NEVER, UNCHANGED, ConditionFailed, InvalidRequest, ProtocolError, aio, sync
 from dynamo_py.sync import calls
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.values import Put, Quorum
+from dynamo_py.wire.codec import encode_request
+from dynamo_py.wire.levels import LEVEL_WITH_ENDED_EXPIRY
 
 HOLD_S = 300
 KINDS = ("", "sorted/", "strong/", "strong/sorted/")
@@ -228,6 +231,12 @@ def test_a_rejected_addition_keeps_the_expiry_time(dynamo_store):
     with pytest.raises(ConditionFailed):
         stock.counter("tea").add(-2, minimum=0, ttl=NEVER)
     assert stock.ttl("tea")
+
+
+def test_a_node_that_would_keep_the_expiry_time_of_a_counter_is_not_asked():
+    put = Put(b"b\0k", b"", b"", b"id", 0, Quorum(), 0, data_type="counter", expires_ms=0)
+    with pytest.raises(ProtocolError, match=r"release 0\.5, which has no ttl=NEVER"):
+        encode_request(put, LEVEL_WITH_ENDED_EXPIRY - 1)
 
 
 def test_it_removes_the_ttl_of_a_bucket(dynamo_store):

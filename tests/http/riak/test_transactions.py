@@ -79,6 +79,14 @@ def test_the_codec_and_the_ttl_of_the_bucket_apply(node, commit, codec):
         assert 4000 < node.store.bucket(name).ttl(key) < 6000
 
 
+def test_never_overrides_the_ttl_of_the_key_and_of_the_bucket(node, commit):
+    node.store.admin.set_bucket("strong/seats", codec="json", ttl=5000)
+    seats = node.store.bucket("strong/seats")
+    seats.put("14C", "held", ttl=300)
+    assert commit(item("14C", bucket=seats.name, value="sold", ttl="never"))[0].status == 204
+    assert (seats.get("14C").one(), seats.ttl("14C")) == ("sold", None)
+
+
 def test_a_value_that_is_stored_as_cbor_cannot_be_labelled_as_json(node, commit):
     node.store.admin.set_bucket("strong/cbor", codec="cbor")
     for kind, status in ("application/json", 400), ("application/senml+cbor", 204):
@@ -89,6 +97,8 @@ def test_a_value_that_is_stored_as_cbor_cannot_be_labelled_as_json(node, commit)
 def test_the_openapi_document_has_the_limits_of_the_fields(ask, commit):
     document = json.loads(ask("GET", "/openapi.json")[1])
     fields = document["components"]["schemas"]["TransactionKey"]["properties"]
+    fields["ttl"], word = fields["ttl"]["anyOf"]
+    assert word == {"enum": ["never"]}
     for name, rule, invalid in (
         ("ttl", "exclusiveMinimum", 0),
         ("ttl", "maximum", 1e12),
