@@ -65,6 +65,12 @@ def test_a_purge_that_names_another_target_deletes_nothing(words):
     assert os.listdir(".dev") == files
 
 
+def test_a_dev_command_accepts_a_node_of_its_own_cluster(capsys):
+    open_or_create(Path(".dev"), nodes=1, base_port=22000)
+    assert run(["--node", "localhost:22000", "dev", "status"]) == 0
+    assert "--node has no effect" in capsys.readouterr().err
+
+
 def test_a_node_uses_the_directory_before_the_name_of_the_command(monkeypatch, capsys):
     configs = []
     monkeypatch.setattr("dynamo_py.node.process.run", lambda config, **_: configs.append(config))

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dyn_cli.dev import BASE_PORT, DIRECTORY, NODES, PARTITIONS, REPLICAS
-from dyn_cli.framework.command import CommandGroup, usage_error
+from dyn_cli.framework.checks import is_given
+from dyn_cli.framework.command import CommandGroup, settings_of, usage_error
 from dyn_cli.framework.failures import ExitStatus, Refused
 from dyn_cli.framework.options import Number, Settings, Type, UserPath
 from dyn_cli.framework.output import (
@@ -23,6 +24,7 @@ from dyn_cli.framework.output import (
     print_json,
     print_text,
 )
+from dyn_cli.framework.rules import TUNES
 
 if TYPE_CHECKING:
     from dyn_cli.dev.cluster import DevCluster
@@ -85,7 +87,10 @@ def dev_commands() -> None:
     """
 
 
-_dev_command = partial(dev_commands.command, acts_on="the dev cluster in --dir")
+# A script may pass the same --node to all its commands. `_opened` rejects another cluster's node.
+_dev_command = partial(
+    dev_commands.command, acts_on="the dev cluster in --dir", rules={"--node": TUNES}
+)
 
 
 @_dev_command("up")
@@ -322,9 +327,16 @@ def logs(settings: Settings, number: int, directory: Path, follow: bool, lines: 
 
 
 def _opened(directory: Path) -> DevCluster:
+    """Open the cluster, and raise a usage error if ``--node`` names a node that it lacks."""
     from dyn_cli.dev.cluster import DevCluster
 
-    return DevCluster.open(directory)
+    cluster = DevCluster.open(directory)
+    if is_given("--node"):
+        own = {node.client for node in cluster.nodes}
+        for address in settings_of(click.get_current_context()).nodes:
+            if address.replace("localhost:", "127.0.0.1:") not in own:
+                raise usage_error(f"{address} is not a node of the dev cluster in {directory}")
+    return cluster
 
 
 def _with_node(directory: Path, number: int) -> DevCluster:
