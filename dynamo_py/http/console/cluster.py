@@ -9,8 +9,16 @@ from typing import Any, TypeVar, cast
 from dynamo_py.cluster.changes.staging import staged_changes
 from dynamo_py.diagnosis.condensing import condensed_findings, is_large
 from dynamo_py.diagnosis.examination import situation_with
+from dynamo_py.diagnosis.findings import Code
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.summary import Summary, bytes_per_second, left_to_move, starting, summarize
+from dynamo_py.diagnosis.summary import (
+    Summary,
+    Tone,
+    bytes_per_second,
+    left_to_move,
+    starting,
+    summarize,
+)
 from dynamo_py.diagnosis.words import counted
 from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
@@ -41,6 +49,14 @@ PROBE_AGE_MS = 10_000
 """Interval at which the nodes probe their disks and links while a console is open."""
 ROWS_MAX = 100
 """Maximum number of rows in a table. The page shows how many rows were omitted."""
+HEADLINE_CHARACTERS_MAX = 40
+"""Maximum length of a headline that names nodes. A longer one counts them instead."""
+_HEADLINES = {
+    Tone.GOOD: "The cluster is healthy",
+    Tone.BUSY: "Background work is in progress",
+    Tone.WARNING: "The cluster needs attention",
+    Tone.DANGER: "The cluster needs attention now",
+}
 
 M = TypeVar("M", bound=Message)
 
@@ -58,7 +74,7 @@ class ClusterPage(ConsolePage):
         if not self.node.has_cluster:
             name = self.node.config.name
             summary = starting(name, self.node.why_not_serving(), self.node.exposure)
-            return {"name": name, **_summary(summary)}
+            return {"name": name, **_summary(summary, "This node is not serving yet")}
         situation = await self._situation(request)
         status, machines = situation.status, situation.machines
         left_bytes, left_s = left_to_move(situation)
@@ -68,7 +84,7 @@ class ClusterPage(ConsolePage):
             summary = replace(summary, findings=findings)
         return {
             "name": self.node.config.name,
-            **_summary(summary),
+            **_summary(summary, headline(situation, summary.tone)),
             "cluster": status.cluster,
             "release": status.release,
             "partitions": status.partitions,
@@ -125,9 +141,34 @@ class ClusterPage(ConsolePage):
         return await situation_with(status, vitals.nodes, ask)
 
 
-def _summary(found: Summary) -> dict[str, Any]:
+def headline(situation: Situation, tone: Tone) -> str:
+    """Return a few words on the cluster's state. The summary's sentence has the details."""
+    suspect = [node for node in situation.nodes if node.state == "suspect"]
+    for nodes, condition in ((situation.down, "down"), (suspect, "not responding")):
+        if nodes:
+            names = [node.name for node in nodes]
+            named = f"{situation.machines.subject(names, 'is', 'are')} {condition}"
+            if len(named) <= HEADLINE_CHARACTERS_MAX:
+                return named
+            return f"{counted(len(nodes), 'node')} {'are' if nodes[1:] else 'is'} {condition}"
+    return _HEADLINES[tone]
+
+
+def remedies(found: Summary) -> list[str]:
+    """Return the summary's tasks, and first the remedy for an outage that is not yet a task."""
+    outages = [each.remedy for each in found.findings if each.code is Code.NODE_DOWN]
+    return found.todo if set(outages) & set(found.todo) else [*outages, *found.todo]
+
+
+def _summary(found: Summary, title: str) -> dict[str, Any]:
     return {
-        "summary": {"tone": found.tone.name.lower(), "text": found.text, "todo": found.todo},
+        "summary": {
+            "tone": found.tone.name.lower(),
+            "headline": title,
+            "text": found.text,
+            "todo": found.todo,
+            "remedies": remedies(found),
+        },
         "findings": [each.as_json() for each in found.findings[:ROWS_MAX]],
     }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TypeVar
 
 from dynamo_py.http.protocol.exchange import HttpRequest
@@ -29,11 +30,18 @@ class ConsolePage(Resource):
         self._cache: dict[tuple[str | None, str], tuple[float, Message]] = {}
 
     async def ask_cached(
-        self, request: HttpRequest, message: Message, kind: type[M], *, age_s: float
+        self,
+        request: HttpRequest,
+        message: Message,
+        kind: type[M],
+        *,
+        age_s: float,
+        on_fresh: Callable[[M], None] | None = None,
     ) -> M:
         """Like `ask`, but may return a cached reply that is up to ``age_s`` seconds old.
 
-        In a large cluster, the reply may be up to `AGE_S_MAX` old.
+        In a large cluster, the reply may be up to `AGE_S_MAX` old. ``on_fresh`` is called with a
+        reply that does not come from the cache.
         """
         if self.node.has_cluster:
             age_s = max(age_s, min(AGE_S_MAX, len(self.node.view.nodes) / NODES_PER_S))
@@ -43,6 +51,8 @@ class ConsolePage(Resource):
         if not isinstance(answer, kind) or now_s - asked_at_s >= age_s:
             asked_at_s = now_s
             answer = await self.ask(request, message, kind)
+            if on_fresh is not None:
+                on_fresh(answer)
         # Each use reinserts its reply, so the first entry is the least recently used.
         while len(self._cache) >= CACHED_MAX:
             del self._cache[next(iter(self._cache))]

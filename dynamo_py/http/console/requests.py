@@ -19,10 +19,13 @@ from dynamo_py.client.activity import (
     took_us,
     with_transactions,
 )
+from dynamo_py.http.console.history import History, rates
 from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.serving.descriptions import DOCUMENT
+from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.resource import route
+from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.wire.client.activity import PAST_STEP_S, Activity, GetActivity, NodeActivity
 from dynamo_py.wire.keys import SEPARATOR
 
@@ -33,11 +36,28 @@ PERCENTILES = (50, 95, 99)
 class RequestsPage(ConsolePage):
     """The route that reports request stats, errors, and unusually busy or large keys."""
 
+    def __init__(self, node: NodeApi, server: HttpServer) -> None:
+        super().__init__(node, server)
+        # All users share the history, because every user may see latencies and counts of errors.
+        self._history = History()
+
     @route("GET", "/console/data/requests", {200: DOCUMENT})
     async def console_requests(self, request: HttpRequest) -> HttpResponse:
         """Get the rates, latencies and errors of client requests."""
-        found = await self.ask_cached(request, GetActivity(), Activity, age_s=AGE_S)
-        return json_response(_document(found))
+        history, monotonic = self._history, self.node.environment.clock.monotonic
+        found = await self.ask_cached(
+            request,
+            GetActivity(),
+            Activity,
+            age_s=AGE_S,
+            on_fresh=lambda activity: history.record(activity, monotonic()),
+        )
+        charts = {
+            "rates": rates(found),
+            "latencies": history.latencies(monotonic()),
+            "errors": history.errors(monotonic()),
+        }
+        return json_response({**_document(found), "charts": charts})
 
 
 def _document(activity: Activity) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from itertools import count
 
@@ -273,11 +274,45 @@ def test_errors_are_shown_whole_on_a_phone(page, console):
     assert errors.evaluate("table => table.scrollWidth <= table.clientWidth")
 
 
-def test_requests_are_a_line_over_the_last_minutes(page, console):
-    open_view(page, "#/requests")
-    line = page.get_by_role("img", name="Requests per second in the last 10 min")
-    expect(line).to_be_visible(timeout=30_000)  # Nodes count requests in intervals of 5 s.
-    assert line.locator("polyline").count() == 2
+def test_the_charts_have_axes_and_show_gaps_and_missing_nodes(page):
+    found = page.request.get("/console/data/requests").json()
+    found["charts"] = {
+        "rates": [[595, [1500, 10], False], [590, [0, 20], True], [0, [3, 30], False]],
+        "latencies": [[100, [2, None], False], [90, [None, None], False], [0, [1900, 4], False]],
+        "errors": [],
+    }
+    with page.route("**/console/data/requests*", lambda route: route.fulfill(json=found)):
+        open_view(page, "#/requests")
+        rates = page.get_by_role("img", name="Requests per second in the last 10 min: peak 1.5K/s")
+        expect(rates.locator(".value-axis text")).to_have_text(["0/s", "1K/s", "2K/s"])
+        expect(rates.locator(".time-axis text").first).to_have_text(re.compile(r"^\d\d:\d\d$"))
+        expect(rates.locator(".gets")).to_have_attribute("d", re.compile(r"^M[^M]*L[^M]*$"))
+        expect(page.get_by_text("some nodes' figures are missing")).to_have_count(1)
+        latencies = page.get_by_role("img", name="Latency, p99 in the last 2 min")
+        expect(latencies.locator(".value-axis text")).to_have_text(["0 ms", "1 s", "2 s"])
+        expect(latencies.locator(".gets")).to_have_attribute("d", re.compile(r"^M[^L]*M[^L]*$"))
+        expect(page.get_by_role("img", name="Errors per second")).to_contain_text("Measuring")
+
+
+@pytest.mark.parametrize("has_clipboard_api", [True, False])
+def test_a_remedy_has_a_command_to_copy_and_no_backticks(page, has_clipboard_api):
+    command = f"dyn-cli cluster remove '<b>{'n' * 60} {has_clipboard_api}'"
+    remedy = f"start it with `--stage`, or run `{command}` if it is lost"
+    found = page.request.get("/console/data/cluster").json()
+    found["summary"] |= {"headline": "n3 is down", "remedies": [remedy]}
+    found["findings"] = [{"severity": "note", "culprit": "n", "evidence": "`a`", "remedy": remedy}]
+    found["waiting"] = [remedy]
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    page.set_viewport_size(PHONE)
+    with page.route("**/console/data/cluster*", lambda route: route.fulfill(json=found)):
+        open_view(page, "#/")
+        expect(page.locator(".sentence")).to_have_text("n3 is down.")
+        expect(page.locator("body")).not_to_contain_text("`")
+        assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+        if not has_clipboard_api:
+            page.evaluate("() => { navigator.clipboard.writeText = () => Promise.reject(); }")
+        page.locator("#summary").get_by_role("button", name="Copy").click()
+        assert page.evaluate("navigator.clipboard.readText()") == command
 
 
 def test_a_hidden_page_sends_no_requests(page):

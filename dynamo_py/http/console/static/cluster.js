@@ -1,6 +1,6 @@
 // The Cluster view: the members, the ring, data transfers, pending hints and replicas that differ.
 
-import { LISTED_MAX, count, figure, figures, h, name, nodeTables, number, show, size, span, table } from "./dom.js";
+import { LISTED_MAX, advice, count, figure, figures, h, name, nodeTables, number, prose, show, size, span, table } from "./dom.js";
 import { get } from "./node.js";
 
 const MARKS = { good: "●", busy: "◐", warning: "▲", danger: "■", calm: "○" };
@@ -211,7 +211,7 @@ function work(found) {
   return [
     found.findings.length > 0 &&
       h("section", null, h("h2", null, "Findings"), h("ul", null, found.findings.map((each) =>
-        h("li", null, h("strong", null, `${each.severity}: `, name(each.culprit)), " — ", name(each.evidence), ". Remedy: ", name(each.remedy), ".")))),
+        h("li", null, h("strong", null, `${each.severity}: `, name(each.culprit)), " — ", prose(each.evidence), ". Remedy: ", advice(each.remedy), ".")))),
     found.jobs?.length > 0 &&
       table("Background jobs", [["Node"], ["Job"], ["Remaining", "n"], ["Rate", "n minor"], ["Time left", "n"]],
         found.jobs.map((job) => ({ cells: [
@@ -225,7 +225,7 @@ function work(found) {
           name(move.from),
           name(move.to),
           [h("progress", { max: Math.max(1, move.bytes_total), value: move.bytes, "aria-label": "copied" }),
-            ` ${size(move.bytes)} of ${size(move.bytes_total)}`, move.problem && h("small", null, name(move.problem))],
+            ` ${size(move.bytes)} of ${size(move.bytes_total)}`, move.problem && h("small", null, prose(move.problem))],
           `${size(move.rate)}/s`,
           move.left_s === null ? "?" : span(move.left_s),
         ] }))),
@@ -238,7 +238,7 @@ function work(found) {
     found.sync.problems.length > 0 &&
       pairTable("Replicas that may differ", [["Nodes"], ["Reason"], ["Partitions", "n"], ["Last matched", "n"]],
         found.sync.problems.map((pair) => ({ cells: [
-          [name(pair.node), " and ", name(pair.peer)], name(pair.problem), number(pair.partitions),
+          [name(pair.node), " and ", name(pair.peer)], prose(pair.problem), number(pair.partitions),
           pair.equal_s === null ? "not yet" : `${span(pair.equal_s)} ago`,
         ] }))),
     found.waiting.length > 0 &&
@@ -247,6 +247,6 @@ function work(found) {
   ];
 }
 
-const lines = (texts) => h("ul", null, texts.map((text) => h("li", null, name(text))));
+const lines = (texts) => h("ul", null, texts.map((text) => h("li", null, advice(text))));
 
 const list = (title, texts) => texts.length > 0 && h("section", null, h("h2", null, title), lines(texts));

@@ -2,7 +2,7 @@
 
 import { bucketPage, groupPage } from "./bucket.js";
 import { parts } from "./data_types.js";
-import { bucketPath, button, confirmed, count, expiry, groupPath, h, isSorted, keyText, name, problem, readOnlyNote, size, span, table, trail } from "./dom.js";
+import { bucketPath, button, confirmed, count, expiry, groupPath, h, isSorted, keyText, name, problem, prose, readOnlyNote, size, span, table, trail } from "./dom.js";
 import { browse } from "./lists.js";
 import { lease } from "./locks.js";
 import { get, ofKey, post, put } from "./node.js";
@@ -47,7 +47,7 @@ function object(main, bucket, key, signal) {
     try {
       const found = await get(ofKey("object", bucket, key), null, signal);
       values.replaceChildren(siblings(found, { bucket, key, refresh }));
-      if (message) values.prepend(h("p", { class: `told ${kind}`, role: "status" }, message));
+      if (message) values.prepend(h("p", { class: `told ${kind}`, role: "status" }, prose(message)));
     } catch (error) {
       if (!signal.aborted) values.replaceChildren(problem(error));
     }
@@ -188,12 +188,12 @@ function explained(found) {
   const shown = found.holdings.filter((each) => each.role === "primary" || each.answer !== "nothing");
   return h("section", null,
     h("h2", null, "Replicas"),
-    h("p", null, name(`${found.verdict[0].toUpperCase()}${found.verdict.slice(1)}.`)),
+    h("p", null, prose(`${found.verdict[0].toUpperCase()}${found.verdict.slice(1)}.`)),
     table(`Partition ${found.partition}`, [["Node"], ["Role"], ["Holds"], ["In sync", "minor"], ["Dots (write IDs)", "minor"]],
       shown.map((each) => ({ cells: [
         [name(each.node), each.state !== "up" && h("small", null, each.state)],
         each.role === "primary" ? "primary" : each.role === "fallback" ? "fallback, if a primary is down" : "none",
-        [each.tombstone ? "tombstone" : each.answer === "record" ? count(each.siblings, "value") : name(each.answer),
+        [each.tombstone ? "tombstone" : each.answer === "record" ? count(each.siblings, "value") : prose(each.answer),
           each.hinted_for.length > 0 && h("small", null, "for ", name(each.hinted_for.join(", ")))],
         each.complete ? "yes" : "no",
         h("small", { class: "dot" }, each.dots.join(" ")),

@@ -60,15 +60,39 @@ function escape(odd) {
   return SHORT[odd] ?? `\\u${odd.codePointAt(0).toString(16).padStart(4, "0")}`;
 }
 
-// Renders a name or key on one line, isolated from the direction of the surrounding text.
-export function name(text) {
+function withEscapes(text, isShown = () => true) {
   const parts = [];
   let end = 0;
   for (const { 0: odd, index } of text.matchAll(ODD)) {
+    if (!isShown(odd)) continue;
     parts.push(text.slice(end, index), h("span", { class: "odd" }, escape(odd)));
     end = index + odd.length;
   }
-  return h("bdi", { class: "name" }, parts, text.slice(end));
+  return [parts, text.slice(end)];
+}
+
+// Renders a name or key on one line, isolated from the direction of the surrounding text.
+export const name = (text) => h("bdi", { class: "name" }, withEscapes(text));
+
+const words = (text) => withEscapes(text, (odd) => odd[0] !== " " && odd !== "\n");
+const code = (text) => h("code", null, words(text));
+
+// Renders a message from the node. `render` is called for each part between backticks.
+export const prose = (text, render = code) =>
+  h("bdi", { class: "name" }, text.split(/`([^`]+)`/).map((part, i) => (i % 2 ? render(part) : words(part))));
+
+// Like `prose`, with a button that copies each command. Other code, such as an option, has none.
+export const advice = (text) =>
+  prose(text, (part) => (/^[a-z][a-z-]* \S/.test(part)
+    ? h("span", { class: "command" }, code(part),
+      h("button", { type: "button", class: "small", "aria-label": `Copy ${part}`, onclick: (event) => copy(event.currentTarget, part) }, "Copy"))
+    : code(part)));
+
+async function copy(pressed, text) {
+  getSelection().selectAllChildren(pressed.previousSibling);
+  // Browsers offer `navigator.clipboard` only over HTTPS and on localhost.
+  const isCopied = await navigator.clipboard?.writeText(text).then(() => true, () => false) || document.execCommand("copy");
+  pressed.textContent = isCopied ? "Copied" : "Press Ctrl+C";
 }
 
 // Decodes the escape sequences that `name` displays. Users need them because an input field cannot
@@ -138,10 +162,10 @@ export const trail = (...steps) =>
   h("nav", { class: "trail", "aria-label": "Breadcrumb" },
     h("a", { href: "#/data" }, "Buckets"), steps.filter(Boolean).map((step) => [" › ", step]));
 
-export const problem = (error) => h("p", { class: "told problem" }, error.message);
+export const problem = (error) => h("p", { class: "told problem" }, prose(error.message));
 
 // Explains why a page has no controls for making changes.
-export const readOnlyNote = (reason) => h("p", { class: "told note" }, h("b", null, "Read-only: "), name(reason), ".");
+export const readOnlyNote = (reason) => h("p", { class: "told note" }, h("b", null, "Read-only: "), prose(reason), ".");
 
 // Renders a metric with its unit and a note about its normal value.
 export const figure = (label, value, unit, normal, tone) =>
@@ -212,7 +236,7 @@ export function showMessage(element, text, kind = "problem") {
   const anchor = element.closest("form, .acts") ?? element;
   const next = anchor.nextElementSibling;
   if (next?.classList.contains("told")) next.remove();
-  anchor.after(h("p", { class: `told ${kind}`, role: "alert" }, text));
+  anchor.after(h("p", { class: `told ${kind}`, role: "alert" }, prose(text)));
 }
 
 // Opens a confirmation dialog, and resolves to true if the user confirms.

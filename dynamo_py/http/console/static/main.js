@@ -2,7 +2,7 @@
 
 import { cluster, consoleOf } from "./cluster.js";
 import { data } from "./data.js";
-import { h, name, show, span } from "./dom.js";
+import { advice, h, name, prose, show, span } from "./dom.js";
 import { locks } from "./locks.js";
 import { members } from "./members.js";
 import { get, repeat } from "./node.js";
@@ -49,28 +49,20 @@ function updateTitle() {
   document.title = view ? `${view} – ${where}` : where;
 }
 
-// Renders a sentence without line breaks between a number and its unit.
-function words(text) {
-  const element = name(text);
-  for (const node of [...element.childNodes])
-    if (node.nodeType === Node.TEXT_NODE)
-      node.replaceWith(...node.data.split(/(\d[\d.,]* \S+)/).map((part, i) => (i % 2 ? h("span", { class: "whole" }, part) : part)).filter(Boolean));
-  return element;
-}
-
-function sentence({ tone, text, todo }) {
-  const [first, ...others] = todo;
-  return h("div", { class: `summary ${tone}` },
-    h("p", { class: "sentence" }, words(text), first ? [": ", h("strong", null, words(first))] : "", "."),
-    others.length ? h("ul", { class: "todo" }, others.map((each) => h("li", null, name(each)))) : "");
-}
+// Renders a short headline, the details, and below them what to do.
+const sentence = ({ tone, headline, text, remedies = [] }) =>
+  h("div", { class: `summary ${tone}` },
+    h("p", { class: "sentence" }, name(headline), "."),
+    h("p", { class: "detail" }, prose(text), "."),
+    remedies.map((each) => h("p", { class: "todo" }, h("b", null, "Remedy: "), advice(each), ".")));
 
 // Reports a failed poll. The page may now be out of date, so this links to other nodes' consoles.
 function noAnswer(error) {
-  const age = latest.at ? `, and the data below is ${span((Date.now() - latest.at) / 1000)} old` : "";
-  const text = error.status ? error.message : `this node is not responding${age}`;
+  const age = latest.at ? `The data below is ${span((Date.now() - latest.at) / 1000)} old` : "No data has arrived";
+  const headline = error.status ? "The cluster's state is unknown" : "This node is not responding";
+  const text = error.status ? `${error.message}. ${age}` : age;
   const others = (latest.found?.nodes ?? []).filter((node) => node.http && node.name !== latest.found.name && node.state === "up");
-  const shown = sentence({ tone: "danger", text, todo: [] });
+  const shown = sentence({ tone: "danger", headline, text });
   if (others.length)
     shown.append(h("p", { class: "todo" }, "Try the console of another node: ", others.slice(0, 5).map((node, i) => [i ? ", " : "", consoleOf(node, node.name)])));
   return shown;
@@ -97,7 +89,7 @@ async function ask() {
 // Handles a user who has no permission to see the cluster's status, but may be able to read keys.
 function refused(error) {
   latest.next = Date.now() + REFUSED_MS;
-  show(summary, sentence({ tone: "", text: error.message, todo: [] }));
+  show(summary, sentence({ tone: "", headline: "You may not see the cluster's state", text: error.message }));
   if (document.body.dataset.view === "")
     show(main, h("p", null, "You can still browse the ", h("a", { href: "#/data" }, "data"), " that you have permission to read."));
 }

@@ -1,6 +1,6 @@
 // The Members view: plan a membership change, review the plan, and then commit it.
 
-import { button, confirmed, count, h, name, number, show, size, table, showMessage } from "./dom.js";
+import { advice, button, confirmed, count, h, name, number, problem, show, size, table, showMessage } from "./dom.js";
 import { get, post } from "./node.js";
 
 const POLLS_PER_REFRESH = 5;
@@ -53,7 +53,7 @@ export function members(main, _, { signal, latest }) {
       const plan = await get("plan", null, signal);
       if (!signal.aborted) show(planArea, planOf(plan, refresh));
     } catch (error) {
-      if (!signal.aborted) show(planArea, h("p", { class: "told problem" }, error.message));
+      if (!signal.aborted) show(planArea, problem(error));
     }
   }
   latest.onUpdate = () => {
@@ -132,7 +132,7 @@ function planOf(plan, refresh) {
     h("h2", null, isPlanned ? "Planned, not started" : "In progress"),
     isPlanned && h("ul", null, plan.staged.map((change) => h("li", null, name(change)))),
     isPlanned && h("p", { class: plan.problem ? "verdict danger" : "verdict good" },
-      plan.problem ? ["This change is not safe right now: ", name(plan.problem), "."] : "This change is safe right now: no key will lose an existing replica."),
+      plan.problem ? ["This change is not safe right now: ", advice(plan.problem), "."] : "This change is safe right now: no key will lose an existing replica."),
     h("p", null, `${sum}. `, plan.replicas > 1 && `Afterwards, ${number(plan.spread)} of ${count(plan.partitions, "partition")} will have their ${plan.replicas} replicas in different zones.`),
     isPlanned && h("div", { class: "acts" },
       button(`Commit and move ${size(plan.bytes)}`, () => act("commit", refresh), plan.problem ? "" : "primary"),

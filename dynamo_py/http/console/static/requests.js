@@ -1,10 +1,10 @@
 // The Requests view: request rates, latencies, errors, and keys that are hot, large or in conflict.
 
-import { count, figure, figures, h, keyLink, latency, name, nodeTables, number, rate, show, size, span, table } from "./dom.js";
+import { chart } from "./charts.js";
+import { count, figure, figures, h, keyLink, latency, name, nodeTables, number, problem, prose, rate, show, size, span, table } from "./dom.js";
 import { get, repeat } from "./node.js";
 
 const EVERY_MS = 2000;
-const PAST_S = 600;
 const SLOW_ROWS = 8;
 const EXTREME_ROWS = 5;
 const SLOW_US = 50_000;
@@ -15,7 +15,7 @@ export function requests(main, _, { signal }) {
       const found = await get("requests", null, signal);
       if (!signal.aborted) show(main, h("div", null, view(found)));
     } catch (error) {
-      if (!signal.aborted) show(main, h("p", { class: "told problem" }, error.message));
+      if (!signal.aborted) show(main, problem(error));
     }
   };
   show(main, h("p", { class: "quiet" }, "Measuring…"));
@@ -26,13 +26,13 @@ export function requests(main, _, { signal }) {
 const view = (found) => [
   h("h1", { class: "unseen" }, "Requests"),
   overview(found),
-  found.past.length > 1 && chart(found.past, found.past_step_s),
+  charts(found.charts),
   perNode(found),
   (found.transactions.length > 0 || found.held_keys.length > 0) && transactions(found),
   found.errors.length > 0 &&
     table("Errors since the nodes started", [["Error"], ["Count", "n"], ["Last seen", "n minor"], ["Last message"]],
       found.errors.map((error) => ({ cells: [
-        error.kind, number(error.count), `${span(error.age_ms / 1000)} ago`, [name(error.last), h("small", null, "on ", name(error.node))],
+        errorName(error.kind), number(error.count), `${span(error.age_ms / 1000)} ago`, [prose(error.last), h("small", null, "on ", name(error.node))],
       ] }))),
   slow(found.slow),
   h("div", { class: "columns" },
@@ -41,34 +41,27 @@ const view = (found) => [
     keys("Keys with siblings", "Siblings", found.siblings, number, "None. Siblings are conflicting values, left by concurrent writes.")),
 ];
 
+// Lets a name such as QuorumNotMet wrap only between its words.
+const errorName = (kind) => h("span", { class: "words" }, kind.split(/(?=[A-Z])/).map((word) => [word, h("wbr")]));
+
 function overview({ all, errors }) {
   const failed = errors.reduce((sum, error) => sum + error.count, 0);
   const of = (title, { rate: perSecond, us: [p50, p95, p99] }) => [
     figure(title, rate(perSecond), "per second",
-      p50 === null ? "no recent requests" : `median ${latency(p50)}, p95 ${latency(p95)}`),
+      p50 === null ? "no recent requests" : [h("div", null, `median ${latency(p50)}`), h("div", null, `p95 ${latency(p95)}`)]),
     figure(`${title}, p99`, latency(p99), null, "normal: up to 50 ms", p99 > SLOW_US && "warning"),
   ];
   return figures(of("Gets", all.gets), of("Puts", all.puts),
     figure("In flight", number(all.in_flight), all.in_flight === 1 ? "request" : "requests", "normal: a few per client"),
-    figure("Errors", number(failed), "since startup", "normal: 0"));
+    figure("Errors", number(failed), null, "since startup; normal: 0"));
 }
 
-// Plots requests per second over the last ten minutes. If the cluster has run for less time, the
-// lines cover only the right part of the chart.
-function chart(past, step) {
-  const most = Math.max(1, ...past.flat());
-  const points = PAST_S / step;
-  const line = (i) => past.map((point, at) =>
-    `${(((at + points - past.length) * 600) / (points - 1)).toFixed(1)},${(79 - (76 * point[i]) / most).toFixed(1)}`).join(" ");
-  return h("figure", { class: "chart" },
-    h("figcaption", null, h("span", { class: "gets" }, "━ gets"), " ", h("span", { class: "puts" }, "┅ puts"),
-      ` per second, peak ${rate(most)}`),
-    h("svg:svg", { viewBox: "0 0 600 80", preserveAspectRatio: "none", role: "img",
-      "aria-label": `Requests per second in the last ${span(PAST_S)}, peak ${rate(most)}` },
-      h("svg:polyline", { points: line(0), class: "gets" }), h("svg:polyline", { points: line(1), class: "puts" })),
-    h("div", { class: "times", "aria-hidden": "true" },
-      h("span", null, `${span(PAST_S)} ago`), h("span", null, `${span(PAST_S / 2)} ago`), h("span", null, "now")));
-}
+const charts = ({ rates, latencies, errors }) =>
+  h("div", { class: "charts" },
+    chart("Requests per second", "/s", ["gets", "puts"], rates, "Measuring…"),
+    chart("Latency, p99", " ms", ["gets", "puts"], latencies, latencies.length > 1 ? "No requests" : "Measuring…"),
+    chart("Errors per second", "/s", ["errors"], errors, "Measuring…"),
+    h("small", null, "Latencies and errors are recorded only while this view is open."));
 
 // Shows a large cluster's busiest, slowest and silent nodes. `statsOf` returns a node's rates and latencies.
 function extremeNodes(nodes, statsOf, tableOf) {

@@ -1,0 +1,98 @@
+"""The console's headline, and the points of its charts."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_py.diagnosis.summary import summarize
+from dynamo_py.http.console import history
+from dynamo_py.http.console.cluster import headline, remedies
+from dynamo_py.http.console.history import History, rates
+from dynamo_py.wire.client.activity import Activity, ErrorCount, NodeActivity
+from tests.diagnosis.test_machines import DOWN, UNEQUAL, members, situation
+from tests.diagnosis.test_summary import five, node
+
+
+@pytest.mark.parametrize(
+    ("nodes", "expected"),
+    [
+        (five(), "The cluster is healthy"),
+        (five(**DOWN), "n3 is down"),
+        (five(state="suspect"), "n3 is not responding"),
+        (five(state="drained"), "The cluster needs attention"),
+        (members(UNEQUAL, {"b": DOWN}), "machine b is down"),
+        ([*five(), node("x" * 50, **DOWN)], "1 node is down"),
+    ],
+)
+def test_the_headline_is_short(nodes, expected):
+    found = situation(nodes)
+    assert headline(found, summarize(found).tone) == expected
+
+
+@pytest.mark.parametrize("down_ms", [1000, 600_000])
+def test_an_outage_has_one_remedy_from_its_start(down_ms):
+    [remedy] = remedies(summarize(situation(five(**DOWN | {"state_ms": down_ms}))))
+    assert "`dyn-cli cluster remove n3`" in remedy
+
+
+def report(*silent: str, **nodes: tuple[int, int]) -> Activity:
+    """Return a report in which each node has a number of errors and of past intervals."""
+    return Activity(
+        [
+            NodeActivity(
+                *(name, 1000, [(2000, 1)], [], 0, [ErrorCount("E", errors, "", 0)], [], [], [], []),
+                past=[(10, 5)] * steps,
+            )
+            for name, (errors, steps) in nodes.items()
+        ],
+        list(silent),
+    )
+
+
+@pytest.mark.parametrize(
+    ("second", "rate", "is_partial"),
+    [
+        (report(a=(110, 51), b=(105, 51)), 3, False),
+        (report("b", a=(110, 51)), 2, True),
+        (report(a=(110, 51), b=(3, 51)), 2, True),
+        (report(a=(110, 51), b=(500, 0)), 2, True),
+        (report(a=(110, 51), b=(100, 51), c=(900, 51)), 2, True),
+        (report(a=(0, 0), b=(0, 0)), None, True),
+    ],
+    ids=["steady", "silent", "fewer errors", "restarted", "returned", "all restarted"],
+)
+def test_the_error_rate_omits_counters_that_cannot_be_compared(second, rate, is_partial):
+    found = History()
+    found.record(report(a=(100, 50), b=(100, 50)), 0)
+    found.record(second, 5)
+    assert found.errors(5) == [(5, [None], False), (0, [rate], is_partial)]
+
+
+def test_a_time_without_reports_is_a_gap():
+    found = History()
+    for at_s in (0, 5, 100, 105):
+        found.record(report(a=(at_s, 50)), at_s)
+    assert [point.values[0] for point in found.errors(105)] == [None, 1, None, None, 1]
+    latencies = [point.values for point in found.latencies(105)]
+    assert latencies == [[2, None], [2, None], [None, None], [2, None], [2, None]]
+
+
+def test_the_history_is_bounded_in_size_and_age():
+    found = History()
+    for at_s in range(2000):
+        found.record(report(a=(0, 1)), at_s)
+    assert len(found.errors(2000)) == history.KEPT_S / history.SAMPLE_EVERY_S
+    assert found.errors(2000 + history.KEPT_S) == []
+
+
+def test_rates_are_partial_before_a_restart_and_without_a_node():
+    points = rates(report(a=(0, 5), b=(0, 2)))
+    assert (points[0], points[-1]) == ((20, [2, 1], True), (0, [4, 2], False))
+    assert [point.is_partial for point in points] == [True, True, True, False, False]
+    assert not any(point.is_partial for point in rates(report(a=(0, 5), b=(0, 4))))
+    assert all(point.is_partial for point in rates(report("b", a=(0, 5))))
+
+
+def test_a_request_for_the_view_records_a_sample(console):
+    charts = console.get("requests")["charts"]
+    assert (len(charts["latencies"]), len(charts["errors"])) == (1, 1)
