@@ -6,7 +6,6 @@ the console all take their wording from this module.
 
 from __future__ import annotations
 
-import shlex
 import socket
 import struct
 from collections.abc import Iterable, Sequence
@@ -14,6 +13,7 @@ from contextlib import suppress
 from fcntl import ioctl
 
 from dynamo_py.config import WILDCARDS, NodeConfig, SecurityConfig
+from dynamo_py.observability.shell import command_line
 
 LOOPBACK = ("127.", "localhost:", "[::1]:")
 """Prefixes of the addresses that can only be reached from this machine."""
@@ -54,8 +54,7 @@ def remedy(security: SecurityConfig, hosts: Sequence[str]) -> str:
 
 def init_command(hosts: Sequence[str]) -> str:
     """Return the command that creates certificates for nodes at ``hosts``."""
-    named = (f"--host {shlex.quote(host)}" for host in hosts or ["HOST"])
-    return f"dyn-cli security init certs {' '.join(named)}"
+    return command_line("security init", "certs", host=list(hosts or ["HOST"]))
 
 
 def hosts_of_cluster(config: NodeConfig, learned: Iterable[str] = ()) -> list[str]:
