@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar
 
 import msgspec
 
-from dynamo_py.observability.printable import printable
+from dynamo_py.observability.printable import excerpt, one_line, printable
 from dynamo_py.value_types import V_co
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class DynamoError(Exception):
     _cause = ("", "")
 
     def __init__(self, message: str, *, outcome: Outcome | None = None) -> None:
-        super().__init__(printable(message))
+        super().__init__(one_line(message))
         if outcome is not None:
             self.outcome = outcome
 
@@ -62,7 +62,7 @@ class DynamoError(Exception):
     @property
     def message(self) -> str:
         """A one-line explanation of what happened and what to do next. Unprintable characters in it
-        are escaped."""
+        are escaped, and long input is shortened."""
         return str(self.args[0])
 
     def facts(self) -> dict[str, object]:
@@ -273,9 +273,8 @@ class SomeFailed(DynamoError):
         noun = "keys" if others > 1 else "key"
         more = f", and {others} other {noun}" if others else ""
         is_unknown = is_partial or any(error.outcome == "unknown" for error in errors.values())
-        super().__init__(
-            f"{key!r}: {first.message}{more}", outcome="unknown" if is_unknown else "not_applied"
-        )
+        outcome: Outcome = "unknown" if is_unknown else "not_applied"
+        super().__init__(f"{excerpt(key)}: {first.message}{more}", outcome=outcome)
         self.errors = dict(errors)
         """The error of each key that failed, by key."""
 
@@ -433,7 +432,7 @@ def cursor_expired(reason: str) -> CursorExpired:
     """Return the error for a cursor that has expired because of ``reason``."""
     return CursorExpired(
         f"the cursor has expired, because {reason}: discard your copy of the data and start again"
-        " without a cursor (cursor=None), or use the cursor 'now' to skip the missed changes"
+        " without a cursor, or use the cursor 'now' to skip the missed changes"
     )
 
 

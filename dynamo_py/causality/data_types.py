@@ -502,7 +502,10 @@ def decode_state(data: bytes) -> TypeState:
 def encode_change(change: Operation) -> bytes:
     """Encode ``change`` for a client's request."""
     dropped, *others = msgspec.structs.astuple(change)
-    return _encode((sorted(dropped), *others))
+    try:
+        return _encode((sorted(dropped), *others))
+    except OverflowError:
+        raise InvalidRequest(f"amount: a whole number up to {AMOUNT_MAX}") from None
 
 
 def decode_change(data: bytes) -> Operation:

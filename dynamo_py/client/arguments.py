@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.net.tls.security_files import read_text
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.security.private_files import check_is_private
+from dynamo_py.wire.reasons.advice import advised
 
 if TYPE_CHECKING:
     from dynamo_py.client.tls import ClientTls
@@ -47,7 +49,7 @@ class ClientSecurity(NamedTuple):
         trusted, certificate = self.tls.absolute_paths()
         credential = f"cert:{certificate}" if certificate else self.credential
         if self.file:
-            credential = f"file:{Path(self.file).expanduser().absolute()}"
+            credential = f"file:{Path(os.path.expanduser(self.file)).absolute()}"
         # Without a CA file, True selects the system's certificate authorities.
         return {"credential": credential, "tls": trusted or True}
 
@@ -166,7 +168,7 @@ def required_region(region: object) -> str:
     if region is None:
         return os.environ.get("DYN_REGION", "").strip()
     if not isinstance(region, str):
-        raise InvalidRequest(f'region: a name such as "eu", not {region!r}')
+        raise InvalidRequest(f'region: a name such as "eu", not {excerpt(region)}')
     return region
 
 
@@ -175,7 +177,7 @@ def credential_in(file: str) -> str:
 
     Text without a colon is treated as an access token.
     """
-    path = Path(file).expanduser()
+    path = Path(os.path.expanduser(file))
     try:
         check_is_private(path)
         text = read_text(path)
@@ -204,7 +206,11 @@ def access_of(credential: object, tls: object) -> ClientSecurity:
     if file:
         text = credential_in(file)
     if text and tls is False:
-        raise InvalidRequest("a credential is sent over TLS alone: leave out tls=False")
+        raise advised(
+            InvalidRequest("a credential is sent over TLS alone: "),
+            python="leave out tls=False",
+            shell="unset DYN_TLS, or set it to true or a CA file",
+        )
     # Imported lazily, because it loads slowly and most single-machine programs do not use TLS.
     import ssl
 

@@ -19,6 +19,7 @@ from msgspec.structs import FieldInfo
 from dynamo_py.config.values import Bounds, Changeable, Setting, converted
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.log import Format, Level
+from dynamo_py.observability.printable import excerpt
 
 BACKGROUND_BUDGET_MS = 10.0
 KEY_BYTES_MAX = 64 * 1024
@@ -321,7 +322,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         yield "region", is_plain, f"letters, digits, '-', '_' and '.', not {self.region!r}"
         # Subtracting 1 clears the lowest set bit, and a power of two has no other.
         is_power_of_two = self.partitions & (self.partitions - 1) == 0
-        expected = f"{SETTINGS['partitions'].range}, not {self.partitions}"
+        expected = f"{SETTINGS['partitions'].range}, not {excerpt(self.partitions)}"
         yield "partitions", is_power_of_two, expected
         yield "data_dir", bool(self.data_dir), "name a directory"
         for name in ("advertise", "peer_advertise", "http_advertise"):

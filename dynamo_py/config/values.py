@@ -14,6 +14,7 @@ import msgspec
 from msgspec import inspect
 
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.printable import excerpt, shortened
 
 
 class Bounds(msgspec.Struct, frozen=True):
@@ -110,6 +111,8 @@ def written(value: object) -> str:
         return json.dumps(value, ensure_ascii=False)
     except TypeError:
         return str(value)
+    except (ValueError, RecursionError):
+        return excerpt(value)
 
 
 def nearest_first(word: object, known: Iterable[str]) -> str:
@@ -120,8 +123,9 @@ def nearest_first(word: object, known: Iterable[str]) -> str:
     from difflib import get_close_matches
 
     words = list(known)
+    typed = shortened(word) if isinstance(word, str) else excerpt(word)
     # With a cutoff of 0, no word is left out, so this only sorts them by similarity.
-    *most, last = get_close_matches(str(word).lower(), words, n=len(words), cutoff=0)
+    *most, last = get_close_matches(typed.lower(), words, n=len(words), cutoff=0)
     return f"{', '.join(most)} or {last}" if most else last
 
 

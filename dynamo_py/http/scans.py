@@ -35,6 +35,7 @@ from dynamo_py.http.riak.names import key_of, text_of, view_of
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import is_true, timeout_s_of, whole_number
 from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.observability.printable import shortened
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.finding import Find
@@ -105,7 +106,7 @@ def _limit_in(query: Mapping[str, str]) -> int | None:
         return None
     limit = whole_number(query["limit"])
     if limit is None:
-        raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
+        raise HttpError(400, f"limit={shortened(query['limit'])}: a whole number")
     return limit
 
 

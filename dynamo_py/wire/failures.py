@@ -14,6 +14,7 @@ import msgspec
 
 from dynamo_py import errors
 from dynamo_py.errors import DynamoError, Outcome, ProtocolError
+from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX, one_line, shortened
 from dynamo_py.wire.messages import Failure
 
 _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {
@@ -63,8 +64,9 @@ def to_message(error: DynamoError) -> Failure:
         facts = facts | {SETTLED: 1}
     cause, subject = errors.stated_cause(error)
     if cause:
-        facts = facts | {CAUSE: cause, SUBJECT: subject}
-    return Failure(_public_name(type(error)), error.message, error.outcome, facts)
+        facts = facts | {CAUSE: cause, SUBJECT: shortened(subject, MESSAGE_CHARACTERS_MAX)}
+    # A message can have grown since its error was created.
+    return Failure(_public_name(type(error)), one_line(error.message), error.outcome, facts)
 
 
 def _public_name(kind: type[DynamoError]) -> str:

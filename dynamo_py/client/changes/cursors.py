@@ -15,7 +15,9 @@ from functools import lru_cache
 import msgspec
 
 from dynamo_py.errors import UNREADABLE, InvalidRequest, cursor_expired
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client.changes import Backlog, FeedPosition
+from dynamo_py.wire.limits import cursor_text
 
 NOW = "now"
 """The cursor that starts a feed at the current time."""
@@ -93,7 +95,7 @@ def _checksum(packed: bytes) -> bytes:
 
 def _unpacked(cursor: object) -> tuple[bytes, int, FeedPosition]:
     """Return the cluster, the prefix checksum and the position, or raise `InvalidRequest`."""
-    text = cursor.strip() if isinstance(cursor, str) else ""
+    text = cursor_text(cursor).strip()
     marker, encoded = text[: len(_MARKER)], text[len(_MARKER) :]
     if marker in (_MARKER, _COMPRESSED_MARKER):
         decode = _decode if marker == _MARKER else _decompressed
@@ -105,6 +107,6 @@ def _unpacked(cursor: object) -> tuple[bytes, int, FeedPosition]:
             if checksum == _checksum(packed):
                 return decode(packed)
     raise InvalidRequest(
-        f"cursor: {cursor!r:.60} is not a cursor of a change feed; pass the cursor of an earlier"
-        f" change, {NOW!r}, or no cursor to start with all existing keys"
+        f"cursor: {excerpt(cursor)} is not a cursor of a change feed; pass the cursor of an"
+        f" earlier change, {NOW!r}, or no cursor to start with all existing keys"
     )

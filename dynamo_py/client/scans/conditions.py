@@ -17,7 +17,10 @@ from typing import Final, NamedTuple
 
 from dynamo_py.client.values.field_types import declared_types
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.wire.client.finding import FILTERS_MAX, Condition, FieldFilter, Find
+from dynamo_py.observability.printable import excerpt
+from dynamo_py.wire.client.finding import Condition, FieldFilter, Find
+from dynamo_py.wire.limits import check_filter_count, check_filter_path, check_text
+from dynamo_py.wire.reasons.advice import advised
 from dynamo_py.wire.terms import (
     FIELDS_MAX,
     HEADER_INDEX,
@@ -80,10 +83,14 @@ def find_message(
     properties. ``declared`` holds the type that a model declares for each field of the index.
     """
     if not isinstance(field, str) or not field:
-        raise InvalidRequest(f'field: the name of an indexed field, such as "city", not {field!r}')
+        raise InvalidRequest(
+            f'field: the name of an indexed field, such as "city", not {excerpt(field)}'
+        )
+    check_text("field", field)
     fields_count = len(fields_of(field))
     if codec == "cbor":
-        _reject_naive_times((value, to))
+        _reject_naive_times(value)
+        _reject_naive_times(to)
     # ``lows`` and ``highs`` hold a bound for each leading field. An exact match has equal ends.
     if to is ANY:
         lows = highs = _bounds(field, value, is_range=False)
@@ -103,8 +110,11 @@ def find_message(
         highs = [*highs, _Bound("text", last, last)]
     common = min(len(lows), len(highs))
     if [each.term for each in highs[:common]] < [each.term for each in lows[:common]]:
-        call = f"find({field!r}, {to!r}, {value!r})"
-        raise InvalidRequest(f"the lesser value comes first, also in reverse: {call}")
+        raise advised(
+            InvalidRequest("the lesser value comes first, also in reverse: "),
+            python=f"find({excerpt(field)}, {excerpt(to)}, {excerpt(value)})",
+            shell="swap the two ends",
+        )
     # None stands for a field whose type no model declares.
     undeclared = [None] * (fields_count - len(declared))
     types = [*declared, *undeclared]
@@ -117,15 +127,17 @@ def filters_of(where: object, *, codec: str = "", model: object = None) -> list[
     if where is None:
         return []
     if not isinstance(where, Mapping) or not all(name and isinstance(name, str) for name in where):
-        raise InvalidRequest(f'where: values by field, such as {{"state": "open"}}, not {where!r}')
-    if len(where) > FILTERS_MAX:
-        raise InvalidRequest(f"where: at most {FILTERS_MAX} fields")
+        raise InvalidRequest(
+            f'where: values by field, such as {{"state": "open"}}, not {excerpt(where)}'
+        )
+    check_filter_count(len(where))
     # Sorted, so that a cursor does not depend on the order of the fields.
     return [_filter(name, where[name], codec, model) for name in sorted(where)]
 
 
 def _filter(name: str, value: object, codec: str, model: object) -> FieldFilter:
     """Convert one entry of ``where``. Its value is treated like that of a query of the field."""
+    check_filter_path(name)
     # A lone surrogate does not survive encoding, so such a name could not be sent.
     if name.encode(errors="replace").decode() != name:
         raise InvalidRequest(f"where: the name {name!r} is not valid Unicode")
@@ -137,8 +149,8 @@ def _filter(name: str, value: object, codec: str, model: object) -> FieldFilter:
         )
     if isinstance(value, Mapping | set | list | tuple) and len(fields_of(name)) == 1:
         raise InvalidRequest(
-            f"where: {name} can only be compared with a single value, not {value!r}; name a nested"
-            " field by its path, such as address.city"
+            f"where: {name} can only be compared with a single value, not {excerpt(value)}; name a"
+            " nested field by its path, such as address.city"
         )
     low, high = (value.low, value.high) if isinstance(value, WrittenValue) else (value, ANY)
     declared = declared_types(model, name)
@@ -147,12 +159,10 @@ def _filter(name: str, value: object, codec: str, model: object) -> FieldFilter:
     return FieldFilter(name, query.conditions)
 
 
-def _reject_naive_times(values: Sequence[object]) -> None:
-    """Reject times without a zone, which CBOR cannot store."""
-    for value in values:
-        if isinstance(value, tuple | list):
-            _reject_naive_times(value)
-        elif isinstance(value, datetime) and value.utcoffset() is None:
+def _reject_naive_times(end: object) -> None:
+    """Reject times without a zone in one end of a range, because CBOR cannot store them."""
+    for value in end if isinstance(end, tuple | list) else (end,):
+        if isinstance(value, datetime) and value.utcoffset() is None:
             raise InvalidRequest(f"{value!r} has no time zone: datetime.now(timezone.utc) has one")
 
 
@@ -173,9 +183,13 @@ def _bounds(field: str, given: object, *, is_range: bool) -> list[_Bound]:
     if values and (values[-1] is ANY or (is_range and values[-1] is None)):
         del values[-1]
     if values and values[0] is None:
-        raise InvalidRequest(
-            f"find: null and missing values of {fields_of(field)[0]} are not indexed; for a range"
-            " with an open end, pass both ends, as in (18, None)"
+        raise advised(
+            InvalidRequest(
+                f"find: null and missing values of {fields_of(field)[0]} are not indexed; for a"
+                " range with an open end, "
+            ),
+            python="pass both ends, as in (18, None)",
+            shell="use --from or --to",
         )
     return [_NULL if each is None else _bound(each) for each in values]
 
@@ -194,9 +208,11 @@ def _bound(value: object) -> _Bound:
         value = value.replace(tzinfo=UTC)
     term = term_of(value)
     if term is None:
-        raise InvalidRequest(
-            "find: a number, a text, a time, a Decimal, a UUID, an enum, a boolean or bytes,"
-            f" not {value!r}"
+        raise advised(
+            InvalidRequest("find: "),
+            python="a number, a text, a time, a Decimal, a UUID, an enum, a boolean or bytes,"
+            f" not {excerpt(value)}",
+            shell="a value is a number, a text, a time or a boolean",
         )
     if isinstance(value, date):
         # Near the ends of the calendar, the same moment in UTC may be out of range.

@@ -13,6 +13,7 @@ import msgspec
 
 from dynamo_py.client.scans.conditions import ANY, WrittenValue
 from dynamo_py.errors import UNREADABLE, InvalidRequest
+from dynamo_py.wire.limits import check_filter_count, check_filter_path, check_text
 from dynamo_py.wire.terms import DecimalText, TimeText, fields_of, parse_text
 
 
@@ -32,6 +33,7 @@ def written_range(field: str, value: str | None, start: str | None, to: str | No
     the texts in which JSON stores those types. Quotes force a text. For a compound index, a JSON
     array lists the values of the leading fields.
     """
+    check_text("field", field)
     if value is not None and start is not None:
         raise InvalidRequest("find: give either a value or the start of a range, not both")
     low_text = value if value is not None else (start or None)
@@ -85,6 +87,8 @@ def written_where(
     where: dict[str, object] = {}
     for text in texts:
         for name, value in _pairs(text):
+            check_filter_path(name)
+            check_filter_count(len(where) + 1)
             if name in where:
                 raise InvalidRequest(f"where: {name} is given twice")
             where[name] = None if value == "null" else parse(name, value)
@@ -101,7 +105,9 @@ def _pairs(text: str) -> list[tuple[str, str]]:
         pairs = [(name, bytes(raw).decode()) for name, raw in members.items()]
     except (*UNREADABLE, ValueError):
         raise InvalidRequest('where: write state=open, or JSON such as {"state": "open"}') from None
+    check_filter_count(len(pairs))
     for name, value in pairs:
+        check_filter_path(name)
         if value[0] == "{" or (value[0] == "[" and len(fields_of(name)) == 1):
             raise InvalidRequest(f"where: {name} can only be compared with a single value")
     return pairs

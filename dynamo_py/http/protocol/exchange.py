@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from dynamo_py.errors import UNREADABLE
-from dynamo_py.observability.printable import printable
+from dynamo_py.observability.printable import one_line
 from dynamo_py.wire.handshake import Login
 
 T = TypeVar("T")
@@ -76,7 +76,7 @@ class HttpError(Exception):
     def __init__(self, status: int, text: str, headers: Mapping[str, str] = _EMPTY) -> None:
         super().__init__(status, text)
         self.status = status
-        self.text = printable(text)
+        self.text = one_line(text)
         self.headers = headers
 
 

@@ -19,6 +19,7 @@ from dynamo_py.http.riak.properties import change_of, document_of, kept_in, want
 from dynamo_py.http.serving.descriptions import DONE, PROPERTIES, SET_PROPERTIES
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_as, check_bucket
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client.buckets import TYPE_END, SetBucket
 from dynamo_py.wire.messages import Message
 
@@ -75,8 +76,8 @@ def _check(wanted: dict[str, Any], kept: dict[str, Any], *, is_new: bool) -> Non
     ``wanted`` has the requested properties, and ``kept`` has the type's stored Riak properties.
     """
     data_type = wanted.get("datatype", kept.get("datatype"))
-    if data_type is not None and data_type not in IN_STORE:
-        raise HttpError(400, f"datatype: {', '.join(IN_STORE)}, not {data_type!r}")
+    if data_type not in (None, *IN_STORE):  # The JSON may be a list, which has no hash.
+        raise HttpError(400, f"datatype: {', '.join(IN_STORE)}, not {excerpt(data_type)}")
     # A counter, set or map relies on siblings to keep concurrent changes.
     forbids_siblings = wanted.get("allow_mult") is False or wanted.get("last_write_wins") is True
     if data_type is not None and forbids_siblings:

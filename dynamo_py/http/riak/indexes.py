@@ -44,6 +44,7 @@ from dynamo_py.http.serving.resource import route
 from dynamo_py.http.serving.rights import check_as
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.printable import shortened
 from dynamo_py.replica.index.entries import entry_of, is_truncated
 from dynamo_py.replica.index.fields import header_texts, indexed_fields
 from dynamo_py.wire.client.finding import Condition, Find, FoundPage
@@ -230,7 +231,7 @@ def _results_max(asked: Mapping[str, str]) -> int | None:
         return None
     number = whole_number(text)
     if number is None or not 0 < number <= PAGE_RESULTS_MAX:
-        raise HttpError(400, f"max_results={text[:40]}: 1 to {PAGE_RESULTS_MAX}")
+        raise HttpError(400, f"max_results={shortened(text)}: 1 to {PAGE_RESULTS_MAX}")
     return number
 
 

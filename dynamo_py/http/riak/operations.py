@@ -23,6 +23,7 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.protocol.exchange import HttpError
+from dynamo_py.observability.printable import shortened
 
 IN_STORE = {"counter": "counter", "set": "set", "gset": "set", "map": "map"}
 """Maps each Riak data type to the store's data type. A gset is a grow-only set."""
@@ -168,8 +169,7 @@ def _not_an_operation(operation: Any, expected: str) -> HttpError:
 
 
 def _abbreviated(value: Any) -> str:
-    text = msgspec.json.encode(value).decode()
-    return text if len(text) <= 80 else f"{text[:77]}..."
+    return shortened(msgspec.json.encode(value).decode())
 
 
 # --- formatting values ----------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import re
 from typing import NamedTuple
 
 from dynamo_py.http.protocol.exchange import HttpError
+from dynamo_py.observability.printable import shortened
 
 LENGTH_MAX = 50
 TERM_LENGTH_MAX = 256
@@ -84,6 +85,6 @@ class TermRegex:
 def _refused(text: str) -> HttpError:
     return HttpError(
         400,
-        f"term_regex={text[:80]}: at most {LENGTH_MAX} characters, sets such as [a-z], and *, + and"
-        " ? after them; no groups, alternatives or counts",
+        f"term_regex={shortened(text)}: at most {LENGTH_MAX} characters, sets such as [a-z], and *,"
+        " + and ? after them; no groups, alternatives or counts",
     )

@@ -21,6 +21,7 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpResponse
+from dynamo_py.observability.printable import one_line
 
 _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (InvalidRequest, 400),
@@ -51,4 +52,4 @@ def response_to(error: DynamoError | HttpError) -> HttpResponse:
     if error.retryable:
         wait_s = error.retry_after if isinstance(error, Overloaded) else 0
         headers["Retry-After"] = str(max(1, math.ceil(wait_s)))
-    return HttpResponse(status, f"{error.message}\n".encode(), headers)
+    return HttpResponse(status, f"{one_line(error.message)}\n".encode(), headers)

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from dynamo_py.causality.field_changes import Baseline, split_context
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.observability.printable import shortened
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Quorum
 
 TIMEOUT_S = 5.0
@@ -95,7 +96,7 @@ def is_true(query: Mapping[str, str], name: str, *, default: bool = False) -> bo
     """Parse a boolean query parameter. Raises `HttpError` 400 if it is invalid."""
     text = query.get(name)
     if text not in (None, "true", "false"):
-        raise HttpError(400, f"{name}={query[name][:40]}: true or false")
+        raise HttpError(400, f"{name}={shortened(query[name])}: true or false")
     return default if text is None else text == "true"
 
 

@@ -220,6 +220,8 @@ def _at(start: object, path: Sequence[str]) -> Collection[object]:
     """Return the elements at the end of a path. A list on the way is followed into each element."""
     elements: Collection[object] = (start,)
     for step in path:
+        if not elements:
+            break
         # CBOR can refer to one list many times. Visit it once, so that the work stays linear.
         found = {id(e[step]): e[step] for e in elements if isinstance(e, dict) and step in e}
         elements = [each for value in found.values() for each in elements_of(value)]

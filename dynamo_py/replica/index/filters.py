@@ -10,10 +10,9 @@ from collections.abc import Generator, Iterator, Sequence
 from functools import lru_cache
 
 from dynamo_py.causality.siblings import Sibling
-from dynamo_py.errors import InvalidRequest
 from dynamo_py.replica.index.fields import IndexedFields, fields_named, indexed_columns
 from dynamo_py.replica.index.search import EntrySearch
-from dynamo_py.wire.client.finding import FILTERS_MAX, Find
+from dynamo_py.wire.client.finding import Find
 
 
 class FilteredSearch(EntrySearch):
@@ -26,8 +25,6 @@ class FilteredSearch(EntrySearch):
         self._absent: list[IndexedFields] = []
         if not asked.where:
             return
-        if len(asked.where) > FILTERS_MAX:
-            raise InvalidRequest(f"where: at most {FILTERS_MAX} fields")
         names = tuple(each.field for each in asked.where)
         read = lru_cache(1)(fields_named(fields.codec, names).read)  # Decodes each value once.
         for name, conditions in asked.where:

@@ -168,7 +168,8 @@ class Put(Request[Stored], frozen=True):
     """
     expires_ms: Counter | None = None
     """The exact expiry time in milliseconds since 1970, or 0 for no expiry. Unless it is None, it
-    overrides ``ttl_ms`` and the bucket's TTL. It is meant for keeping an earlier expiry time."""
+    overrides ``ttl_ms`` and the bucket's TTL. With a change to a CRDT, 0 removes its expiry time,
+    which needs level 5."""
     bounds: CounterBounds | None = None
     """The limits for a change to a counter in a strong bucket. If the new value would lie outside
     them, the put fails with `ConditionFailed`."""
