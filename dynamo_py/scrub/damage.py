@@ -17,7 +17,7 @@ stays leads to a `replacement` of the whole store.
 A *part* is one partition of one space of the store, and `WHOLE` stands for an unknown part. A
 part's *verdict* is an `Integrity`: `INTACT`, which is false, `BAD_ROWS` if rows fail their
 checksums, `DIFFERS` if rows are missing or outdated, or `MALFORMED` if a page or a key is
-unreadable.
+unreadable. A malformed part may also differ, and then has the effects of both verdicts.
 """
 
 from __future__ import annotations
@@ -93,6 +93,8 @@ class KnownDamage:
         self._view = view
         self.parts: dict[StorePart, Integrity] = {}
         """The parts that are not intact. Do not change this directly."""
+        self._differing = frozenset[StorePart]()
+        """The parts that are known to differ, even if their verdict is now `MALFORMED`."""
         self.found_count = 0
         """The number of times that a part was found damaged since the node started."""
         self.repaired: deque[tuple[int, str]] = deque(maxlen=DESCRIBED_MAX)
@@ -121,7 +123,7 @@ class KnownDamage:
     @property
     def affects_node_state(self) -> bool:
         """Whether rows about the whole node, such as its roster, may be missing or outdated."""
-        return StorePart(Space.META, 0) in self.parts or self.parts.get(WHOLE) is Integrity.DIFFERS
+        return StorePart(Space.META, 0) in self.parts or WHOLE in self._differing
 
     def set(self, part: StorePart, verdict: Integrity, run: int) -> None:
         """Record the latest verdict about a part. The scrub ``run`` will report a repair."""
@@ -131,16 +133,25 @@ class KnownDamage:
         if verdict is before:
             return
         self._unrepaired -= {part}
-        if verdict:
+        if verdict > before:
             self.found_count += 1
             log.error("the store is damaged", reason=description_of(part, verdict))
-        # In the remaining cases, the part has become intact.
-        elif before is Integrity.DIFFERS:
-            self.repaired.append((run, description_of(part, before)))
-        elif part.space == Space.RECORDS:
+        if verdict is Integrity.DIFFERS:
+            self._differing |= {part}
+        elif verdict < Integrity.DIFFERS and part in self._differing:
+            self._differing -= {part}
+            self.repaired.append((run, description_of(part, Integrity.DIFFERS)))
+        elif not verdict and part.space == Space.RECORDS:
             # The Merkle tree may list damaged keys that never existed, so build it again.
             self._copies.trees.mark_dirty(part.partition)
         self._distrust()
+
+    def add_lost_writes(self, run: int) -> None:
+        """Record that `WHOLE` is malformed, and also differs."""
+        self.set(WHOLE, Integrity.MALFORMED, run)
+        if WHOLE not in self._differing:
+            self._differing |= {WHOLE}
+            self._distrust()
 
     def end_remedy(self, part: StorePart) -> None:
         """Stop advising retries if a part still differs, and no other node can replace it."""
@@ -167,7 +178,7 @@ class KnownDamage:
 
     def _unreliable(self, part: StorePart, verdict: Integrity) -> range:
         """Return the partitions whose reads may be wrong without an error."""
-        if part in (_INDEX, _CHANGE_LOG, WHOLE) and verdict is Integrity.DIFFERS:
+        if part in (_INDEX, _CHANGE_LOG, WHOLE) and part in self._differing:
             return range(self._view().ring.partitions)
         belongs_to_replica = part.space == Space.RECORDS or is_replica_state(part)
         # A read notices a bad row itself, but not a row that is missing or unreachable.
@@ -251,8 +262,9 @@ class KnownDamage:
     def descriptions(self) -> list[str]:
         """Describe the damaged parts, starting with the worst."""
         # Among equally bad parts, `WHOLE` comes last because it says the least.
-        parts = sorted(self.parts, key=lambda part: (-self.parts[part], part == WHOLE, part))
-        texts = (description_of(part, self.parts[part]) for part in parts)
+        found = {*self.parts.items(), *((part, Integrity.DIFFERS) for part in self._differing)}
+        worst_first = sorted(found, key=lambda each: (-each[1], each[0] == WHOLE, each[0]))
+        texts = (description_of(part, verdict) for part, verdict in worst_first)
         lines = list(dict.fromkeys(texts))  # Several parts can have the same description.
         if self.quarantine_advice:
             lines.insert(0, "some writes may exist only in the store that was set aside")

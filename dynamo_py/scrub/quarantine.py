@@ -21,6 +21,7 @@ import trio
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.errors import DynamoError
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import command
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.scrub.damage import KnownDamage
@@ -35,7 +36,8 @@ log = get_logger(__name__)
 
 def salvage_advice(kept: str) -> str:
     """Return the steps that bring back the records of the store ``kept``, which was set aside."""
-    return f"stop the node, run `dyn-cli salvage DATA_DIR/{kept} NEW_DIR`, and start it on NEW_DIR"
+    salvage = command("salvage", f"DATA_DIR/{kept}", "NEW_DIR")
+    return f"stop the node, run {salvage}, and start it on NEW_DIR"
 
 
 class Quarantine:

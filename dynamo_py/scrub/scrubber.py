@@ -4,7 +4,7 @@ A part is scrubbed in these cases:
 
 - `INTERVAL_MS` has passed since its last scrub. That time is stored, so a restart repeats at
   most one part.
-- A read has found a damaged row in it, or its damage may have been repaired.
+- A read has found a damaged row or page in it, or its damage may have been repaired.
 - It still has bad rows. These scrubs back off exponentially from `CHECK_S` to `RETRY_S_MAX`.
 - A client has requested a scrub of all parts, which is called a *run*.
 - The node is starting, and its store is so small that this takes only a moment. The
@@ -92,6 +92,8 @@ class Scrubber:
         self._states: dict[StorePart, PartState] = {}
         self._suspects: set[StorePart] = set()
         """The parts to scrub as soon as possible."""
+        self._with_bad_page: set[StorePart] = set()
+        """The parts in which a read has met a malformed page since they were last intact."""
         self._unremedied: set[StorePart] = set()
         """The damaged parts whose remedy has yet to start."""
         self._retries: dict[StorePart, _ScrubRetry] = {}
@@ -110,7 +112,7 @@ class Scrubber:
         """The error that has interrupted the scrubs, until they have caught up again."""
         self._work = Signal()
         self._caught_up = trio.Event()
-        store.on_damaged_page.subscribe(self.on_damage)
+        store.on_damaged_page.subscribe(self._on_bad_page)
         damage.on_replacing.subscribe(self._end_backoff)
 
     # --- events -----------------------------------------------------------------------------------
@@ -119,6 +121,15 @@ class Scrubber:
         """Scrub a part in which a read has found damage, unless that is known."""
         if StorePart(space, partition) not in self.damage.parts:
             self._suspect(StorePart(space, partition))
+
+    def _on_bad_page(self, space: Space, partition: int) -> None:
+        """Scrub a part in which a read has met a malformed page, even if it has milder damage."""
+        part = StorePart(space, partition)
+        is_known = self.damage.parts.get(part) is Integrity.MALFORMED
+        # If the scrub does not confirm the page, further reads must not keep it running.
+        if not (is_known or part in self._with_bad_page):
+            self._with_bad_page.add(part)
+            self._suspect(part)
 
     def on_view(self, view: ClusterView) -> None:
         """Tell the store whether other nodes can make up for its damage."""
@@ -307,13 +318,26 @@ class Scrubber:
                 break
         self.rows_left = 0
 
+    async def _verdict_on_whole(self, tables: PartScrub, verdict: Integrity) -> Integrity:
+        """Combine the scrub of `WHOLE` with a failed commit, and record any lost writes."""
+        # A failing disk may not have stored the damage marker, from which the scrub learns this.
+        if isinstance(self._store.refusal, DamagedStore):
+            verdict = Integrity.MALFORMED
+        # A malformed page affects only its own part, whereas lost writes affect all reads.
+        if verdict is Integrity.MALFORMED and await self._offload(tables.has_lost_writes):
+            self.damage.add_lost_writes(run=self._finished + 1)
+        return verdict
+
     async def _record_verdicts(
         self, tables: PartScrub, verdicts: list[tuple[StorePart, Integrity]]
     ) -> None:
         """Update the known damage, schedule remedies, and store the results that have changed."""
         now_ms = self._wall_ms()
         changed = []
-        for part, verdict in verdicts:
+        for part, found in verdicts:
+            verdict = await self._verdict_on_whole(tables, found) if part == WHOLE else found
+            if not verdict:
+                self._with_bad_page.discard(part)
             state = self._states.get(part, PartState(0, 0, Integrity.INTACT))
             is_old = abs(now_ms - state.scrubbed_ms) >= RECORDED_AGE_MS
             # `WHOLE` has no stored state. An unchanged result is stored only occasionally.

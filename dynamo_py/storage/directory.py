@@ -42,6 +42,7 @@ from typing import Annotated, NoReturn
 import msgspec
 
 from dynamo_py.errors import InvalidRequest, StorageError, WrongState
+from dynamo_py.observability.shell import command
 from dynamo_py.storage.durable_files import (
     SYSTEM_FILES,
     TEMPORARY_SUFFIX,
@@ -189,7 +190,7 @@ class DataDirectory:
             if identity.engine != engine:
                 raise WrongState(
                     f"{directory} uses the engine {identity.engine}, not {engine}: start it with"
-                    f" `dyn-cli node run --engine {identity.engine}`. To change a node's engine,"
+                    f" {command('node run', engine=identity.engine)}. To change a node's engine,"
                     " refill the node from an empty directory"
                 )
             if identity.cluster_id is None and identity.cluster_name != cluster_name:
@@ -453,7 +454,7 @@ def refuse_lost_identity(directory: Path) -> NoReturn:
     """Raise `WrongState`, with damage as its cause, for a store without a ``node.json``."""
     raise WrongState(
         f"{directory} has a store but no {NODE_FILE}. If it is a data directory,"
-        f" `dyn-cli salvage {directory} NEW_DIR` creates that file again"
+        f" {command('salvage', directory, 'NEW_DIR')} creates that file again"
     ) from DamagedStore(f"{NODE_FILE} is missing")
 
 
@@ -528,7 +529,7 @@ def _stores_in(directory: Path, files: Files) -> list[str]:
 def _damaged_identity(directory: Path, reason: object) -> DamagedStore:
     return DamagedStore(
         f"{directory / NODE_FILE} is damaged: {reason}; it was left as it is."
-        f" `dyn-cli salvage {directory} NEW_DIR` creates it again"
+        f" {command('salvage', directory, 'NEW_DIR')} creates it again"
     )
 
 

@@ -15,6 +15,7 @@ import msgspec
 
 from dynamo_py.config import NodeConfig
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import command
 from dynamo_py.runtime.environment import Environment, SyncFile
 from dynamo_py.storage.directory import DataDirectory
 from dynamo_py.storage.durable_files import SYSTEM_FILES, Files
@@ -243,10 +244,10 @@ def _has_peers(directory: DataDirectory, config: NodeConfig) -> bool:
 
 
 def _replaced_before(error: DamagedStore, directory: DataDirectory, kept: str) -> DamagedStore:
-    command = f"dyn-cli salvage {directory.database_path} NEW_DIR"
+    salvage = command("salvage", directory.database_path, "NEW_DIR")
     return DamagedStore(
         f"{error.message}. The node has replaced its store before; to allow it again, move"
-        f" {directory.path / kept}* elsewhere. To keep the intact rows instead, run `{command}`"
+        f" {directory.path / kept}* elsewhere. To keep the intact rows instead, run {salvage}"
     )
 
 
@@ -255,7 +256,7 @@ def _with_advice(problem: str, config: NodeConfig) -> DamagedStore:
         f"{problem}. If the cluster has other nodes, start this one with the peer address of one of"
         " them as seed: it is filled again, and the damaged files are kept. If it has none, restore"
         " a backup into an empty directory, or copy the intact rows with"
-        f" `dyn-cli salvage {config.data_dir} NEW_DIR`"
+        f" {command('salvage', config.data_dir, 'NEW_DIR')}"
     )
 
 

@@ -46,6 +46,7 @@ import msgspec
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import command
 from dynamo_py.runtime.large_values import encode_in_segments
 from dynamo_py.runtime.process_limits import explanation, msgpack_encode
 from dynamo_py.storage.durable_files import rewrite, sync_data, sync_directory, sync_file
@@ -191,7 +192,8 @@ class _Segment:
             # its store aside, so it is only the cause of the error.
             raise StorageError(
                 f"{self.path} could not be read ({error.strerror}): check its disk. If the error"
-                f" stays, copy the intact rows with `dyn-cli salvage {self.path.parent} NEW_DIR`"
+                " stays, copy the intact rows with"
+                f" {command('salvage', self.path.parent, 'NEW_DIR')}"
             ) from DamagedStore(str(error))
 
     def batches(self, after: int) -> Iterator[LoggedBatch]:

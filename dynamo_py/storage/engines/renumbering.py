@@ -36,6 +36,8 @@ class SumRenumbering:
     def __init__(self, tables: SqliteTables) -> None:
         self._tables = tables
         self._checked_keys: list[Row] = []
+        self.unlisted: set[tuple[int, int]] = set()
+        """The partitions with rows but no sums, if further damage has prevented a correction."""
 
     def run(self, reader: sqlite3.Connection) -> None:
         """Correct wrong keys, which reads all rows. The caller must hold the checkpoint lock."""
@@ -51,11 +53,15 @@ class SumRenumbering:
         """Replace the table ``sums`` if its keys are implausible and can safely be corrected."""
         if _are_plausible(reader, sums):
             return
-        if corrected := _corrected(reader, sums):
+        counted = _counted(reader)
+        if corrected := _corrected(reader, sums, counted):
             insert = "INSERT INTO sums VALUES (?,?,?,?,?,?)"
             inserts = [(insert, row) for row in first_rows + corrected]
             self._tables.execute([("DELETE FROM sums", ()), *inserts])
             log.warning("damaged partition numbers were corrected: check the disk")
+        else:
+            found = {(space, each) for space, each, *_ in counted if type(each) is int}
+            self.unlisted = found - {row[:2] for row in sums}
 
 
 def _are_plausible(reader: sqlite3.Connection, sums: Sequence[Row]) -> bool:
@@ -71,9 +77,9 @@ def _are_plausible(reader: sqlite3.Connection, sums: Sequence[Row]) -> bool:
     )
 
 
-def _corrected(reader: sqlite3.Connection, sums: Sequence[Row]) -> list[Row]:
-    """Return the sums of the stored rows, or nothing if the damage may be in those rows."""
-    counted = [
+def _counted(reader: sqlite3.Connection) -> list[Row]:
+    """Return the first four columns of the sums, as computed from the stored rows."""
+    return [
         row
         for space, table in TABLES.items()
         for row in reader.execute(
@@ -81,6 +87,10 @@ def _corrected(reader: sqlite3.Connection, sums: Sequence[Row]) -> list[Row]:
             f" FROM {table} GROUP BY partition"
         )
     ]
+
+
+def _corrected(reader: sqlite3.Connection, sums: Sequence[Row], counted: list[Row]) -> list[Row]:
+    """Return the sums of the stored rows, or nothing if the damage may be in those rows."""
     if _grand_totals(counted) != _grand_totals(sums):
         return []
     # A partition whose first four columns are unchanged keeps the result of its last scrub.

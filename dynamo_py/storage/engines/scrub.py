@@ -46,6 +46,9 @@ PART_ROWS = 8
 """Number of rows that take about as long to verify as starting and finishing a part."""
 RECORDS_PER_CHECKPOINT = 64
 """Number of calls to `TableScrub.record` after which SQLite's log is checkpointed."""
+EXCESSES_MAX = 1024
+"""Maximum number of possible errors in a part's sum that its bad rows may explain. Each adds a
+chance of one in four billion that an outdated row is overlooked."""
 
 _OF_PART = "WHERE space = ? AND partition = ?"
 
@@ -66,9 +69,9 @@ class Integrity(IntEnum):
 
     INTACT = 0
     BAD_ROWS = 1
-    """Some rows fail their checksums, but no row is missing."""
+    """Some rows fail their checksums, and the sums show that all other rows are current."""
     DIFFERS = 2
-    """Rows are missing, old or superfluous, and it is not known which."""
+    """Rows are missing, old or superfluous, and it is not known which. Some may be bad too."""
     MALFORMED = 3
     """A page cannot be read, or a key is damaged. Writing cannot repair this."""
 
@@ -101,6 +104,9 @@ class PartScrub(Protocol):
 
     def is_well_formed(self) -> bool:
         """Return whether the file's pages fit together."""
+
+    def has_lost_writes(self) -> bool:
+        """Return whether `WHOLE` differs, even if it is also malformed."""
 
     def distrust_misses(self, partitions: Iterable[int]) -> None:
         """Verify every miss in these partitions."""
@@ -137,8 +143,21 @@ class ScrubPosition:
         self.last_key = b""
         """The last intact key. The counts include every row up to this key."""
         self.rows = self.checksums = self.bad_rows = 0
-        self.excess = 0
-        """How far the stored checksums of the bad rows exceed the checksums of their contents."""
+        self.excesses = {0}
+        """The amounts by which the bad rows can make `checksums` exceed the stored sum."""
+        self._excess_total = 0
+
+    def add_excess(self, excess: int) -> None:
+        """Count a bad row whose stored checksum exceeds that of its contents by ``excess``.
+
+        The row changes the sum by that amount if its checksum is damaged, and not at all if its
+        contents are. With many bad rows, only the cases in which all are alike remain.
+        """
+        self._excess_total += excess
+        if 2 * len(self.excesses) <= EXCESSES_MAX:
+            self.excesses |= {each + excess for each in self.excesses}
+        else:
+            self.excesses = {0, self._excess_total}
 
     def follow(self, changes: Sequence[RowChange], tables: SortedTables) -> None:
         """Count the changes to rows that have been passed, before ``tables`` applies them."""
@@ -192,6 +211,8 @@ class TableScrub:
                 found[StorePart(space, partition)] = PartState(
                     rows, scrubbed_ms, Integrity(verdict)
                 )
+        for unlisted in self._renumbering.unlisted:
+            found.setdefault(StorePart(*unlisted), PartState(0, 0, Integrity.INTACT))
         return found
 
     def step(self, parts: Iterable[StorePart], rows: int) -> list[Integrity]:
@@ -229,6 +250,12 @@ class TableScrub:
         except DamagedStore:
             return False
         return True
+
+    def has_lost_writes(self) -> bool:
+        """Return whether the totals or the commit log show a loss that belongs to no known part."""
+        with suppress(DamagedStore), self._reading() as reader:
+            return _has_lost_writes(reader)
+        return False
 
     @contextmanager
     def _reading(self) -> Iterator[sqlite3.Connection]:
@@ -268,8 +295,7 @@ class TableScrub:
                         with suppress(StorageError):
                             self._tables.execute([(adding(1), (*part, 0, 1))])
                         return self._misplaced(part)
-                    # Add up the checksum errors, so that `_compare` can rule out missing rows.
-                    scan.excess += stored_sum - checksum(space, part.partition, key, value)
+                    scan.add_excess(stored_sum - checksum(space, part.partition, key, value))
                 continue
             scan.last_key = key
             self._left -= 1 + len(value) // ROW_BYTES
@@ -294,35 +320,25 @@ class TableScrub:
         query = f"SELECT coalesce(rows | 0, 0), coalesce(checksums | 0, 0) FROM sums {_OF_PART}"
         rows, checksums = reader.execute(query, scan.part).fetchone() or (0, 0)
         self._surplus.pop(scan.part, None)
-        if scan.excess and (scan.rows, scan.checksums) == (rows, checksums + scan.excess):
-            # The difference is exactly the error in the bad rows' checksums, so no row is missing.
-            # Add it to the stored sum, because replacing those rows will subtract their damaged
+        excess = scan.checksums - checksums
+        # A difference that the bad rows do not explain exactly may come from outdated rows.
+        if scan.rows != rows or excess not in scan.excesses:
+            # Keep the difference, with which `accept` can later correct the sums.
+            self._surplus[scan.part] = scan.rows - rows, excess
+            return Integrity.DIFFERS
+        if excess:
+            # Add it to the stored sum, because replacing the bad rows will subtract their damaged
             # checksums.
             with suppress(StorageError):  # A part with bad rows is soon scrubbed again.
-                self._tables.execute([(adding(1), (*scan.part, 0, scan.excess))])
-            checksums = scan.checksums
-        # With bad rows, a different sum proves nothing, because their checksums may be damaged.
-        if scan.rows == rows and (scan.checksums == checksums or scan.bad_rows):
-            return Integrity.BAD_ROWS if scan.bad_rows else Integrity.INTACT
-        # Keep the difference, with which `accept` can later correct the sums.
-        self._surplus[scan.part] = scan.rows - rows, scan.checksums - checksums
-        return Integrity.DIFFERS
+                self._tables.execute([(adding(1), (*scan.part, 0, excess))])
+        return Integrity.BAD_ROWS if scan.bad_rows else Integrity.INTACT
 
     def _whole(self, reader: sqlite3.Connection) -> Integrity:
         """Return the verdict about damage that belongs to no single part."""
         check_schema(reader, self._path, SCHEMA | SUMS_SCHEMA)
         if damage_marker(self._path).exists():
             return Integrity.MALFORMED
-        # Compare each space's row count in ``totals`` with ``sums``. Earlier releases maintain only
-        # ``totals``, so this also reveals their losses. The second test finds lost batches of the
-        # commit log, which the row of `WHOLE` counts.
-        (differs,) = reader.execute(
-            "SELECT EXISTS (SELECT * FROM totals WHERE space > 0 AND rows IS NOT"
-            " (SELECT coalesce(sum(rows), 0) FROM sums WHERE sums.space = totals.space))"
-            f" OR EXISTS (SELECT * FROM sums {_OF_PART} AND rows)",
-            WHOLE,
-        ).fetchone()
-        return Integrity.DIFFERS if differs else Integrity.INTACT
+        return Integrity.DIFFERS if _has_lost_writes(reader) else Integrity.INTACT
 
     @contextmanager
     def following(self, changes: Sequence[RowChange]) -> Iterator[None]:
@@ -378,3 +394,16 @@ class TableScrub:
                     ("UPDATE totals SET rows = rows + ? WHERE space = ?", (surplus[0], part.space)),
                 ]
             self._tables.execute(statements)
+
+
+def _has_lost_writes(reader: sqlite3.Connection) -> bool:
+    # Compare each space's row count in ``totals`` with ``sums``. Earlier releases maintain only
+    # ``totals``, so this also reveals their losses. The second test finds lost batches of the
+    # commit log, which the row of `WHOLE` counts.
+    (differs,) = reader.execute(
+        "SELECT EXISTS (SELECT * FROM totals WHERE space > 0 AND rows IS NOT"
+        " (SELECT coalesce(sum(rows), 0) FROM sums WHERE sums.space = totals.space))"
+        f" OR EXISTS (SELECT * FROM sums {_OF_PART} AND rows)",
+        WHOLE,
+    ).fetchone()
+    return bool(differs)

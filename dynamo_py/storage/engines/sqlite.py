@@ -40,6 +40,7 @@ from zlib import crc32
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import (
@@ -152,9 +153,11 @@ _TOTAL = "SELECT rows, bytes FROM totals WHERE space = ?"
 _KEY = "coalesce(CAST(key AS BLOB), x'00')"  # Damage can give a key any type.
 _LENGTH = for_each_space(f"SELECT coalesce({VALUE_BYTES}, 0)" + ROW)
 _CHECKSUM = for_each_space(f"SELECT coalesce({STORED_CHECKSUM}, 0)" + ROW)
-# One flipped bit turns a key into text, which lookups miss although its bytes are unchanged.
+# One flipped bit turns a key into text. Its bytes are unchanged, but it sorts before all other
+# keys, so lookups miss it, and it does not end a range. Without a value, its row counts as damaged.
+_KEYED_VALUE = f"CASE typeof(key) WHEN 'blob' THEN {VALUE} END"
 _WHOLE_ROWS = (
-    f"SELECT partition, key, CASE typeof(key) WHEN 'blob' THEN {VALUE} END, checksum,"
+    f"SELECT partition, key, {_KEYED_VALUE}, checksum,"
     f" coalesce({STORED_CHECKSUM}, 0) FROM {{table}}"
 )
 ROWS_AFTER = for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDER BY key")
@@ -162,13 +165,14 @@ ROWS_AFTER = for_each_space(f"{_WHOLE_ROWS} WHERE partition = ? AND key > ? ORDE
 last column is the row's share of the sum of checksums."""
 _SCAN = {
     is_reversed: for_each_space(
-        f"SELECT {_KEY}, {VALUE}, checksum, coalesce({VALUE_BYTES}, 0) FROM {{table}}"
+        f"SELECT {_KEY}, {_KEYED_VALUE}, checksum, coalesce({VALUE_BYTES}, 0) FROM {{table}}"
         f" WHERE partition = ? AND key >= ? AND key < ? ORDER BY key {order} LIMIT ?"
     )
     for is_reversed, order in ((False, "ASC"), (True, "DESC"))
 }
 _SCAN_SMALL = for_each_space(
-    f"SELECT key, CASE WHEN length(value) <= {INLINE_BYTES_MAX} THEN value END, checksum"
+    "SELECT key, CASE WHEN typeof(key) = 'blob'"
+    f" AND length(value) <= {INLINE_BYTES_MAX} THEN value END, checksum"
     " FROM {table} WHERE partition = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?"
 )
 # This query has no upper bound, so that its reader also sees the keys that follow the range. The
@@ -385,7 +389,7 @@ class SqliteTables:
             # Skip the check for a recently verified miss, unless any damage is known.
             is_known = (partition, key) in verified and not self.suspect_partitions
             if not is_known and self._damaged_at(space, partition, key):
-                raise Damaged(f"a damaged row of records may have had this key: {key!r:.80}")
+                raise Damaged(f"a damaged row of records may have had this key: {excerpt(key)}")
             if len(verified) >= VERIFIED_MISSES_MAX:
                 verified.clear()
             verified.add((partition, key))
@@ -635,9 +639,9 @@ class SqliteTables:
 
         SQLite looks for them in ``searched``, which may be a wider range.
         """
-        # Such a key can make SQLite start before the range. A unary plus makes it test every row.
+        # Such a key can make SQLite start before the range, so test every row's key again.
         query = _SCAN[remaining.is_reversed][space].replace(
-            " ORDER", " AND +key >= ? AND +key < ? ORDER"
+            " ORDER", f" AND {_KEY} >= ? AND {_KEY} < ? ORDER"
         )
         bounds = partition, searched.low, searched.high, remaining.low, remaining.high
         stored = self._reader.rows_up_to(query, (*bounds, limit), total_max=SCAN_BYTES_MAX)
@@ -1186,5 +1190,5 @@ def has_flipped_key(space: Space, row: Row) -> bool:
 def _checked_value(space: Space, partition: int, key: bytes, row: Row) -> bytes:
     value, stored_checksum = row
     if not is_intact(value, space, partition, key, stored_checksum):
-        raise Damaged(f"a row of {space.name.lower()} fails its checksum: {key!r:.80}")
+        raise Damaged(f"a row of {space.name.lower()} fails its checksum: {excerpt(key)}")
     return value

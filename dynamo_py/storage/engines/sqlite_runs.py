@@ -146,8 +146,11 @@ def erase_range(writer: sqlite3.Connection, erasure: Erasure) -> bool:
     """
     space, partition, keys = erasure.space, erasure.partition, erasure.keys
     # Damage can make SQLite start in the previous partition. A unary plus makes it test every row.
-    within = _ERASED.format(table=TABLES[space]) + " AND +partition = ?"
-    bounds = partition, keys.low, keys.high, partition
+    # A key that damage has turned into text does not end the range, although it may lie beyond it.
+    within = _ERASED.format(table=TABLES[space]) + (
+        " AND +partition = ? AND (typeof(key) != 'text' OR CAST(key AS BLOB) < ?)"
+    )
+    bounds = partition, keys.low, keys.high, partition, keys.high
     rows, checksums, size_bytes, large_rows = writer.execute(
         f"SELECT count(*), total({STORED_CHECKSUM}), total(length(key) + length(value)),"
         f" count(*) FILTER (WHERE typeof(value) = 'integer') {within}",

@@ -112,6 +112,9 @@ class SimulatedScrub:
     def is_well_formed(self) -> bool:
         return not self._file.zeroed
 
+    def has_lost_writes(self) -> bool:
+        return WHOLE in self._file.outdated
+
     def accept(self, part: StorePart) -> None:
         if not self._files.has_ended:
             self._file.outdated -= {part}

@@ -10,11 +10,12 @@ from random import Random
 import pytest
 
 from dynamo_py.errors import Damaged
-from dynamo_py.storage.engine import DamagedStore, KeyRange, RowChange, Space
+from dynamo_py.storage.engine import DamagedStore, Erasure, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.commit_log import segment_paths
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
+from dynamo_py.storage.engines.sqlite_rows import checksum
 
 FIRST, SECOND = StorePart(Space.RECORDS, 0), StorePart(Space.RECORDS, 1)
 
@@ -135,9 +136,7 @@ def test_a_row_with_a_damaged_checksum_can_be_replaced(path, error, is_found_fir
 
 
 def test_a_key_whose_type_is_damaged_is_found(path):
-    content = bytearray(fill(path))
-    content[content.rindex(12 + 2 * len(b"key-005"), 0, content.index(b"key-005") - 1)] |= 1
-    path.write_bytes(content)
+    path.write_bytes(turn_key_into_text(fill(path), b"key-005"))
     with opened(path) as engine:
         assert damage_of(engine) == {FIRST: Integrity.BAD_ROWS}
         with pytest.raises(DamagedStore):
@@ -273,3 +272,100 @@ def test_a_lost_key_stays_known_after_a_write_has_replaced_its_damaged_row(path)
         engine.apply([RowChange(Space.RECORDS, 1, b"key-799", b"new")])
         checkpoint(engine)
         assert damage_of(engine) == {SECOND: Integrity.DIFFERS}
+
+
+# --- two kinds of damage ------------------------------------------------------------------------
+
+BAD_ROWS = {
+    "value": "value = x'00'",
+    "checksum": "checksum = checksum + 1",
+}
+
+
+def spoil(path, changes):
+    """Change the columns of some records, given by their numbers, without updating the sums."""
+    with closing(sqlite3.connect(path)) as raw, raw:
+        for number, change in changes.items():
+            raw.execute(f"UPDATE records SET {change} WHERE key = ?", (b"key-%03d" % number,))
+
+
+def outdated(number):
+    old_checksum = checksum(Space.RECORDS, number // 200, b"key-%03d" % number, b"old")
+    return {number: f"value = CAST('old' AS BLOB), checksum = {old_checksum}"}
+
+
+def turn_key_into_text(content, key):
+    changed = bytearray(content)
+    changed[content.rindex(12 + 2 * len(key), 0, content.rindex(key) - 1)] |= 1
+    return changed
+
+
+@pytest.mark.parametrize("bad_rows", [[5], range(100, 130)], ids=["one", "many"])
+@pytest.mark.parametrize("change", [*BAD_ROWS.values(), "value = 0.5"])
+def test_bad_rows_do_not_hide_an_outdated_row(path, change, bad_rows):
+    fill(path)
+    spoil(path, outdated(50) | dict.fromkeys(bad_rows, change))
+    with opened(path) as engine:
+        assert damage_of(engine) == damage_of(engine) == {FIRST: Integrity.DIFFERS}
+        engine.scrub.accept(FIRST)
+        assert damage_of(engine) == {FIRST: Integrity.BAD_ROWS}
+        engine.apply([RowChange(Space.RECORDS, 0, b"key-%03d" % n, b"new") for n in bad_rows])
+        checkpoint(engine)
+        assert damage_of(engine) == {}
+
+
+@pytest.mark.parametrize(("values", "checksums"), [(1, 1), (5, 5), (30, 0), (0, 30)])
+def test_bad_values_beside_bad_checksums_are_only_bad_rows(path, values, checksums):
+    fill(path)
+    spoil(path, dict(enumerate([BAD_ROWS["value"]] * values + [BAD_ROWS["checksum"]] * checksums)))
+    with opened(path) as engine:
+        assert damage_of(engine) == damage_of(engine) == {FIRST: Integrity.BAD_ROWS}
+
+
+def test_a_row_without_its_value_and_its_checksum_cannot_rule_out_outdated_rows(path):
+    fill(path)
+    spoil(path, {5: ", ".join(BAD_ROWS.values())})
+    assert damage_in(path) == {FIRST: Integrity.DIFFERS}
+
+
+def test_a_key_whose_type_is_damaged_does_not_hide_an_outdated_row(path):
+    fill(path)
+    spoil(path, outdated(50))
+    path.write_bytes(turn_key_into_text(path.read_bytes(), b"key-005"))
+    assert damage_in(path) == {FIRST: Integrity.DIFFERS}
+
+
+def test_a_wrong_partition_in_the_sums_does_not_hide_an_outdated_row(path):
+    fill(path)
+    spoil(path, outdated(250))
+    with closing(sqlite3.connect(path)) as raw, raw:
+        raw.execute("UPDATE sums SET partition = 5 WHERE space = 1 AND partition = 1")
+    assert damage_in(path)[SECOND] is Integrity.DIFFERS
+
+
+@pytest.mark.parametrize("limit", [1, 7, 999])
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_a_key_that_has_become_text_never_takes_a_scan_beyond_its_range(path, is_reversed, limit):
+    content = fill(path)
+    within = KeyRange(b"key-010", b"key-020", is_reversed)
+    for number in (9, 10, 15, 19, 20, 21):
+        path.write_bytes(turn_key_into_text(content, text_key := b"key-%03d" % number))
+        path.with_name("store-damaged").unlink(missing_ok=True)
+        found, damaged, start = [], [], b""
+        with opened(path) as engine, suppress(DamagedStore):
+            engine.scrub.set_only_replica(is_only=False)
+            while start is not None and len(found) <= 10:
+                page = engine.scan(Space.RECORDS, 0, start, limit, within)
+                found += [key for key, _ in page.rows]
+                damaged += page.damaged_keys
+                start = page.next_start
+        assert found == sorted({key for key in found if key in within}, reverse=is_reversed)
+        assert text_key not in found
+        assert set(damaged) <= {text_key}
+
+
+def test_an_erasure_keeps_a_key_that_has_become_text_beyond_its_range(path):
+    path.write_bytes(turn_key_into_text(fill(path), b"key-020"))
+    with opened(path) as engine:
+        engine._tables.erase(Erasure(Space.RECORDS, 0, KeyRange(b"", b"key-020")))
+        assert engine.scrub.states()[FIRST].rows == 180

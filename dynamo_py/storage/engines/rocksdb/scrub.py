@@ -119,7 +119,10 @@ class RocksScrub:
         self._tables.verify_sums()
         if damage_marker(self._tables.database.path).exists():
             return Integrity.MALFORMED
-        return Integrity.DIFFERS if self._sums(WHOLE).rows else Integrity.INTACT
+        return Integrity.DIFFERS if self.has_lost_writes() else Integrity.INTACT
+
+    def has_lost_writes(self) -> bool:
+        return bool(self._sums(WHOLE).rows)
 
     def abandon(self) -> None:
         with self._lock:

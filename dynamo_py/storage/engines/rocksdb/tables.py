@@ -29,6 +29,7 @@ from struct import Struct
 from typing import NamedTuple
 
 from dynamo_py.errors import Damaged, StorageError
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     SCAN_BYTES_MAX,
@@ -207,7 +208,7 @@ class RocksTables:
                 return None
             value = self._value_in(row, space, partition, key)
         if value is None:
-            raise Damaged(f"a row of {space.name.lower()} fails its checksum: {key!r:.80}")
+            raise Damaged(f"a row of {space.name.lower()} fails its checksum: {excerpt(key)}")
         return value
 
     def _value_in(self, row: bytes, space: Space, partition: int, key: bytes) -> bytes | None:
