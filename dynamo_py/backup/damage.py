@@ -6,8 +6,11 @@ from contextlib import suppress
 
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scrubbing import scrub
-from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
+from dynamo_py.errors import DynamoError, NodeUnavailable, PermissionDenied, ProtocolError
+from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.cluster import GetRing, GetStatus
+
+log = get_logger(__name__)
 
 
 async def _sole_owners(requests: Requests, wait_s: float) -> list[str]:
@@ -18,7 +21,7 @@ async def _sole_owners(requests: Requests, wait_s: float) -> list[str]:
     return owners if min(ring.replicas, len(owners)) == 1 else []
 
 
-async def has_known_damage(requests: Requests, prefix: bytes, *, wait_s: float) -> bool:
+async def has_known_damage(requests: Requests, *, wait_s: float) -> bool:
     """Return whether an only replica reports damage, so that waiting for it would not help."""
     with suppress(DynamoError):
         if owners := await _sole_owners(requests, wait_s):
@@ -26,22 +29,25 @@ async def has_known_damage(requests: Requests, prefix: bytes, *, wait_s: float) 
             if any(node.is_damaged for node in status.nodes if node.name in owners):
                 # The status is from the last scrub, and a put may have replaced the damaged row
                 # since then. So scrub again.
-                return bool(await find_damage(requests, prefix, wait_s=wait_s))
+                return bool(await find_damage(requests, wait_s=wait_s))
     return False
 
 
-async def find_damage(requests: Requests, prefix: bytes, *, wait_s: float) -> list[str]:
+async def find_damage(requests: Requests, *, wait_s: float) -> list[str]:
     """Scrub the client's region if it keeps only one replica, and describe any damage.
 
-    Call this after reading the keys, so that it also covers damage that occurred meanwhile. The
-    user must be allowed to read ``prefix``. Raises `NodeUnavailable` if a node does not finish.
+    Call this after reading the keys, so that it also covers damage that occurred meanwhile.
+    Raises `NodeUnavailable` if a node does not finish.
     """
     if not (owners := await _sole_owners(requests, wait_s)):
         return []
     try:
         # `bool` serves as a callback that does nothing.
-        report = await scrub(requests, owners, prefix=prefix, wait_s=wait_s, on_progress=bool)
+        report = await scrub(requests, owners, wait_s=wait_s, on_progress=bool)
     except ProtocolError:  # The node's release cannot scrub.
+        return []
+    except PermissionDenied:  # Damage that the node knows of has still degraded the reads.
+        log.warning("the only replica was not scrubbed, because that needs `read` on everything")
         return []
     if report.silent:
         names = ", ".join(report.silent)

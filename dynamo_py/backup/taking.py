@@ -127,7 +127,7 @@ class BackupRun(NamedTuple):
 
     async def has_known_damage(self) -> bool:
         """Return whether an only replica is damaged, so that the backup cannot be complete."""
-        return await has_known_damage(self.requests, self.scope.prefixes[0], wait_s=self.wait_s)
+        return await has_known_damage(self.requests, wait_s=self.wait_s)
 
     def description(self, version: int) -> Unfinished:
         """Describe a backup with this format number that starts now."""
@@ -228,7 +228,7 @@ class RecordCopier:
     ) -> Manifest:
         """Return a manifest with this format number for the files that have been written."""
         run, files = self._run, self._files
-        damage = await find_damage(self._requests, run.scope.prefixes[0], wait_s=run.wait_s)
+        damage = await find_damage(self._requests, wait_s=run.wait_s)
         problem = DAMAGED.problem if damage else self._cut_problem()
         wait_s = DAMAGED_WAIT_S if damage else run.wait_s
         token_bound = await read_token_bound(self._requests, wait_s=wait_s)

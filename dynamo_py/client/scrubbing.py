@@ -17,14 +17,14 @@ async def scrub(
     requests: Requests,
     nodes: Sequence[str],
     *,
-    prefix: bytes = b"",
     wait_s: float,
     on_progress: Callable[[float], object],
 ) -> ScrubReport:
     """Scrub the named nodes, or all members, and return the result of those that have finished.
 
-    The user must be allowed to read ``prefix``. A node that does not reply for ``wait_s`` seconds
-    is reported as silent. ``on_progress`` receives the share of the rows that has been verified.
+    A node that does not reply for ``wait_s`` seconds is reported as silent, together with any
+    damage that it has found until then. ``on_progress`` receives the share of the rows that has
+    been verified.
     """
     # ``latest`` has each node's last report. ``heard_s`` is when a node last reported that it is
     # still scrubbing, and the wait for silent nodes counts from then.
@@ -34,7 +34,7 @@ async def scrub(
     backoff = Backoff(POLL_S, POLL_S_MAX)
     while True:
         # The first request starts the scrubs. Later requests name each node's run, to poll it.
-        asked = Scrub(prefix, list(nodes), [(name, each.run) for name, each in latest.items()])
+        asked = Scrub(b"", list(nodes), [(name, each.run) for name, each in latest.items()])
         try:
             report = await ask_for(requests, asked, timeout_s=wait_s)
         except DynamoError as error:
@@ -48,8 +48,8 @@ async def scrub(
             if running:
                 heard_s = requests.monotonic()
             if not nodes or requests.monotonic() >= heard_s + wait_s:
-                finished = sorted(each for each in latest.values() if each.is_finished)
-                return ScrubReport(finished, sorted(nodes_too_old), report.silent)
+                results = (e for e in latest.values() if e.is_finished or e.damage or e.repaired)
+                return ScrubReport(sorted(results), sorted(nodes_too_old), report.silent)
             verified = sum(each.rows for each in latest.values())
             total = sum(each.rows_total for each in latest.values())
             on_progress(min(1, verified / max(1, total)))

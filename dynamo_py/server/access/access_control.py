@@ -36,13 +36,14 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tls.security_files import is_present, read_text
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.shell import quoted
 from dynamo_py.runtime.environment import Certificate, Connection, Environment
 from dynamo_py.runtime.loop.real_clock import new_token
 from dynamo_py.security.private_files import write_private
 from dynamo_py.server.access import authorization
 from dynamo_py.server.access.audit import AuditLog
 from dynamo_py.server.access.authentication import OWNER, Authentication
-from dynamo_py.server.access.authorization import NEEDS_CREDENTIAL, is_own_password, shown
+from dynamo_py.server.access.authorization import credential_needed, is_own_password, shown
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.client.backups import Access, RestoreAccess, RestoreUsers
 from dynamo_py.wire.client.buckets import may_read_any
@@ -60,6 +61,7 @@ from dynamo_py.wire.key_requests import (
 from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.messages import Hello, Message
 from dynamo_py.wire.peer.membership import Join
+from dynamo_py.wire.reasons.advice import advised
 from dynamo_py.wire.rights import ADMIN_OF_ALL, ALL_RIGHTS, EVERYTHING, Scopes
 
 FIRST_ADMIN = "first-admin"
@@ -158,7 +160,7 @@ class AccessControl:
         if connection.certificate is not None:
             return self.authentication.of_certificate(connection.certificate, connection.remote)
         if self._is_required():
-            raise PermissionDenied(NEEDS_CREDENTIAL)
+            raise credential_needed()
         return None
 
     def is_valid(self, login: Login | None) -> bool:
@@ -247,7 +249,7 @@ class AccessControl:
                 isinstance(message, SetConfig) and message.is_about_security
             )
             if self._is_required() or changes_security:
-                raise PermissionDenied(NEEDS_CREDENTIAL)
+                raise credential_needed()
             return ()  # Allowed, but with no scopes to cache, so the next request is checked too.
         if user == OWNER:
             return ADMIN_OF_ALL
@@ -272,9 +274,11 @@ class AccessControl:
         proof = None if login is None else login.proof
         used_password = proof is not None and proof.kind == PASSWORD and self.users.now.holds(proof)
         if not used_password and EVERYTHING not in self.users.now.rights(user).admin:
-            raise PermissionDenied(
-                f"to change the password of {user}, log in by the present one: credential="
-                f"'{user}:…' (DYN_CREDENTIAL for dyn-cli). An admin can set it too"
+            raise advised(
+                PermissionDenied(f"to change the password of {user}, log in by the present one: "),
+                python=f"credential={user + ':…'!r} (DYN_CREDENTIAL for dyn-cli). An admin can set"
+                " it too",
+                shell=f"DYN_CREDENTIAL={quoted(user + ':PASSWORD')}. An admin can set it too",
             )
 
     def check_bucket(self, user: str | None, bucket: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo_py.wire.messages import Counter, Message, Request, message, request
-from dynamo_py.wire.rights import read_of
+from dynamo_py.wire.rights import READ_ALL
 
 
 class NodeScrub(NamedTuple):
@@ -41,7 +41,7 @@ class ScrubReport(Message, frozen=True):
     """The names of the other nodes that did not reply."""
 
 
-@request(210, changes_state=False, needs=read_of("prefix"), nodes_ask=True, since=4)
+@request(210, changes_state=False, needs=READ_ALL, nodes_ask=True, since=4)
 class Scrub(Request[ScrubReport], frozen=True):
     """Make nodes verify all their stored data, or ask for their progress. The reply is immediate.
 
@@ -49,8 +49,8 @@ class Scrub(Request[ScrubReport], frozen=True):
     """
 
     prefix: bytes
-    """Any prefix of routing keys that the user may read. It serves only to check the user's rights,
-    and the scrub still covers all data."""
+    """Empty, because a scrub covers all data. A client of level 4 that sends a prefix without the
+    right to scrub gets an empty report instead of an error."""
     nodes: list[str]
     """The names of the nodes, or an empty list for all members."""
     runs: list[tuple[str, Counter]]

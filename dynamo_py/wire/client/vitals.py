@@ -7,7 +7,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, part, request
-from dynamo_py.wire.rights import EVERYTHING, READ_ALL, Rights
+from dynamo_py.wire.rights import ADMIN_ALL, EVERYTHING, READ_ALL, Rights
 
 
 class DiskVitals(NamedTuple):
@@ -177,7 +177,7 @@ class GetVitals(Request[Vitals], frozen=True):
     """Whether a probe leaves out the members of other regions, whose links may be slow or cut."""
 
 
-@request(218, changes_state=True, needs=READ_ALL, nodes_ask=True, since=4)
+@request(218, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=4)
 class RecordBackup(Request[Done], frozen=True):
     """Make all reachable members store the time of a complete backup that has just finished.
 

@@ -27,7 +27,46 @@ USERS: dict[str, dict[str, Any] | None] = {
     "writer": {"right": "write", "bucket": "carts"},
     "owner": {"right": "admin", "bucket": "carts"},
     OWNER_ELSEWHERE: {"right": "admin", "bucket": "other"},
+    "monitor": {"right": "read", "everything": True},
     "admin": {"right": "admin", "everything": True},
+}
+ALLOWED = {
+    "admin on everything": {"admin"},
+    "read on everything": {"monitor", "admin"},
+    "admin on the bucket": {"owner", "admin"},
+    "write on the key": {"writer", "owner", "admin"},
+    "read on the bucket": {"reader", "writer", "owner", "monitor", "admin"},
+    "read on the key": {"alice", "reader", "writer", "owner", "monitor", "admin"},
+    "a credential": set(USERS),
+}
+"""The users who have each right, for the key `alice` in the bucket `carts`."""
+NEEDS = {
+    "admin on everything": "console_stage console_commit console_clear console_drain",
+    "read on everything": "get_stats get_status console_cluster console_plan console_loss",
+    "admin on the bucket": "set_properties clear_properties set_type console_set_properties",
+    "write on the key": "store_object store_new_object delete_object set_ttl commit_transaction"
+    " change_data_type change_new_data_type add_to_counter console_put console_delete"
+    " console_change",
+    "read on the bucket": "list_keys find_keys count_keys query_index query_index_range get_changes"
+    " get_properties_and_keys console_keys console_rows console_find console_changes",
+    "read on the key": "get_object get_preflist get_ttl get_data_type get_counter get_properties"
+    " get_type console_object console_explain console_properties",
+    "a credential": "ping get_resources get_health get_live get_ready get_metrics get_description"
+    " get_console_file list_buckets console_buckets console_ring console_requests",
+}
+"""The handlers of all routes, by the right that docs/operate/users.md requires for them."""
+QUERY = ("keys=true", "buckets=true", "bucket=carts", "key=alice", "node=none", "kind=remove")
+QUERY += ("field=a", "follow=false")
+BODIES = {
+    "set_type": b'{"props": {"r": 1}}',
+    "set_properties": b'{"props": {"r": 1}}',
+    "commit_transaction": b'{"keys": [{"bucket": "strong/carts", "key": "alice", "value": 1}]}',
+    "set_ttl": b'{"ttl": 100}',
+    "console_stage": b'{"kind": "leave", "node": "none"}',
+    "console_put": b'{"context": "", "text": "1"}',
+    "console_delete": b'{"context": ""}',
+    "console_change": b'{"data_type": "counter", "amount": 1}',
+    "console_set_properties": b'{"changes": {"r": "1"}}',
 }
 HEALTH = ("/health", "/health/live", "/health/ready", "/metrics", "/ping")
 SHOWS_NO_DATA = {
@@ -61,18 +100,26 @@ class Client:
     async def __call__(self, method: str, path: str, user: str | None = None) -> int:
         return (await self.ask(method, path, user))[0]
 
-    async def ask(self, method: str, path: str, user: str | None = None) -> tuple[int, str]:
+    async def ask(
+        self, method: str, path: str, user: str | None = None, body: bytes | None = None
+    ) -> tuple[int, str]:
         """The status, and the headers and the body as a text."""
-        return await trio.to_thread.run_sync(partial(self._send, method, path, user))
+        return await trio.to_thread.run_sync(partial(self._send, method, path, user, body))
 
-    def _send(self, method: str, path: str, user: str | None) -> tuple[int, str]:
+    def _send(
+        self, method: str, path: str, user: str | None, body: bytes | None
+    ) -> tuple[int, str]:
         headers = {"Content-Type": "application/json", "X-Request-Id": "1"}
         if user is not None:
             shown = b64encode(f"{user}:{PASSWORD}".encode()).decode()
             headers["Authorization"] = f"Basic {shown}"
-        body = b'{"props": {"r": 1}}' if path.partition("?")[0].endswith("/props") else b"1"
+        if body is None:
+            body = BODIES["set_type"] if path.partition("?")[0].endswith("/props") else b"1"
         self._connection.request(method, path, body if method in ("POST", "PUT") else None, headers)
         response = self._connection.getresponse()
+        if "event-stream" in response.getheader("Content-Type", ""):  # It never ends.
+            response.close()
+            self._connection.close()
         kept = [pair for pair in response.getheaders() if pair[0] not in ("date", "Date")]
         return response.status, f"{kept} {response.read()!r}"
 
@@ -93,6 +140,10 @@ async def test_each_route_checks_the_rights_of_its_user(tmp_path, monkeypatch):
             await node.store.admin.add_user(name, password=PASSWORD)
             if right is not None:
                 await node.store.admin.grant(name, **right)
+            if right is not None and right.get("bucket") == "carts":
+                for bucket in ("strong/carts", "counters/carts"):
+                    await node.store.admin.grant(name, **right | {"bucket": bucket})
+                await node.store.admin.grant(name, right["right"], bucket="kinds/")
         await fill(node.store)
         with closing(Client(node.addresses["http"], trusted)) as send:
             assert await send("GET", "/health/live") == 200
@@ -101,6 +152,7 @@ async def test_each_route_checks_the_rights_of_its_user(tmp_path, monkeypatch):
             await check_unauthorized(send, server.routes.all())
             await check_users(send)
             await check_console_controls(send)
+            await check_table(send, server.routes.all())
     lines = map(json.loads, (tmp_path / "n" / "audit.log").read_text().splitlines())
     remotes = {line["remote"] for line in lines if line["action"] == "bucket set"}
     assert remotes
@@ -158,26 +210,47 @@ def has_secret(told: str) -> bool:
 
 async def check_users(send: Client) -> None:
     """Objects and properties need the right that docs/operate/users.md names."""
-    for method, path, allowed in (
-        ("GET", "/buckets/carts/keys/alice", {"alice", "reader", "writer", "owner", "admin"}),
-        ("PUT", "/buckets/carts/keys/alice", {"writer", "owner", "admin"}),
-        ("GET", "/buckets/carts/props", {"alice", "reader", "writer", "owner", "admin"}),
-        ("PUT", "/buckets/carts/props", {"owner", "admin"}),
-        ("GET", "/buckets/carts/keys?keys=stream", {"reader", "writer", "owner", "admin"}),
-        (
-            "GET",
-            "/buckets/carts/keys?prefix=alice&values=true",
-            {"alice", "reader", "writer", "owner", "admin"},
-        ),
-        ("GET", "/buckets/carts/keys?values=true&limit=1", {"reader", "writer", "owner", "admin"}),
-        ("GET", "/buckets/carts/index/$key/a?stream=true", {"reader", "writer", "owner", "admin"}),
-        ("GET", "/console/data/rows?bucket=carts", {"reader", "writer", "owner", "admin"}),
-        ("GET", "/status", {"admin"}),
-        ("GET", "/stats", {"admin"}),
+    for method, path, need in (
+        ("GET", "/buckets/carts/keys/alice", "read on the key"),
+        ("PUT", "/buckets/carts/keys/alice", "write on the key"),
+        ("GET", "/buckets/carts/props", "read on the key"),
+        ("PUT", "/buckets/carts/props", "admin on the bucket"),
+        ("GET", "/buckets/carts/keys?keys=stream", "read on the bucket"),
+        ("GET", "/buckets/carts/keys?prefix=alice&values=true", "read on the key"),
+        ("GET", "/buckets/carts/keys?values=true&limit=1", "read on the bucket"),
+        ("GET", "/buckets/carts/index/$key/a?stream=true", "read on the bucket"),
+        ("GET", "/console/data/rows?bucket=carts", "read on the bucket"),
+        ("GET", "/status", "read on everything"),
+        ("GET", "/stats", "read on everything"),
     ):
+        allowed = ALLOWED[need]
         statuses = {user: await send(method, path, user) for user in USERS}
         assert {user for user, status in statuses.items() if status < 300} == allowed, path
         assert {status for user, status in statuses.items() if user not in allowed} == {403}, path
+
+
+async def check_table(send: Client, routes: list[tuple[str, str, Any]]) -> None:
+    """Each route rejects exactly the users who lack the right in `NEEDS`."""
+    needs = {name: need for need, names in NEEDS.items() for name in names.split()}
+    assert {handler.__name__ for _, _, handler in routes} == needs.keys()
+    wrong = []
+    for pattern, method, handler in routes:
+        name = handler.__name__
+        kind = "counters" if "datatypes" in pattern else "kinds" if "_type" in name else "default"
+        names = {**THERE, "type": kind, "field": "a_int"}
+        path = re.sub(r"\{(\w+)\}", lambda found: names.get(found[1], "1"), pattern)  # noqa: B023
+        query = "&".join(each for each in QUERY if each.partition("=")[0] in parameters_of(handler))
+        asked = partial(send.ask, method, f"{path}?{query}", body=BODIES.get(name))
+        # The others go first, because a delete of a missing key only reads it.
+        users = sorted(USERS, key=ALLOWED[needs[name]].__contains__)
+        allowed = {user for user in users if (await asked(user))[0] != 403}
+        if allowed != ALLOWED[needs[name]]:
+            wrong.append((method, pattern, allowed ^ ALLOWED[needs[name]]))
+    assert not wrong
+
+
+def parameters_of(handler: Any) -> list[str]:
+    return handler.declaration.query.split()
 
 
 async def check_console_controls(send: Client) -> None:
