@@ -28,6 +28,7 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
 from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.errors import ConditionFailed, InvalidRequest, WrongState
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.keys import SEPARATOR, named_key, text_or_bytes
 
@@ -348,7 +349,7 @@ class MapField:
             )
         if not isinstance(name, str) or not name or PATH_SEPARATOR in name:
             raise InvalidRequest(
-                f"a field's name is a text that is not empty and has no NUL, not {name!r}"
+                f"a field's name is a text that is not empty and has no NUL, not {excerpt(name)}"
             )
         return self._prefix + name
 
@@ -424,7 +425,7 @@ class Flag:
     def assign(self, is_set: bool) -> None:
         """Set the flag to True or False."""
         if not isinstance(is_set, bool):
-            raise InvalidRequest(f"a flag is True or False, not {is_set!r}")
+            raise InvalidRequest(f"a flag is True or False, not {excerpt(is_set)}")
         self._flags[self._name] = is_set
 
 
@@ -463,7 +464,7 @@ def _amount(amount: Any, name: str = "amount") -> int:
     # `Integral` also matches numpy's integers.
     is_number = not isinstance(amount, bool) and isinstance(amount, Integral)
     if not is_number or abs(int(amount)) > AMOUNT_MAX:
-        raise InvalidRequest(f"{name}: a whole number up to {AMOUNT_MAX}, not {amount!r}")
+        raise InvalidRequest(f"{name}: a whole number up to {AMOUNT_MAX}, not {excerpt(amount)}")
     return int(amount)
 
 
@@ -477,6 +478,10 @@ def _members(members: Iterable[Any]) -> tuple[bytes, ...]:
                 ": pass them one by one, as in add(*names)" if kind in _COLLECTION_TYPES else ""
             )
             raise InvalidRequest(f"a member is a str, bytes or an int, not a {kind}{advice}")
+        if isinstance(member, int) and not -(2**63) <= member < 2**64:
+            raise InvalidRequest(
+                f"a member that is an int has at most 64 bits, not {excerpt(member)}"
+            )
         encoded.append(_encode(member))
     return tuple(encoded)
 

@@ -45,6 +45,7 @@ from dynamo_py.errors import (
     WrongState,
     with_final_outcome,
 )
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.locks import LOCKS, Claim, decode_claim, encode_claim
 
@@ -453,15 +454,15 @@ class Lease:
 def _check(name: Any, ttl_s: float, wait: Any, renew: Any) -> None:
     """Raise `InvalidRequest` if an argument of `Store.lock` is invalid."""
     if not isinstance(name, str) or not name:
-        raise InvalidRequest(f"a lock's name is a text that is not empty, not {name!r}")
+        raise InvalidRequest(f"a lock's name is a text that is not empty, not {excerpt(name)}")
     if ttl_s < TTL_S_MIN:
         raise InvalidRequest(f"ttl: a lock is held for at least {TTL_S_MIN:g} s, not {ttl_s:g} s")
     if not isinstance(wait, int | float) or not wait >= 0:
         raise InvalidRequest(
-            f"wait: a number of seconds, 0 to try once, math.inf for ever, not {wait!r}"
+            f"wait: a number of seconds, 0 to try once, math.inf for ever, not {excerpt(wait)}"
         )
     if not isinstance(renew, bool):
-        raise InvalidRequest(f"renew: True or False, not {renew!r}")
+        raise InvalidRequest(f"renew: True or False, not {excerpt(renew)}")
 
 
 def _needs_withdrawal(error: BaseException) -> bool:

@@ -13,6 +13,7 @@ from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, no_timeout
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
@@ -71,7 +72,7 @@ class Changes(Generic[V_co]):
     async def poll(self, wait: float = 0.0) -> Change[V_co] | None:
         """Return the next change, or None if there is none within about ``wait`` seconds."""
         if not (_is_number(wait) and wait >= 0):
-            raise InvalidRequest(f"wait: a number of seconds from 0 on, not {wait!r}")
+            raise InvalidRequest(f"wait: a number of seconds from 0 on, not {excerpt(wait)}")
         found = self._reader.take()
         if found is None:
             await self._reader.fill(wait)

@@ -28,9 +28,11 @@ from dynamo_py.client.scans.scan_ranges import ScanRange
 from dynamo_py.client.scans.scanned import Found, key_of
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import InvalidRequest, UnreadableValue
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.application.exiting import close_with
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client.values import ScanPage
+from dynamo_py.wire.limits import PARTS_MAX
 
 if TYPE_CHECKING:
     from dynamo_py.client.parts.connection import WorkerRequests
@@ -153,9 +155,11 @@ def split(
 ) -> list[BucketPart]:
     """Validate the arguments of `Bucket.parts`, and return the parts."""
     count = _at_least(1, count, "the number of parts")
+    if count > PARTS_MAX:
+        raise InvalidRequest(f"the number of parts must be at most {PARTS_MAX}")
     # ``not … >= 0`` also rejects NaN.
     if not isinstance(timeout_s, int | float) or not timeout_s >= 0:
-        raise InvalidRequest(f"timeout must be a number of seconds, not {timeout_s!r}")
+        raise InvalidRequest(f"timeout must be a number of seconds, not {excerpt(timeout_s)}")
     if requests.is_closed:
         raise store_closed()
     partitions = range(requests.partitions)
@@ -196,7 +200,9 @@ def bucket_of(part: BucketPart) -> PortableBucket:
 
 def _at_least(minimum: int, given: object, name: str) -> int:
     if isinstance(given, bool) or not isinstance(given, SupportsIndex) or int(given) < minimum:
-        raise InvalidRequest(f"{name} must be an integer of at least {minimum}, not {given!r}")
+        raise InvalidRequest(
+            f"{name} must be an integer of at least {minimum}, not {excerpt(given)}"
+        )
     return int(given)
 
 

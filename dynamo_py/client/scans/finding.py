@@ -18,6 +18,7 @@ from dynamo_py.errors import DeadlineExceeded, InvalidRequest, ProtocolError, Qu
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Get, Quorum
+from dynamo_py.wire.limits import cursor_text
 from dynamo_py.wire.terms import is_top_level
 
 PAGE_KEYS_FIRST = 32
@@ -264,6 +265,7 @@ def _read_cursor(asked: Find, codec: str, cursor: str) -> tuple[Find, bytes, lis
     A query that release 0.3 has started is resumed without conditions, which keeps its order.
     Raises `InvalidRequest` if the cursor is not for this query.
     """
+    cursor = cursor_text(cursor)
     try:
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
         digest, last, postponed = msgspec.structs.astuple(_decode(packed))

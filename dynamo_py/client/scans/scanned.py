@@ -12,6 +12,7 @@ import msgspec
 from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.keys import text_or_bytes
 
@@ -65,7 +66,9 @@ class Scanned(ABC, Generic[V_co]):
         items. If it is None, each page gets the default timeout.
         """
         if limit is not None and not (type(limit) is int and limit > 0):
-            raise InvalidRequest(f"limit: a whole number from 1 on, not {limit!r}; None: no limit")
+            raise InvalidRequest(
+                f"limit: a whole number from 1 on, not {excerpt(limit)}; None: no limit"
+            )
         self._requests = requests
         self._show = show
         self._keys_left = limit
