@@ -24,6 +24,7 @@ from dynamo_py.client.users import WHOLE_BUCKET, User, has_wildcard, scope_of, u
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
 from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.loop.real_clock import new_token
 from dynamo_py.wire.client import cluster as wire
@@ -73,26 +74,30 @@ COMPARE_AGE_S_MAX = 86400
 def _region_name(name: object) -> str:
     if isinstance(name, str) and name.isprintable() and 0 < len(name) <= NAME_CHARACTERS_MAX:
         return name
-    raise InvalidRequest(f"region: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}")
+    raise InvalidRequest(
+        f"region: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {excerpt(name)}"
+    )
 
 
 def _node_name(name: object) -> str:
     # In some messages, an empty name stands for the node that happens to receive the request.
     if isinstance(name, str) and 0 < len(name) <= NAME_CHARACTERS_MAX:
         return name
-    raise InvalidRequest(f"node: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {name!r}")
+    raise InvalidRequest(
+        f"node: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {excerpt(name)}"
+    )
 
 
 def _machine_name(name: object) -> str:
     if isinstance(name, str) and name and name.isprintable():
         return name
-    raise InvalidRequest(f"machine: the name of a machine, not {name!r}")
+    raise InvalidRequest(f"machine: the name of a machine, not {excerpt(name)}")
 
 
 def _replica_count(count: object) -> int:
     if type(count) is int and 0 < count <= REPLICAS_MAX:
         return count
-    raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {count!r}")
+    raise InvalidRequest(f"replicas: a number from 1 to {REPLICAS_MAX}, not {excerpt(count)}")
 
 
 class Admin:
@@ -293,7 +298,7 @@ class Admin:
         asked = GetRegions()
         if compare_age is not None:
             if type(compare_age) not in (int, float) or not compare_age >= 0:
-                raise InvalidRequest(f"compare_age: 0 or more seconds, not {compare_age!r}")
+                raise InvalidRequest(f"compare_age: 0 or more seconds, not {excerpt(compare_age)}")
             asked = GetRegions(int(min(compare_age, COMPARE_AGE_S_MAX) * 1000))
         return (await ask_for(self._requests, asked, timeout_s=timeout)).regions
 
@@ -392,7 +397,7 @@ class Admin:
         """
         # This only ensures that the number can be sent. The node checks the lower limits.
         if not 0 <= above < 1 << 63:
-            raise InvalidRequest(f"above: a fencing token, not {above!r}")
+            raise InvalidRequest(f"above: a fencing token, not {excerpt(above)}")
         await ask_for(self._requests, RaiseTokens(above, force), timeout_s=timeout)
 
     async def explain(
@@ -572,7 +577,7 @@ class Admin:
         ids in the ``tokens`` of each user."""
         # Without a token, the message would remove the user.
         if not token:
-            raise InvalidRequest(f"token: the id of an access token, not {token!r}")
+            raise InvalidRequest(f"token: the id of an access token, not {excerpt(token)}")
         await self._change_user(ChangeUser(REMOVE_USER, user, token=token), timeout)
 
     async def _change_user(self, message: ChangeUser | ChangeGrant, timeout_s: float) -> None:
@@ -580,7 +585,7 @@ class Admin:
         if not 0 < len(message.user) <= NAME_CHARACTERS_MAX:
             raise InvalidRequest(f"a user's name has 1 to {NAME_CHARACTERS_MAX} characters")
         if isinstance(message, ChangeGrant) and not 0 < len(message.right) <= NAME_CHARACTERS_MAX:
-            raise InvalidRequest(f"right: read, write or admin, not {message.right!r}")
+            raise InvalidRequest(f"right: read, write or admin, not {excerpt(message.right)}")
         if isinstance(message, ChangeGrant) and message.right == ROLE and not message.scope:
             raise InvalidRequest("role: it is empty")
         await ask_for(self._requests, message, timeout_s=timeout_s)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.config import BUCKET_CODECS
 from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client.buckets import (
     BucketProperties,
     GetBuckets,
@@ -22,7 +23,7 @@ async def change_index(
     """Make the index of ``field`` exist or not. ``codec`` names the codec that the caller uses."""
     if not isinstance(field, str) or not field.strip() or "," in field:
         raise InvalidRequest(
-            f'field: the name of one index, such as "city" or "state+created", not {field!r}'
+            f'field: the name of one index, such as "city" or "state+created", not {excerpt(field)}'
         )
     left = Countdown(requests, timeout_s)
     # A bucket without a codec gets the caller's, if that is one which nodes can index.

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties as SentProperties
 from dynamo_py.wire.client.buckets import SetBucket
@@ -120,7 +121,9 @@ def quorum_number(name: str, quorum: QuorumLike) -> int:
         case int() if 0 < quorum <= REPLICAS_MAX and not isinstance(quorum, bool):
             return quorum
     words = '"quorum", "all" or "everywhere"' if name == "w" else '"quorum" or "all"'
-    raise InvalidRequest(f"{name}: a number from 1 to {REPLICAS_MAX}, {words}, not {quorum!r}")
+    raise InvalidRequest(
+        f"{name}: a number from 1 to {REPLICAS_MAX}, {words}, not {excerpt(quorum)}"
+    )
 
 
 def read_quorum(r: QuorumLike, pr: QuorumLike) -> wire.Quorum:
@@ -148,20 +151,22 @@ def ttl_ms(ttl_s: object) -> int:
         ttl_s = ttl_s.total_seconds()
     if not isinstance(ttl_s, int | float) or not 0 < ttl_s <= TTL_S_MAX:
         raise InvalidRequest(
-            f"ttl: a number of seconds above 0, at most {TTL_S_MAX}, not {ttl_s!r}"
+            f"ttl: a number of seconds above 0, at most {TTL_S_MAX}, not {excerpt(ttl_s)}"
         )
     return max(1, round(ttl_s * 1000))
 
 
 def _name(what: str, name: object) -> str:
     if name is not None and not isinstance(name, str):
-        raise InvalidRequest(f"{what}: a name, not {name!r}")
+        raise InvalidRequest(f"{what}: a name, not {excerpt(name)}")
     return name or ""
 
 
 def _fields(names: object) -> str:
     if names is not None and not isinstance(names, str):
-        raise InvalidRequest(f'index: one text with commas, such as "city,age", not {names!r}')
+        raise InvalidRequest(
+            f'index: one text with commas, such as "city,age", not {excerpt(names)}'
+        )
     return ",".join(each.strip() for each in (names or "").split(","))
 
 

@@ -18,6 +18,7 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.shell import command, quoted
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.keys import SEPARATOR, key_bytes, text_or_bytes
+from dynamo_py.wire.limits import cursor_text
 from dynamo_py.wire.reasons.advice import advised
 
 GROUP_END = b"/"
@@ -185,6 +186,7 @@ def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple
 
 
 def _decoded(cursor: str) -> tuple[int, bytes] | tuple[int, int, bytes]:
+    cursor = cursor_text(cursor)
     try:
         # Restore the padding that `cursor_after` has stripped.
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)

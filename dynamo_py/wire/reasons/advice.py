@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from dynamo_py.errors import DynamoError, WrongState, stated_cause, with_cause
-from dynamo_py.observability.printable import printable
+from dynamo_py.observability.printable import one_line
 from dynamo_py.wire.reasons.kinds import Cause
 
 D = TypeVar("D", bound=DynamoError)
@@ -17,8 +17,8 @@ D = TypeVar("D", bound=DynamoError)
 
 def advised(error: D, *, python: str, shell: str) -> D:
     """Append ``python`` to the message of a new error. `message_for_shell` has ``shell`` there."""
-    python, shell = printable(python), printable(shell)
-    error.args = (error.message + python,)
+    python, shell = one_line(python), one_line(shell)
+    error.args = (one_line(error.message + python),)
     return with_cause(error, Cause.ADVICE_DIFFERS, f"{python}\n{shell}")
 
 

@@ -56,7 +56,7 @@ def import_file(
     for line, label in plan.layout.totals if plan.layout else []:
         note(
             f"line {line} looks like a row of totals ({label!r}), but is read like any other row:"
-            " if it is not data, remove the line, and delete its key"
+            " if it is not data, remove the line, import again, and delete its key"
         )
     _run(settings, ledger, FileSource(path, plan), columns, bucket)
     answer = _summary(ledger, [line for line, _ in skipped])

@@ -143,7 +143,7 @@ def test_an_empty_name_of_a_bucket_is_none(dyn_cli):
     ):
         ran = dyn_cli(*command)
         assert ran.status == ExitStatus.USAGE
-        assert "a bucket's name is text, and not empty" in ran.err
+        assert "is empty, and must have a value" in ran.err
 
 
 @pytest.mark.slow
