@@ -4,14 +4,16 @@ The version that a client has read may be gone by the time of its put. Its conte
 the baseline: `WITH_BASELINE`, followed by MessagePack of the ordinary context and the `Baseline`.
 
 A *baseline* has the time of the last change to each field of a JSON object, and a hash (*digest*)
-of each field's content.
+of each field's content. It may also have *notes* on how the reader's codec has shown the object. A
+note is the id of a field that no object has, listed with the time of absent fields. It therefore
+changes no time and is never stored, and a client of release 0.5 can use the context.
 """
 
 from __future__ import annotations
 
 import decimal
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -19,7 +21,7 @@ import msgspec
 from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
 from dynamo_py.causality.codec import decode_context
 from dynamo_py.causality.data_types import data_type_of
-from dynamo_py.causality.field_merge import members_of, merged_by_field
+from dynamo_py.causality.field_merge import members_of, merged_by_field, objects_among
 from dynamo_py.causality.field_times import (
     FieldTimes,
     all_changed_at,
@@ -38,12 +40,26 @@ WITH_BASELINE = b"\x04"
 Digests = Mapping[bytes, bytes]
 """A hash of the content of each field, by field id."""
 
+HIDES_CONTENT = field_id("\0hides content")
+"""The note that the codec has omitted or altered some stored content."""
+ADDS_FIELDS = field_id("\0adds fields")
+"""The note that the codec has shown fields that are not stored, such as a model's defaults."""
+
 
 class Baseline(NamedTuple):
     """The version of an object from which a writer starts."""
 
     times: FieldTimes
     digests: Digests
+
+    def has_note(self, note: bytes) -> bool:
+        """Return whether the baseline has this note."""
+        return note in self.times.by_id
+
+    def with_notes(self, notes: Iterable[bytes]) -> Baseline:
+        """Return the baseline with more notes."""
+        by_id = {**self.times.by_id, **dict.fromkeys(notes, self.times.absent)}
+        return self._replace(times=self.times._replace(by_id=by_id))
 
 
 class FieldChange(NamedTuple):
@@ -147,10 +163,7 @@ def baseline_covered_by(
             "the key has a different version, and this context does not show which fields"
             " you have edited: read the key again, and repeat the edit"
         )
-    # Only JSON objects have fields, so leave out CRDTs and all other values.
-    plain = (each for each in values if not data_type_of(each))
-    objects = [each for each in plain if members_of(each.value or b"") is not None]
-    if (baseline := baseline_of(record, merged_by_field(objects), digests)) is None:
+    if (baseline := baseline_of(record, merged_by_field(objects_among(values)), digests)) is None:
         raise InvalidRequest(
             "cannot tell which fields you have edited, because the stored value is invalid after"
             " merging: use overwrite to replace every field"
@@ -158,17 +171,28 @@ def baseline_covered_by(
     return baseline
 
 
-def change_of(before: Baseline, digests: Digests | None, data: bytes) -> FieldChange | None:
-    """Record a write that stores ``data``. Return None if ``data`` is no JSON object.
+def changed_fields(before: Digests, after: Digests) -> set[bytes]:
+    """Return the ids of the fields that were added, removed or given new content."""
+    return {each for each, _ in before.items() ^ after.items()}
 
-    ``digests`` describes the new value as the writer sees it, which may omit stored fields.
-    """
-    if digests is None or (members := members_of(data)) is None:
+
+def change_of(before: Baseline, digests: Digests | None, data: bytes) -> FieldChange | None:
+    """Record a write that stores ``data``. Return None if ``data`` is no JSON object."""
+    if digests is None or members_of(data) is None:
         return None
-    present = set(map(field_id, members))
-    # The symmetric difference has the fields that were added, removed or given new content.
-    changed = {each for each, _ in before.digests.items() ^ digests.items()}
-    times = before.times.after_change(changed, present)
+    return recorded_change(before.times, changed_fields(before.digests, digests), digests, data)
+
+
+def recorded_change(
+    times: FieldTimes, changed: set[bytes], digests: Digests, data: bytes
+) -> FieldChange:
+    """Record a write that stores the JSON object ``data``, and has ``changed`` some fields.
+
+    The other fields keep their ``times``. ``digests`` describes the new value as the writer sees
+    it, which may omit stored fields.
+    """
+    present = set(map(field_id, members_of(data) or ()))
+    times = times.after_change(changed, present)
     return FieldChange({TIMES_FIELD: encode_times(times, data, present)}, Baseline(times, digests))
 
 

@@ -87,6 +87,12 @@ def mark_of(data: bytes) -> bytes:
     return data[-3:-1] if data[-3:-1] in (b" \t", b"\t ") else b""
 
 
+def objects_among(values: Sequence[Sibling]) -> list[Sibling]:
+    """Return the values that have fields, which leaves out CRDTs and data other than objects."""
+    plain = (each for each in values if not data_type_of(each))
+    return [each for each in plain if members_of(each.value or b"") is not None]
+
+
 def merged_by_field(
     values: Sequence[Sibling], split: Callable[[bytes], Members | None] = members_of
 ) -> tuple[Sibling, ...]:

@@ -62,10 +62,17 @@ class FieldTimes(NamedTuple):
         """Return the time of the field with this id."""
         return self.by_id.get(field, self.absent)
 
+    def descends(self, other: FieldTimes) -> bool:
+        """Return whether no field has changed later in ``other`` than here."""
+        ids = {*self.by_id, *other.by_id}
+        return self.absent >= other.absent and all(self.of(each) >= other.of(each) for each in ids)
+
     def after_change(self, changed: set[bytes], present: set[bytes]) -> FieldTimes:
         """Return the times after a write that has ``changed`` fields and stores ``present``."""
-        # A present field that has no time of its own starts with the default time, `absent`.
-        by_id = {**dict.fromkeys(present, self.absent), **self.by_id}
+        # A present field that has no time of its own starts with the default time, `absent`. An
+        # absent field with that time needs no entry.
+        by_id = dict.fromkeys(present, self.absent)
+        by_id |= {each: time for each, time in self.by_id.items() if time != self.absent}
         by_id |= dict.fromkeys(changed, THIS_WRITE)
         if len(changed - present) > REMOVED_FIELDS_MAX:
             # Too many fields are removed to list them all, so some of their times will raise
@@ -82,6 +89,9 @@ class FieldTimes(NamedTuple):
 
     def written_at(self, timestamp: int) -> FieldTimes:
         """Replace `THIS_WRITE` by ``timestamp``, or by a later time if the clock is behind."""
+        if THIS_WRITE not in (self.absent, *self.by_id.values()):
+            # Raising `latest` would date later changes after the timestamps of their own writes.
+            return self._replace(latest=max(timestamp, self.latest))
         now = later(timestamp, self.latest)
         # `THIS_WRITE` is the highest timestamp, so the minimum replaces it.
         by_id = {each: min(time, now) for each, time in self.by_id.items()}
@@ -124,9 +134,14 @@ def encode_times(times: FieldTimes, value: bytes, present: Collection[bytes]) ->
 
 def dated(content: bytes, timestamp: int) -> bytes:
     """Fill in the timestamp in the content of `TIMES_FIELD`, unless it has one."""
-    if not content.startswith(_UNDATED):
+    if not is_undated(content):
         return content
     return _FORMAT + timestamp.to_bytes(8) + content[len(_UNDATED) :]
+
+
+def is_undated(content: bytes) -> bool:
+    """Return whether the content of `TIMES_FIELD` still waits for its write's timestamp."""
+    return content.startswith(_UNDATED)
 
 
 def date_in(content: bytes) -> int:

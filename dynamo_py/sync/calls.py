@@ -1218,7 +1218,8 @@ class Bucket(Generic[V]):
 
         Returns a `Stored`, which you can pass as the context of your next write. Raises
         `QuorumNotMet` if too few replicas reply, in which case the write may still be applied.
-        Raises `TooManySiblings` if the key would have too many values.
+        Raises `TooManySiblings` if the key would have too many values. A bucket that merges by
+        field raises `ConditionFailed` if it cannot tell which fields you have edited.
         """
         return self._runner.run(
             self._calls.put(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dynamo_py.causality import decode_record, encode_record, merge_all
 from dynamo_py.client.results import Fetched, fetched
-from dynamo_py.client.updates.by_field import fetched_by_field
+from dynamo_py.client.updates.by_field.reads import fetched_by_field
 from dynamo_py.client.values.codecs import RAW
 from dynamo_py.errors import Damaged
 from dynamo_py.node.node import Node

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from copy import copy
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -36,7 +36,10 @@ from dynamo_py.client.results import (
 )
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
-from dynamo_py.client.updates import backoff, by_field
+from dynamo_py.client.updates import backoff
+from dynamo_py.client.updates.by_field.edits import prepared_update, with_change
+from dynamo_py.client.updates.by_field.puts import after_defaults
+from dynamo_py.client.updates.by_field.reads import Version, digests_as_read, noted, stored_version
 from dynamo_py.client.updates.deletes import confirm_deletion
 from dynamo_py.client.updates.expiry import (
     UNSPECIFIED,
@@ -121,6 +124,13 @@ class Target(Struct, frozen=True):
     """Asks the cluster whether the bucket's codec differs from the given codec."""
 
 
+class _ByField(NamedTuple):
+    """The object that an update changes, in a bucket that merges by field."""
+
+    baseline: Baseline
+    stored: Version | None
+
+
 class Update:
     """One call of `Bucket.update`."""
 
@@ -160,7 +170,7 @@ class Update:
     async def run(self, *, merges_siblings: bool) -> Updated:
         """Apply the change exactly once, and return the result of the write with the new value."""
         done = await self._apply(merges_siblings=merges_siblings)
-        return updated(by_field.with_change(done, self._field_change), self._value)
+        return updated(with_change(done, self._field_change), self._value)
 
     async def _apply(self, *, merges_siblings: bool) -> Stored:
         """Join the key's queue, follow its steps, and return the result of the write."""
@@ -323,10 +333,13 @@ class Update:
         is_confirmed = self._ticket.queue.conflicts and context == self._context_read
         self._context_read = context
         before = unchanged_draft(found, read, checks_expiry=found.exists and not is_confirmed)
-        # The new value keeps the fields of ``replaced`` that the model does not know. The context
-        # has a baseline (hashes of the fields that were read) only if the bucket merges by field.
-        replaced = self._replaced(read) if baseline is None else by_field.merged_data(read)
-        return self._draft(value, before, replaced, baseline)
+        # The context has a baseline, which describes the fields that were read, only if the bucket
+        # merges by field.
+        if baseline is None:
+            return self._draft(value, before, self._replaced(read))
+        before = replace(before, context=after_defaults(before.context, baseline.times))
+        stored = stored_version(read, self._target.codec())
+        return self._draft(value, before, _ByField(baseline, stored))
 
     def _change_draft(self, draft: Draft) -> Draft | None:
         """Apply the user's function to the previous update's draft, and return the new draft.
@@ -336,7 +349,7 @@ class Update:
         try:
             # Decoding gives the function its own copy of the value, exactly as a read would.
             before = None if draft.data is None else self._decoded(draft.data)
-            baseline = self._baseline_in(draft, before)
+            origin = self._origin_in(draft, before)
             value = _checked(self._change(before))
             if value is UNCHANGED:
                 self._field_change = draft.change
@@ -344,19 +357,22 @@ class Update:
                 return None
             if value is DELETE and draft.data is None:
                 return None
-            replaced = () if draft.data is None else (draft.data,)
-            return self._draft(value, draft, replaced, baseline)
+            return self._draft(value, draft, origin)
         except Exception as error:
             # The function saw a value that is not stored yet, so its error is raised only later.
             self._error = error
             return None
 
-    def _baseline_in(self, draft: Draft, value: Any) -> Baseline | None:
-        """Hash the draft's value again, because the previous update may have another model."""
-        if draft.change is None:
-            return None
-        digests = by_field.digests_as_read(self._target.codec(), value, draft.data or b"")
-        return None if digests is None else Baseline(draft.change.result.times, digests)
+    def _origin_in(self, draft: Draft, value: Any) -> Sequence[bytes] | _ByField:
+        """Describe the draft's value anew, because the previous update may have another model."""
+        if draft.data is None:
+            return ()
+        codec = self._target.codec()
+        if draft.change is None or (digests := digests_as_read(codec, value, draft.data)) is None:
+            return (draft.data,)
+        times = draft.change.result.times
+        baseline = noted(Baseline(times, digests), codec, draft.data)
+        return _ByField(baseline, Version(draft.data, times, [draft.data]))
 
     def _decoded(self, data: bytes) -> Any:
         try:
@@ -373,23 +389,22 @@ class Update:
             return [each.value or b"" for each in record.values(read.now_ms)]
         return self._target.undecoded(self._target.key, read).values
 
-    def _draft(
-        self, value: Any, before: Draft, replaced: Sequence[bytes], baseline: Baseline | None
-    ) -> Draft:
+    def _draft(self, value: Any, before: Draft, origin: Sequence[bytes] | _ByField) -> Draft:
         """Return the draft that stores ``value``. Without a new TTL, it keeps the expiry time.
 
-        ``before`` supplies the context and the expiry time. ``replaced`` holds the stored values
-        whose unknown fields are kept. ``baseline`` holds the fields as they were read, and is None
-        unless the bucket merges by field.
+        ``before`` supplies the context and the expiry time. Unless the bucket merges by field,
+        ``origin`` holds the stored values whose unknown fields are kept.
         """
         if value is DELETE:
             return Draft(data=None, ttl_ms=0, context=before.context)
-        data = self._target.encoded(value, replaced)
+        change = None
+        if isinstance(origin, _ByField):
+            data = self._target.encoded(value, ())
+            data, change = prepared_update(self._target.codec(), *origin, value, data)
+        else:
+            data = self._target.encoded(value, origin)
         # Decode the value again, so that the caller gets it as a read would return it.
         self._value = self._decoded(data)
-        change = None
-        if baseline is not None:
-            change = by_field.recorded(baseline, self._target.codec(), self._value, data)
         self._field_change = change
         draft = replace(before, data=data, change=change)
         lifetime = self._lifetime
@@ -461,9 +476,7 @@ class Update:
                     " call more time, or use a counter, a set or a map",
                     count=done.siblings_count,
                 )
-            merged = self._draft(
-                value, unchanged_draft(found, read), self._replaced(read), baseline=None
-            )
+            merged = self._draft(value, unchanged_draft(found, read), self._replaced(read))
             done = await self._put(merged, is_change=False)
             if done.siblings_count > 1:
                 await self._requests.pause(merge_backoff.take_pause_s())

@@ -14,7 +14,7 @@ import cbor2
 import msgspec
 
 from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
-from dynamo_py.causality.field_changes import Digests
+from dynamo_py.causality.field_changes import Digests, digests_of
 from dynamo_py.client.values.markers import DELETE, UNCHANGED
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.client.values.stored_forms import Form, keep_mark
@@ -55,6 +55,8 @@ class Codec(msgspec.Struct, frozen=True):
     """The form with which a typed codec marks its values, if they need a mark."""
     digests: Callable[[Any], Digests | None] | None = None
     """Hashes the fields of an instance, if this is the codec of a typed bucket."""
+    stored_digests: Callable[[bytes], Digests | None] = digests_of
+    """Hashes the fields of stored JSON without decoding it, for comparison with ``digests``."""
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the codec as the call that builds it, because its functions may be closures."""

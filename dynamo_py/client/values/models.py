@@ -61,6 +61,7 @@ def _new_codec(model: object) -> Codec:
         recipe,
         typed.mark,
         typed.digests,
+        typed.stored_digests,
     )
 
 
@@ -194,6 +195,10 @@ class _Model:
             return digests_of(dump(read), self._sort_sets)
         except Exception:  # A validator may raise anything.
             return None
+
+    def stored_digests(self, data: bytes) -> Digests | None:
+        """Hash each field of stored JSON, including the content that the model does not read."""
+        return digests_of(data, self._sort_sets)
 
     def are_same(self, first: Any, second: Any) -> bool:
         """Return whether two decoded siblings hold the same data, whatever their ``==`` says."""

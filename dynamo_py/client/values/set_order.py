@@ -37,5 +37,5 @@ def _of_element(arrays: Sequence[TypeShape], index: int) -> list[TypeShape]:
 
 def _of_field(kinds: Sequence[TypeShape], name: str) -> list[TypeShape]:
     """Return the possible types of the entry ``name``, as a field or as a value of a mapping."""
-    declared = [shape for kind in kinds for field, shape in kind.fields if field.stored == name]
+    declared = [shape for kind in kinds for field, shape in kind.fields if field.json_name == name]
     return declared + [shape for kind in kinds if kind.is_a(Mapping) for shape in kind.items[1:]]

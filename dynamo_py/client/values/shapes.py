@@ -41,6 +41,13 @@ class Field(NamedTuple):
     """The field's name in JSON, or "" if the field is not always stored."""
     annotation: Any
     is_computed: bool = False
+    optional_name: str = ""
+    """The name in JSON of a field that pydantic may exclude."""
+
+    @property
+    def json_name(self) -> str:
+        """The field's name in the JSON that has the field."""
+        return self.stored or self.optional_name
 
 
 class TypeShape:
@@ -68,7 +75,7 @@ class TypeShape:
     def aliases(self) -> dict[str, str]:
         """Return the Python name of each renamed field at any depth, by its name in JSON."""
         fields = (field for shape in self.all_shapes() for field, _ in shape.fields)
-        return {f.stored: f.attribute for f in fields if f.stored not in ("", f.attribute)}
+        return {f.json_name: f.attribute for f in fields if f.json_name not in ("", f.attribute)}
 
     def _reachable(self, *, is_deep: bool) -> list[TypeShape]:
         found, seen = [self], {self}
@@ -256,7 +263,7 @@ def fields_of_class(kind: Any) -> tuple[Field, ...] | None:
     if hasattr(kind, "__pydantic_generic_metadata__"):  # A model of pydantic 2.
         # Only pydantic can resolve a reference to a local class.
         described = kind.model_fields.items()
-        own = (Field(name, _stored_name(name, [each]), each.annotation) for name, each in described)
+        own = (_field(name, each.annotation, [each]) for name, each in described)
         return (*own, *_computed_fields(kind))
     if hasattr(kind, "__struct_fields__"):  # A msgspec struct.
         hints = annotations_of(kind)
@@ -276,10 +283,10 @@ def fields_of_class(kind: Any) -> tuple[Field, ...] | None:
     else:
         return None
     hints = annotations_of(kind)
-    fields = []
-    for name, default in defaults.items():
-        stored = _stored_name(name, [*_metadata(hints.get(name)), default])
-        fields.append(Field(name, stored, hints.get(name, Any)))
+    fields = [
+        _field(name, hints.get(name, Any), [*_metadata(hints.get(name)), default])
+        for name, default in defaults.items()
+    ]
     return (*fields, *_computed_fields(kind))
 
 
@@ -289,21 +296,23 @@ def _metadata(annotation: Any) -> tuple[object, ...]:
     return get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
 
 
-def _stored_name(name: str, options: list[Any]) -> str:
-    """Return the name in JSON of a field whose ``options`` may include a `pydantic.Field`.
+def _field(attribute: str, annotation: Any, options: list[Any]) -> Field:
+    """Describe a field whose ``options`` may include a `pydantic.Field`.
 
-    The result is "" if the field may be excluded. An alias counts only if the model also reads it.
+    An alias counts only if the model also reads it.
     """
+    name, may_be_excluded = attribute, False
     for each in options:
         if is_from_pydantic(each) and hasattr(each, "serialization_alias"):
-            if each.exclude or getattr(each, "exclude_if", None):
-                return ""
+            may_be_excluded |= bool(each.exclude or getattr(each, "exclude_if", None))
             # Convert an `AliasChoices` or `AliasPath` to the lists that `is_readable_alias` takes.
             read = each.validation_alias
             read = read.convert_to_aliases() if hasattr(read, "convert_to_aliases") else read
             if each.serialization_alias and is_readable_alias(each.serialization_alias, read):
                 name = each.serialization_alias
-    return name
+    if may_be_excluded:
+        return Field(attribute, "", annotation, optional_name=name)
+    return Field(attribute, name, annotation)
 
 
 def is_readable_alias(written: str, read: object) -> bool:

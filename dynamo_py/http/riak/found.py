@@ -85,12 +85,12 @@ class RiakObject:
         self.is_deleted = bool(record.siblings) and not siblings
         """Whether the key has no value, but still has a tombstone or an expired value."""
         self.context = encode_context(record.context()) if record.siblings else b""
-        # The content of `X-Riak-Vclock`, which is the context and possibly a baseline.
-        self._vclock = self.context
+        self.vclock = self.context
+        """The content of ``X-Riak-Vclock``, which is the context and possibly a baseline."""
         count_before_merge = len(siblings)
         if properties.resolver == BY_FIELD:
             siblings = merged_by_field(siblings)
-            self._vclock = _with_small_baseline(self.context, record, siblings)
+            self.vclock = _with_small_baseline(self.context, record, siblings)
         self.validator_s = 0
         """In a strong bucket, the date that conditions are compared with; otherwise 0."""
         is_strong = record.vector.number != 0  # Only strong keys have a version number.
@@ -147,7 +147,7 @@ class RiakObject:
         lines = ""
         values = self.values
         if self.context:
-            lines = f"X-Riak-Vclock: {b2a_base64(self._vclock, newline=False).decode()}\r\n"
+            lines = f"X-Riak-Vclock: {b2a_base64(self.vclock, newline=False).decode()}\r\n"
         if "vtag" in request.query:  # The client selects one sibling by its ETag.
             asked = request.query["vtag"].removesuffix(GZIP_TAG)
             values = [each for each in values if each.tag == asked]

@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 import trio
 
 from dynamo_py.causality import decode_context
-from dynamo_py.causality.field_changes import Baseline
-from dynamo_py.causality.field_merge import members_of
-from dynamo_py.client.updates import by_field
+from dynamo_py.causality.field_changes import with_baseline
+from dynamo_py.client.results import plain_context
 from dynamo_py.client.updates.backoff import pause_s_max
+from dynamo_py.client.updates.by_field.access import KeyAccess
+from dynamo_py.client.updates.by_field.merges import keeping_siblings_few
+from dynamo_py.client.updates.by_field.puts import PreparedPut, prepared_put
 from dynamo_py.client.updates.deletes import must_repeat
 from dynamo_py.client.updates.expiry import has_expired_value
 from dynamo_py.client.values.codecs import RAW
@@ -53,6 +56,7 @@ from dynamo_py.http.serving.descriptions import (
 from dynamo_py.http.serving.parameters import (
     ANY,
     TIMEOUT_S,
+    VCLOCK,
     check_choices,
     context_and_baseline,
     context_of,
@@ -65,13 +69,15 @@ from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cluster import Explain, Explanation
-from dynamo_py.wire.client.values import Fetched, Get
+from dynamo_py.wire.client.values import Fetched, Get, Stored
 from dynamo_py.wire.keys import prefixed_key
 from dynamo_py.wire.messages import Message
 
 _PATHS = (
     "/buckets/{bucket}/keys/{key} /types/{type}/buckets/{bucket}/keys/{key} /riak/{bucket}/{key}"
 )
+T = TypeVar("T")
+
 UNCHANGED = "x-riak-if-not-modified"
 HAS_A_VALUE = "the key has a value: send its ETag as If-Match, or If-Match: * to replace any"
 
@@ -187,18 +193,16 @@ class Objects(Resource):
         if codec := properties.codec:
             check_key(key, self.node, request)
             await self.decode(request, partial(check_readable, request.body, target.bucket, codec))
-        context, baseline = context_and_baseline(request)
+        context = _vclock_of(request)
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
 
         # `replaced` is the context of the versions that the write replaces, or empty for none.
         async def put(replaced: bytes) -> None:
-            all_fields = fields
-            # To merge siblings by field, readers need to know which fields this write changed.
-            if context and properties.resolver == BY_FIELD:
-                all_fields = fields | await self._field_times(request, key, context, baseline)
-            await self.put(
-                request, key, request.body, replaced, if_absent=if_absent, fields=all_fields
-            )
+            if properties.resolver == BY_FIELD:
+                await self._put_by_field(request, key, replaced, fields, if_absent=if_absent)
+            else:
+                seen = plain_context(replaced)
+                await self.put(request, key, request.body, seen, if_absent=if_absent, fields=fields)
 
         try:
             if _is_conditional(request):
@@ -236,6 +240,9 @@ class Objects(Resource):
         prefix = requested_bucket(self.node, request).prefix
         key = prefixed_key(prefix, key_of(request.parameters["key"]))
         context = context_of(request)
+        # An empty header is probably an unset variable, and must not widen the delete.
+        if context is None and VCLOCK in request.headers:
+            raise HttpError(400, "X-Riak-Vclock is empty: omit it to delete all versions")
         is_conditional = _is_conditional(request)
         # In a strong bucket, a write normally fails if the key has changed since the read. A delete
         # without any condition should succeed even then.
@@ -248,25 +255,55 @@ class Objects(Resource):
             await delete(context)
         return HttpResponse(204)
 
-    async def _field_times(
-        self, request: HttpRequest, key: bytes, context: bytes, baseline: Baseline | None
-    ) -> dict[str, bytes]:
-        """Return the metadata that records which fields of the body have changed since the read.
-
-        It is empty unless the body is an object. ``baseline`` describes the fields that the client
-        has read. If the context carries none, it is recovered from the stored record.
-        """
+    async def _put_by_field(
+        self,
+        request: HttpRequest,
+        key: bytes,
+        context: bytes,
+        fields: dict[str, bytes],
+        *,
+        if_absent: bool,
+    ) -> None:
+        """Store the body, with a record of the fields that have changed since ``context``."""
         check_key(key, self.node, request)
-        if baseline is None:
-            if await self.decode(request, partial(members_of, request.body)) is None:
-                return {}
-            reply = await self.get(request, key)
-            recover = partial(by_field.recovered_baseline, context, reply, RAW)
-            baseline = await self.node.environment.offload(recover)
-        # With the codec `RAW`, the body is both the value and its stored form.
-        record = partial(by_field.recorded, baseline, RAW, request.body, request.body)
-        change = await self.decode(request, record)
-        return {} if change is None else change.fields
+        access = self._access(request, key)
+        put = PreparedPut(request.body, b"", None)
+        if context:  # With the codec `RAW`, the body is both the value and its stored form.
+            put = await prepared_put(access, context, RAW, request.body, request.body)
+        if put.change is not None:
+            fields = fields | put.change.fields
+        write = partial(
+            self.put, request, key, put.data, put.context, fields=fields, if_absent=if_absent
+        )
+        await keeping_siblings_few(access, RAW, write, lambda done: done.siblings)
+
+    def _access(self, request: HttpRequest, key: bytes) -> KeyAccess:
+        environment = self.node.environment
+        monotonic = environment.clock.monotonic
+        end_s = monotonic() + timeout_s_of(request.query)
+        has_read = False
+
+        async def get(_timeout_s: float) -> Fetched:
+            nonlocal has_read
+            has_read = True
+            return await self.get(request, key)
+
+        async def pause(seconds_max: float) -> None:
+            await trio.sleep(environment.random.uniform(0, seconds_max))
+
+        def run(work: Callable[[], T]) -> Awaitable[T]:
+            # The stored values may be large, even if the request's body is small.
+            return environment.offload(work) if has_read else self.decode(request, work)
+
+        return KeyAccess(
+            key,
+            0,
+            get,
+            partial(self.node.writes.put, partial(self.ask, request, kind=Stored)),
+            lambda: max(0.0, end_s - monotonic()),
+            pause,
+            run,
+        )
 
     async def _write_if(
         self,
@@ -282,7 +319,7 @@ class Objects(Resource):
         conditions may also hold for the new value, as ``If-Match: *`` does. So unless the request
         has its own context, the read and the check are retried until the timeout.
         """
-        given_context = context_of(request)
+        given_context = context_of(request) if is_delete else _vclock_of(request)
         environment = self.node.environment
         monotonic = environment.clock.monotonic
         conflicts = 0
@@ -306,8 +343,10 @@ class Objects(Resource):
                 await self._delete_without_value(request, key, reply, found.context, write)
                 raise await self.not_found(request, key)
             with suppress(ConditionFailed):
-                # In an ordinary bucket, a put without the client's own context adds a sibling.
-                await write(found.context if is_delete or is_strong(key) else b"")
+                if is_delete or is_strong(key):
+                    await write(found.context)
+                else:  # The put replaces only values that its client has shown to have read.
+                    await write(found.vclock if _names_version(request) else b"")
                 return
             now_s = monotonic()
             conflicts += 1
@@ -368,6 +407,17 @@ def _has_same_writes(given: bytes | None, current: bytes) -> bool:
         return has_version_number and decode_context(given).seen == decoded.seen
     except InvalidRequest:
         return False
+
+
+def _vclock_of(request: HttpRequest) -> bytes | None:
+    """Return the request's context, including its baseline of fields if it has one."""
+    context, baseline = context_and_baseline(request)
+    return context if context is None or baseline is None else with_baseline(context, baseline)
+
+
+def _names_version(request: HttpRequest) -> bool:
+    """Return whether the request's conditions hold only for versions that its client has read."""
+    return request.headers.get("if-match", "*").strip() != "*" or UNCHANGED in request.headers
 
 
 def _is_conditional(request: HttpRequest) -> bool:

@@ -1,0 +1,328 @@
+"""Turns a writer's value into the changes of single fields. This module does no I/O.
+
+A stored field changes only if a writer has changed it. A codec, however, shows its own view of an
+object: it omits unknown fields, fills in defaults, and rounds or normalizes contents. A write that
+stored this view would change fields that its user has not touched. So each field is one of these:
+
+| the writer's value, compared with the baseline | the write stores |
+|---|---|
+| differs | the writer's text, dated by this write |
+| is the same | the stored text, with its time |
+| was not shown, and is absent or a default | the stored text, with its time |
+| is a default that is not stored yet | the writer's text, with the time of the field's absence |
+
+If it is impossible to tell which row applies, the write is rejected.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from dynamo_py.causality.field_changes import (
+    ADDS_FIELDS,
+    HIDES_CONTENT,
+    Baseline,
+    Digests,
+    FieldChange,
+    changed_fields,
+    recorded_change,
+)
+from dynamo_py.causality.field_merge import Members, mark_of, members_of, object_of
+from dynamo_py.causality.field_times import (
+    THIS_WRITE,
+    FieldTimes,
+    all_changed_at,
+    field_id,
+    short_hash,
+)
+from dynamo_py.causality.hlc import later
+from dynamo_py.client.results import Context, Stored
+from dynamo_py.client.updates.by_field.model_fields import fields_of_model
+from dynamo_py.client.updates.by_field.reads import (
+    Version,
+    digests_as_read,
+    digests_of_stored,
+    in_own_form,
+    noted,
+)
+from dynamo_py.client.values.codecs import Codec
+from dynamo_py.client.values.defaults import Origin, origin_of
+from dynamo_py.errors import ConditionFailed, UnreadableValue
+
+DEFAULT_CHECKS_MAX = 64
+"""Maximum number of fields that the creation of a key checks for having their default value."""
+READ_AGAIN = "read the key again, and repeat the edit"
+
+Prepared = tuple[bytes, FieldChange | None]
+"""The data to write, and the record of its changes."""
+
+
+class Edit:
+    """The difference between the object that a writer has read and the object that it writes."""
+
+    def __init__(
+        self, codec: Codec, before: Baseline, value: Any, data: bytes, digests: Digests
+    ) -> None:
+        """``codec`` encodes ``value`` as the JSON object ``data``, which has these ``digests``."""
+        self._codec, self._before, self._data, self._digests = codec, before, data, digests
+        self._model = fields_of_model(codec.model)
+        self._members = members_of(data) or {}
+        self._is_creation = not before.digests and not before.has_note(HIDES_CONTENT)
+        self._unset = self._defaults_among_new_fields(value)
+        """The fields whose stored content the writer has not seen, and that have a default."""
+        self._unknown = self._model.unknown_among(before.digests.keys() - digests.keys())
+        """The fields of the baseline that the value lacks because its model does."""
+        differing = changed_fields(before.digests, digests)
+        self._changed = differing - self._unset.keys() - self._unknown
+
+    def _defaults_among_new_fields(self, value: Any) -> dict[bytes, Origin]:
+        model, codec, data, digests = self._model, self._codec, self._data, self._digests
+        ids = {name: field_id(name) for name in self._members}
+        new = [
+            name
+            for name, each in ids.items()
+            if self._is_unseen(each) and (each in model.declared or not model.is_open)
+        ]
+        if self._is_creation and len(new) > DEFAULT_CHECKS_MAX:
+            return {}
+        origins = {ids[name]: origin_of(codec, value, data, digests, name) for name in new}
+        # A creator has seen that there is nothing to keep, so a doubt is no reason to reject it.
+        chosen = (Origin.SET, Origin.DOUBTFUL) if self._is_creation else (Origin.SET,)
+        return {each: origin for each, origin in origins.items() if origin not in chosen}
+
+    def _is_unseen(self, field: bytes) -> bool:
+        """Return whether the writer's content for a field cannot stem from a stored content."""
+        if field not in self._before.digests:
+            return True
+        is_same = self._before.digests[field] == self._digests.get(field)
+        return not is_same and self._before.has_note(_generated_note(field))
+
+    @property
+    def needs_stored(self) -> bool:
+        """Whether the version that was read may have content that the writer's value lacks."""
+        before, model = self._before, self._model
+        if self._is_creation:
+            return False
+        if before.has_note(HIDES_CONTENT) or not all(map(before.has_note, model.nested.values())):
+            return True
+        # The writer's model may differ from the reader's. Release 0.5 also adds no notes.
+        listed = {*before.times.by_id, *before.digests} - {ADDS_FIELDS, *model.nested.values()}
+        unknown = model.unknown_among(listed - self._digests.keys())
+        is_in_doubt = Origin.DOUBTFUL in self._unset.values()
+        return is_in_doubt or bool(unknown or listed & self._unset.keys())
+
+    @property
+    def has_defaults(self) -> bool:
+        """Whether the value has defaults in fields that the version that was read did not store."""
+        return bool(self._unset) or self._before.has_note(ADDS_FIELDS)
+
+    @property
+    def prefers_stored(self) -> bool:
+        """Whether other writers may have added content since the read that a write should keep."""
+        return self.has_defaults or (bool(self._model.nested) and not self._is_creation)
+
+    def alone(self) -> Prepared:
+        """Return the write that takes nothing from the store. `needs_stored` must be False."""
+        return self._recorded(self._before.times, self._changed, self._data, {})
+
+    def applied_to(self, stored: Version, *, is_update: bool = False) -> Prepared:
+        """Return the write that keeps the ``stored`` text of every field that has not changed.
+
+        The times of ``stored`` must descend from those of the baseline. Raises `ConditionFailed` if
+        it is impossible to tell which fields have changed.
+        """
+        if (current := digests_of_stored(self._codec, stored.data)) is None:
+            raise cannot_tell("the stored value does not fit the model")
+        theirs = members_of(stored.data) or {}
+        changed = self._changes_of(stored, theirs, current)
+        copied: dict[str, bytes | None] = {}  # None stands for a field that was removed.
+        outdated, times = {}, dict(stored.times.by_id)
+        for name in self._members | theirs:
+            field = field_id(name)
+            if field in changed or (field in self._model.computed and name in self._members):
+                continue
+            is_shown = field in self._before.digests and name in self._members
+            if is_shown and stored.times.of(field) != self._before.times.of(field):
+                outdated[field] = self._before.times.of(field)  # Another writer has changed it.
+                copied[name] = theirs.get(name)
+            elif name in theirs and not (is_shown and self._completes(name, theirs[name])):
+                copied[name] = theirs[name]
+            elif is_update:  # It returns the defaults that it stores, so they beat those of forms.
+                times[field] = later(0, stored.times.of(field))
+        try:
+            data = self._with_copies(stored, copied, current)
+        except UnreadableValue:
+            # The model rejects the merge with the other writer's edit, so store a valid sibling.
+            copied = {name: text for name, text in copied.items() if field_id(name) not in outdated}
+            data, times = self._with_copies(stored, copied, current), times | outdated
+        left_out = {name for name, text in copied.items() if text} - (members_of(data) or {}).keys()
+        changed |= set(map(field_id, left_out))
+        return self._recorded(stored.times._replace(by_id=times), changed, data, outdated)
+
+    def _completes(self, name: str, stored: bytes) -> bool:
+        """Return whether the writer's text only adds nested defaults to ``stored``."""
+        if self._model.note_of(field_id(name)) is None or self._members[name] == stored:
+            return False
+        texts = self._members[name], stored
+        return bool(_added_count(*(json.loads(each, parse_float=str) for each in texts)))
+
+    def _changes_of(self, stored: Version, theirs: Members, current: Digests) -> set[bytes]:
+        """Return the changed fields. ``current`` is the writer's view of ``stored``."""
+        before = self._before
+        # The model shows such a field after all, under a name that it does not declare.
+        changed = self._changed | (self._unknown & current.keys())
+        as_stored = self._codec.stored_digests(stored.data) or {}
+        for name in self._members:
+            field = field_id(name)
+            is_doubtful = self._unset.get(field) is Origin.DOUBTFUL
+            # The writer has seen all that is stored of the field, which may be nothing.
+            if is_doubtful and as_stored.get(field) in (None, before.digests.get(field)):
+                changed.add(field)
+            elif is_doubtful and current.get(field) != self._digests[field]:
+                raise cannot_tell(
+                    f"your read did not show the field {name!r}, whose default is generated"
+                )
+            if field not in changed or field not in before.digests:
+                continue
+            is_current = stored.times.of(field) == before.times.of(field)
+            if (note := self._model.note_of(field)) is not None:
+                may_differ_by_class = not before.has_note(note)
+            else:  # A writer without a model may have a value from which a model has omitted parts.
+                is_nested = b"{" in theirs.get(name, b"")
+                may_differ_by_class = self._codec.model is None and is_current and is_nested
+            if not may_differ_by_class:
+                continue
+            # The difference is an edit only if the reader has seen all that the writer sees.
+            complete = current.get(field), as_stored.get(field)
+            if is_current and current.get(field) == self._digests[field]:
+                changed.remove(field)
+            elif not is_current or before.digests[field] not in complete:
+                raise cannot_tell(f"the field {name!r} was read with another version of its class")
+        return changed
+
+    def _with_copies(
+        self, stored: Version, copied: Mapping[str, bytes | None], current: Digests
+    ) -> bytes:
+        """Return the writer's data with the ``copied`` fields, or without those that are None.
+
+        Raises `UnreadableValue` if the model rejects the combination.
+        """
+        texts = {name: text for name, text in copied.items() if text is not None}
+        members, mark = self._members | texts, mark_of(stored.data)
+        if self._codec.model is not None:
+            members, mark = self._in_one_form(stored, texts, current)
+        kept = {name: text for name, text in members.items() if copied.get(name, text) is not None}
+        data = object_of(kept, mark)
+        self._codec.decode(data)
+        return data
+
+    def _in_one_form(
+        self, stored: Version, copied: Members, current: Digests
+    ) -> tuple[Members, bytes]:
+        """Return a model's fields with the ``copied`` ones, and the mark of their common form."""
+        codec = self._codec
+        assert codec.keep_unknown is not None, "every model has this function"
+        known = {name: text for name, text in copied.items() if field_id(name) in current}
+        converted = in_own_form(codec, stored.data) or known
+        members = self._members | {name: converted[name] for name in known}
+        data = object_of(members, mark_of(self._data))
+        codec.decode(data)
+        # This adds the unknown fields, also within the nested objects that have changed.
+        data = codec.keep_unknown(data, stored.sources)
+        members, mark = members_of(data) or {}, mark_of(data)
+        # The conversion may have rounded or normalized a text, so undo it if the forms allow that.
+        if len(stored.sources) == 1 and mark_of(stored.data) in (b"", mark):
+            members |= known
+        for name, text in copied.items():
+            if name not in members and self._is_ignored({name: text}, members, mark):
+                members[name] = text
+        return members, mark
+
+    def _is_ignored(self, field: Members, others: Members, mark: bytes) -> bool:
+        """Return whether the model reads the ``others`` alike if the unknown ``field`` is added.
+
+        It does not if that is the old name of a field which the writer has cleared. Contents that
+        differ on every read, such as the current time from a validator, are left aside.
+        """
+        objects = (object_of(each, mark) for each in (others, others | field, others))
+        first, extended, second = (digests_of_stored(self._codec, each) or {} for each in objects)
+        return changed_fields(first, extended) <= changed_fields(first, second)
+
+    def _recorded(
+        self, times: FieldTimes, changed: set[bytes], data: bytes, outdated: Mapping[bytes, int]
+    ) -> Prepared:
+        """``outdated`` has the times of the fields of which the writer has an older content."""
+        change = recorded_change(times, changed, self._digests, data)
+        written = change.result.times
+        result = Baseline(written._replace(by_id={**written.by_id, **outdated}), self._digests)
+        # The writer's next value may be a new instance, with other results of the same defaults.
+        notes = [
+            _generated_note(each)
+            for each in self._digests.keys() - changed
+            if self._before.has_note(_generated_note(each))
+            or (self._unset.get(each) is Origin.GENERATED and not self._is_creation)
+        ]
+        result = result.with_notes([*notes, HIDES_CONTENT] if outdated else notes)
+        return data, change._replace(result=noted(result, self._codec, data))
+
+
+def _generated_note(field: bytes) -> bytes:
+    """Return the note that the baseline has a generated default in place of a field's content."""
+    return short_hash(b"\0generated\0" + field)
+
+
+def edit_of(codec: Codec, before: Baseline, value: Any, data: bytes) -> Edit | None:
+    """Compare ``value``, encoded as ``data``, with a baseline. Return None if it is no object."""
+    if members_of(data) is None or (digests := digests_as_read(codec, value, data)) is None:
+        return None
+    return Edit(codec, before, value, data, digests)
+
+
+def prepared_update(
+    codec: Codec, before: Baseline, stored: Version | None, value: Any, data: bytes
+) -> Prepared:
+    """Prepare the write of an update that has read ``stored``, whose baseline is ``before``."""
+    edit = edit_of(codec, before, value, data)
+    if edit and stored and (edit.needs_stored or edit.has_defaults or mark_of(stored.data)):
+        return edit.applied_to(stored, is_update=True)
+    return edit.alone() if edit else (data, None)
+
+
+def cannot_tell(reason: str) -> ConditionFailed:
+    """Return the error for a write that might undo another writer's edit."""
+    return ConditionFailed(
+        f"cannot tell which fields you have edited, because {reason}: {READ_AGAIN}"
+    )
+
+
+def _added_count(own: Any, stored: Any) -> int | None:
+    """Count the fields that only ``own`` has. Return None if the two differ in a common part."""
+    if isinstance(own, dict) and isinstance(stored, dict):
+        counts = [_added_count(own[name], stored[name]) if name in stored else 1 for name in own]
+    elif isinstance(own, list) and isinstance(stored, list) and len(own) == len(stored):
+        counts = list(map(_added_count, own, stored))
+    else:
+        return 0 if own == stored else None
+    return None if None in counts else sum(filter(None, counts))
+
+
+def replacement(codec: Codec, value: Any, data: bytes) -> FieldChange | None:
+    """Describe a write that replaces the whole value, so that every field counts as changed.
+
+    Readers assume that of a value without a record of its changes, so no record is sent.
+    """
+    if (digests := digests_as_read(codec, value, data)) is None:
+        return None
+    times = all_changed_at(THIS_WRITE, digests)._replace(latest=0)
+    return FieldChange({}, noted(Baseline(times, digests), codec, data))
+
+
+def with_change(done: Stored, change: FieldChange | None) -> Stored:
+    """Return the result of a write, with a context from which the next write can start."""
+    if change is None:
+        return done
+    return replace(done, context=Context(change.context_after(done.context.data)))
