@@ -118,6 +118,13 @@ def test_only_the_changed_properties_are_set(console):
     assert not any(cleared["own"].values())
 
 
+def test_never_removes_a_ttl_unless_the_type_has_one(console):
+    for name in ("brief", "timed/", "timed/b"):
+        console.store.admin.set_bucket(name, ttl=60)
+    assert change(console, "brief", ttl="never").json()["own"]["ttl"] == ""
+    assert change(console, "timed%2Fb", ttl="never").status == 400
+
+
 @pytest.mark.parametrize(
     "changes",
     [{"ttl": "soon"}, {"ttl": "nan"}, {"r": "9"}, {"r": "x"}, {"codec": "xml"}, {"colour": "1"}],
