@@ -337,7 +337,7 @@ class Update:
         # merges by field.
         if baseline is None:
             return self._draft(value, before, self._replaced(read))
-        before = replace(before, context=after_defaults(before.context, baseline.times))
+        before = replace(before, context=after_defaults(before.context, baseline.times.latest))
         stored = stored_version(read, self._target.codec())
         return self._draft(value, before, _ByField(baseline, stored))
 

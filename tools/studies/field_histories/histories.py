@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from random import Random
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from dynamo_py.causality import Record
 from dynamo_py.causality.field_changes import split_context
 from dynamo_py.causality.field_merge import merged_by_field
 from dynamo_py.client.updates.by_field import merges
@@ -83,9 +84,11 @@ class History:
         self._now_ms += self._random.choice((0, 1, 10))
         replica, writer = self._random.choice(self._replicas), self._random.choice(self._writers)
         self.log.append(f"replica {self._replicas.index(replica)}, {writer.name}:")
+        record = replica.record
         step(replica, writer)
-        self.log.append(f"    now {_stored(replica)}")
-        self._compare(replica)
+        if replica.record is not record:
+            self.log.append(f"    now {_stored(replica)}")
+            self._compare(replica)
 
     def _note(self, kind: str, details: object = "") -> None:
         self.steps[kind] += 1
@@ -97,7 +100,8 @@ class History:
         found = result_of(replica.bucket(reader.codec).get(KEY))
         document = reader.document_of(found.one()) if found else {}
         context = found.context.to_bytes()
-        if found and self._random.random() < 0.1:  # As if the header had no room for the hashes.
+        # Without hashes, pydantic's generated default comes back as if the user had set it.
+        if found and self._random.random() < 0.1 and reader.name != "aliased":
             context, _ = split_context(context)
         self._forms.append(Form(reader, document, context, self._known[replica], self._at(replica)))
         self._note("reads", f"form {len(self._forms) - 1}: {document}")
@@ -260,7 +264,12 @@ class History:
 
 def _stored(replica: Replica) -> Document | None:
     """Return the merged object as a reader without a model sees it."""
-    merged = merged_by_field(replica.record.values(0))
+    return _merged(replica.record)
+
+
+@lru_cache(8)
+def _merged(record: Record) -> Document | None:
+    merged = merged_by_field(record.values(0))
     return json.loads(merged[0].value or b"") if merged else None
 
 

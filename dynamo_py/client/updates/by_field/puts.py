@@ -22,7 +22,7 @@ from dynamo_py.causality.field_changes import (
     split_context,
 )
 from dynamo_py.causality.field_merge import members_of
-from dynamo_py.causality.field_times import FieldTimes, all_changed_at
+from dynamo_py.causality.field_times import all_changed_at
 from dynamo_py.client.updates.by_field.access import KeyAccess
 from dynamo_py.client.updates.by_field.edits import READ_AGAIN, Edit, edit_of
 from dynamo_py.client.updates.by_field.reads import (
@@ -108,7 +108,7 @@ async def prepared_put(
             reply = reply or await key.read(is_optional=True)
             return await key.compute(partial(_with_stored, edit, before, context, reply, codec))
     data, change = await key.compute(edit.alone)
-    return PreparedPut(data, after_defaults(context, before.times), change)
+    return PreparedPut(data, after_defaults(context, before.times.latest), change)
 
 
 async def _baseline_of_creation(key: KeyAccess) -> Baseline:
@@ -136,7 +136,7 @@ def _with_stored(
             f" have read is gone, or has not reached these replicas yet: {READ_AGAIN}"
         )
     data, change = edit.applied_to(stored)
-    return PreparedPut(data, after_defaults(context, stored.times), change)
+    return PreparedPut(data, after_defaults(context, stored.times.latest), change)
 
 
 def _looks_newer(stored: Version, before: Baseline, codec: Codec) -> bool:
@@ -147,13 +147,13 @@ def _looks_newer(stored: Version, before: Baseline, codec: Codec) -> bool:
     return has_same_contents and stored.times.latest >= before.times.latest
 
 
-def after_defaults(context: bytes, times: FieldTimes) -> bytes:
-    """Return a context whose write is at least two ticks later than all of ``times``.
+def after_defaults(context: bytes, latest: int = 0) -> bytes:
+    """Return a context whose write is at least two ticks later than it, and than ``latest``.
 
-    A concurrent update dates the defaults that it stores one tick after these times. A coordinator
+    A concurrent update dates the defaults that it stores one tick after such a time. A coordinator
     whose clock is behind would otherwise give an edit the same time.
     """
     if not context:
         return context
     seen = decode_context(context)
-    return encode_context(replace(seen, timestamp=later(0, max(seen.timestamp, times.latest))))
+    return encode_context(replace(seen, timestamp=later(0, max(seen.timestamp, latest))))
