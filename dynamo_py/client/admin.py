@@ -115,8 +115,8 @@ class Admin:
     repeat. A machine's name is its ``machine`` setting, which defaults to the name of its first
     node. Write ``REGION/NAME`` if several regions have a machine of that name.
 
-    A call that changes something raises `InvalidRequest` for an empty name, token id or prefix. It
-    never takes an empty value to mean "all" or "any".
+    A call that changes something raises `InvalidRequest` for an empty name or token id, instead of
+    taking it to mean "all" or "any". An empty ``prefix`` covers the whole bucket, with a warning.
     """
 
     def __init__(self, requests: Requests) -> None:
@@ -472,9 +472,6 @@ class Admin:
         """
         quorums = {"r": r, "w": w, "dw": dw, "pr": pr, "pw": pw}
         names = {"resolver": resolver, "codec": codec, "ttl": ttl, "index": index}
-        for name, value in names.items():
-            if isinstance(value, str) and not value.strip(", "):
-                raise InvalidRequest(f"{name}: it is empty; pass None to unset the property")
         message = change_of(bucket, {**quorums, **names})
         if is_strong(bucket_prefix(bucket)):
             # In the message, 0 and "" unset a property, which a strong bucket allows too.

@@ -8,10 +8,13 @@ from typing import Final
 import msgspec
 
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client import users as wire
 from dynamo_py.wire.client.buckets import TYPE_END
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix, key_bytes
 from dynamo_py.wire.rights import ROLE
+
+log = get_logger(__name__)
 
 
 class _Scope(StrEnum):
@@ -23,7 +26,7 @@ class _Scope(StrEnum):
 
 WHOLE_BUCKET: Final[str] = _Scope.WHOLE_BUCKET
 """The prefix of a right on a whole bucket. It equals ``""``, but is a different object, so that
-`scope_of` can reject an empty variable and still accept the ``prefix`` of a `Grant`."""
+`scope_of` can warn of an empty variable, but not of the ``prefix`` of a `Grant`."""
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -57,7 +60,8 @@ def scope_of(bucket: str | None, prefix: str | bytes, *, everything: bool) -> by
     Raises `InvalidRequest` unless the arguments specify either a bucket or everything.
     """
     if not prefix and prefix is not WHOLE_BUCKET:
-        raise InvalidRequest("prefix: it is empty; omit it if you mean the whole bucket")
+        # This cannot be an error, because "" is the argument's default in older releases.
+        log.warning("an empty prefix stands for the whole bucket: omit it if you mean that")
     is_both_or_neither = everything == (bucket is not None)
     if is_both_or_neither or (prefix and everything):
         raise InvalidRequest("say what the right is for: everything, or a bucket and a prefix")

@@ -24,8 +24,10 @@ EXAMPLES = {
 HARMLESS = {
     ("config", "node"),  # It only reads, and this is its documented default.
     ("add_user", "password"),  # The user then cannot log in with any password.
+    *(("set_bucket", each) for each in ("codec", "index", "resolver")),  # It is the new value.
+    *((each, "prefix") for each in ("grant", "revoke")),  # A released default, which warns.
 }
-"""Arguments for which an empty string is the same as omitting them."""
+"""Arguments for which an empty string has a meaning of its own."""
 
 
 def text_arguments() -> list[tuple[str, str]]:
@@ -59,11 +61,14 @@ async def test_admin_rejects_an_empty_string_before_it_sends_anything(name, empt
         await method(*positional, **named)
 
 
-def test_the_prefix_of_a_listed_right_can_be_passed_back():
+def test_an_empty_prefix_warns_unless_it_comes_from_a_listed_right(caplog):
     (grant,) = user_from(wire.User("ann", False, [], [wire.Grant("read", b"carts\0")])).grants
     assert grant == Grant("read", "carts", "")
     assert msgspec.json.encode(grant) == b'{"right":"read","bucket":"carts","prefix":""}'
     assert scope_of(grant.bucket, grant.prefix, everything=False) == b"carts\0"
+    assert not caplog.text
+    assert scope_of("carts", "", everything=False) == b"carts\0"
+    assert "empty prefix" in caplog.text
 
 
 @pytest.mark.slow
