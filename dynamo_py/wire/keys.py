@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, without_frames
+from dynamo_py.observability.printable import excerpt
 
 SEPARATOR = b"\0"
 
@@ -25,7 +26,7 @@ def bucket_prefix(bucket: str) -> bytes:
     Raises `InvalidRequest` if the bucket name is invalid.
     """
     if not isinstance(bucket, str | bytes):
-        raise InvalidRequest(f"a bucket's name is a text, not {bucket!r}")
+        raise InvalidRequest(f"a bucket's name is a text, not {excerpt(bucket)}")
     name = key_bytes(bucket)
     if not 0 < len(name) <= BUCKET_BYTES_MAX or SEPARATOR in name:
         raise InvalidRequest(f"a bucket's name has 1 to {BUCKET_BYTES_MAX} bytes and no NUL")
