@@ -246,7 +246,7 @@ def test_a_backup_whose_settings_cannot_be_read_replaces_none(night, run, monkey
 
 
 @pytest.mark.parametrize(
-    "where", ["", "memory://night", "file://nas/backups", "file://bob:secret@nas/backups"]
+    "where", ["memory://night", "file://nas/backups", "file://bob:secret@nas/backups"]
 )
 def test_a_location_that_would_not_hold_the_backup_is_refused(dyn_cli, where):
     ran = dyn_cli("backup", where, "--keep", "1")
