@@ -15,6 +15,7 @@ from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.key_options import bucket_option
 from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import note
+from dyn_cli.framework.rules import CONTENT, FILTERS
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -77,7 +78,11 @@ def _may_need_parse(asked: list[Any], typed: tuple[str | None, ...], warning: st
     return bool(warning) or (has_time and len(asked) == 2)
 
 
-@command("find", context_settings={"ignore_unknown_options": True})
+@command(
+    "find",
+    context_settings={"ignore_unknown_options": True},
+    rules={"--prefix": FILTERS, "--from": CONTENT},
+)
 @click.argument("field")
 @click.argument("value", required=False)
 @click.argument("to", required=False)

@@ -38,6 +38,7 @@ from dyn_cli.framework.output import (
     shown,
     typed,
 )
+from dyn_cli.framework.rules import FILTERS
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket, Store
@@ -314,7 +315,7 @@ def context_text(result: Fetched | Stored) -> str:
     return base64.urlsafe_b64encode(result.context.to_bytes()).decode()
 
 
-@command("scan")
+@command("scan", rules=dict.fromkeys(("start_of_keys", "--prefix", "--start"), FILTERS))
 @click.argument("start_of_keys", metavar="[PREFIX]", default="")
 @bucket_option
 @click.option("--prefix", default="", help="List only keys with this prefix (the same as PREFIX).")
@@ -368,7 +369,7 @@ def scan(
     )
 
 
-@command("count")
+@command("count", rules={"prefix": FILTERS})
 @click.argument("prefix", default="")
 @bucket_option
 def count_keys(settings: Settings, bucket: str, prefix: str) -> Answer:

@@ -125,6 +125,8 @@ def _check_not_empty(ctx: click.Context, label: str, value: str, rule: Rule) -> 
     if not value.strip() and not is_allowed:
         state = "blank" if value else "empty"
         raise click.UsageError(f"{label} is {state}, and must have a value if it is given", ctx)
+    if not value and rule.warns_if_empty:
+        note(f"{label} is empty, so it excludes no key: omit it if you mean that")
 
 
 def _report_repetition(ctx: click.Context, name: str, rule: Rule) -> None:

@@ -5,6 +5,7 @@
     SETS     overrides, with warning   warning     rejected      rejected
     SELECTS  rejected                  rejected    rejected      rejected
     LITERAL  rejected                  rejected    rejected      used
+    FILTERS  rejected                  rejected    warning       used
     CONTENT  rejected                  rejected    used          used
 
 An option with ``multiple=True`` uses all its values, whatever its rule is. `RULES` goes by name,
@@ -25,6 +26,7 @@ class Rule(NamedTuple):
     warns_if_overridden: bool = False
     may_be_blank: bool = False
     may_be_empty: bool = False
+    warns_if_empty: bool = False
 
 
 TUNES = Rule(selects=False)
@@ -35,6 +37,8 @@ SELECTS = Rule(selects=True)
 """The value chooses what the command acts on, or is a condition for acting."""
 LITERAL = Rule(selects=True, may_be_blank=True)
 """Like `SELECTS`, for a text such as a key, in which a space is an ordinary character."""
+FILTERS = Rule(selects=True, may_be_blank=True, may_be_empty=True, warns_if_empty=True)
+"""Like `LITERAL`, for a command that only lists keys. Scripts use an empty filter to list all."""
 CONTENT = Rule(selects=True, may_be_blank=True, may_be_empty=True)
 """The value is data to store, compare or pass on, so an empty value has no special meaning."""
 

@@ -30,10 +30,15 @@ COMMANDS = {path: each for path, each in EVERYTHING if isinstance(each, Command)
 
 MAY_BE_EMPTY = {
     *("set value", "put value", "sadd members", "srem members", "lock program"),
-    *("find value", "find to", "find --to", "dev add --zone"),
+    *("find value", "find to", "find --from", "find --to", "dev add --zone"),
     *("node run --zone", "node run --machine"),
 }
 """The only parameters that may be empty. An empty value of these never selects more."""
+WARN_IF_EMPTY = {
+    *("scan start_of_keys", "scan --prefix", "scan --start", "count prefix"),
+    *("changes --prefix", "find --prefix"),
+}
+"""The filters of commands that only list keys."""
 
 
 def options_of(command: click.Command) -> list[click.Option]:
@@ -98,15 +103,18 @@ def test_the_same_value_may_be_repeated(verdict):
 
 
 def test_an_empty_value_is_rejected_unless_it_is_content(verdict):
-    accepted = set()
+    accepted, warned = set(), set()
     for path, command in COMMANDS.items():
         lines = {each.opts[0]: written(each, "") for each in with_values(command)}
         arguments = [each for each in command.params if isinstance(each, click.Argument)]
         lines |= {each.name: ["1"] * number + [""] for number, each in enumerate(arguments)}
         for name, words in lines.items():
-            if " is empty" not in verdict(command, words):
-                accepted.add(f"{path.partition(' ')[2]} {name}")
-    assert accepted == MAY_BE_EMPTY
+            said, label = verdict(command, words), f"{path.partition(' ')[2]} {name}"
+            if " is empty" not in said:
+                accepted.add(label)
+            elif not said.startswith("rejected"):
+                warned.add(label)
+    assert (accepted, warned) == (MAY_BE_EMPTY, WARN_IF_EMPTY)
 
 
 def test_a_blank_value_is_rejected_unless_it_is_literal(verdict):
