@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from math import ceil
+from math import ceil, inf
 from typing import Any, TypeVar
 
 try:
-    from celery import current_app, states, uuid
+    from celery import current_app, current_task, states, uuid
     from celery.backends.base import KeyValueStoreBackend
     from celery.canvas import maybe_signature
     from celery.exceptions import ChordError, ImproperlyConfigured
+    from celery.exceptions import TimeoutError as ResultTimeout
     from celery.result import GroupResult, allow_join_result, result_from_tuple
     from celery.utils.log import get_logger
     from kombu.utils.encoding import ensure_bytes
@@ -44,6 +46,8 @@ JOIN_S = 3.0
 """Time limit for those attempts if ``result_chord_join_timeout`` sets none."""
 WAIT_RETRY_S = 0.5
 """Pause after a temporary error while a caller waits for results."""
+PARENTS_PAUSE_FACTOR = 4
+"""A waiting caller pauses its checks of parent tasks for this many times as long as one took."""
 _EXPOSED_PASSWORD = re.compile(
     r"(?i:dynamos?)://.*([,;].*@|[?&]credential=(?!(file|cert)(:|%3[Aa]))[^&])"
 )
@@ -118,9 +122,16 @@ class ResultBackend(KeyValueStoreBackend):
         """Poll until a task has ended. Temporary errors are retried until ``timeout``."""
         started_s = RealClock.monotonic()
         left_s = timeout
+        if check_parents := options.get("on_interval"):
+            deadline_s = inf if timeout is None else started_s + timeout
+            options["on_interval"] = _paced(check_parents, deadline_s)
         while True:
             try:
-                return super().wait_for(task_id, left_s, *arguments, **options)
+                meta = super().wait_for(task_id, left_s, *arguments, **options)
+                if check_parents and meta["status"] in states.PROPAGATE_STATES:
+                    # Raise a failed parent's own exception, even if it failed between two polls.
+                    check_parents()
+                return meta
             except DynamoError as error:
                 left_s = self._pause_after(error, started_s, timeout)
 
@@ -189,13 +200,32 @@ class ResultBackend(KeyValueStoreBackend):
         """Start a chord, and save the order and nesting of its header.
 
         A task's ``group_index`` is not enough: after ``Task.replace``, several can be equal.
+        Raises `ChordError` if two tasks of the header have the same ID.
         """
         group_id, members = header_result_args
+        members = list(members)
+        _check_distinct(members)
         chord = self._retried(lambda: self._chord(group_id))
-        self._retried(lambda: chord.start(body.id))
-        shape = self.app.GroupResult(group_id, list(members)).as_tuple()
+        if self._retried(lambda: self._needs_next_run(chord, body.id)):
+            self._retried(chord.start_next_run)
+            self._delete_run(chord, chord.found)
+            chord = self._retried(lambda: self._chord(group_id))
+        shape = self.app.GroupResult(group_id, members).as_tuple()
         self._retried(lambda: self._write_for_chord(chord.key_of("shape"), shape, ""))
         self._retried(chord.expect_shape)
+
+    def _needs_next_run(self, chord: ChordTracker, callback_id: str | None) -> bool:
+        """Return whether a chord that is being sent must leave an earlier run behind."""
+        found = chord.found
+        if not found.claim:
+            # An unfinished run continues, unless a failed task has already decided its outcome.
+            keys = [_part_key(chord, task_id) for task_id in chord.task_ids(found) or ()]
+            parts = (self.decode(payload) for payload in self.mget(keys) if payload)
+            return any(part["status"] in states.PROPAGATE_STATES for part in parts)
+        if _is_redelivery() and callback_id and callback_id == found.callback_id:
+            # The broker has repeated the task that sends the chord. One callback is enough.
+            return self.get_state(callback_id) in states.PROPAGATE_STATES
+        return True
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record the number of tasks for which a chord waits."""
@@ -210,7 +240,7 @@ class ResultBackend(KeyValueStoreBackend):
         if not request.id or not request.group:
             return
         chord = self._retried(lambda: self._chord(request.group))
-        if chord.was_claimed:
+        if chord.found.claim:
             return
         # The chord keeps its own copy, because the task's result may be ignored, or expire first.
         key = _part_key(chord, request.id)
@@ -233,7 +263,7 @@ class ResultBackend(KeyValueStoreBackend):
             values = self._retried(lambda: self._values(chord, task_ids, summary.has_shape))
             if not self._retried(claim):
                 return
-            callback.delay(values)
+            self._publish(callback.delay, values)
         except Exception as error:
             # Claiming again with the same token succeeds if this worker already holds the claim.
             if not self._retried(claim):
@@ -241,10 +271,28 @@ class ResultBackend(KeyValueStoreBackend):
             log.exception("The chord of the callback %s failed", callback.id)
             if not isinstance(error, ChordError):
                 error = _chord_error(f"The callback could not be sent: {error!r}", error)
-            self.chord_error_from_stack(callback, error)
+            self._publish(self.chord_error_from_stack, callback, error)  # Sends the error handlers.
         # This worker holds the claim, so it also deletes the keys of the chord.
-        keys = [_part_key(chord, task_id) for task_id in task_ids or ()]
+        self._delete_run(chord, summary, task_ids)
+
+    def _publish(self, send: Callable[..., object], *arguments: object) -> None:
+        """Call ``send``, and pause between the retries of each message that the broker refuses.
+
+        Repeating ``send`` instead would duplicate the accepted messages of a group.
+        """
+        # Celery's own backends send callbacks through this method, which older releases lack.
+        if with_pauses := getattr(self.app.amqp, "_retry_publish", None):
+            with_pauses(send, *arguments)
+        else:
+            send(*arguments)
+
+    def _delete_run(
+        self, chord: ChordTracker, summary: ChordSummary, task_ids: list[str] | None = None
+    ) -> None:
+        """Delete the keys of a run that is over. Pass ``task_ids`` if they have been read."""
         try:
+            task_ids = task_ids or chord.task_ids(summary) or []
+            keys = [_part_key(chord, task_id) for task_id in task_ids]
             self._results.delete([*keys, chord.key_of("shape")])
             chord.delete_shards(summary)
         except DynamoError as error:
@@ -309,6 +357,44 @@ class ResultBackend(KeyValueStoreBackend):
     def _chord(self, group_id: str) -> ChordTracker:
         key = self.get_key_for_chord(group_id)
         return ChordTracker(store_at(self.url), STRONG + self._bucket_name, key, self._chord_ttl_s)
+
+
+def _paced(check_parents: Callable[[], object], deadline_s: float) -> Callable[[], None]:
+    """Wrap the check for failed parents that Celery makes after each poll for a result.
+
+    The check reads every unfinished task of a chord's header, one by one. For a large header, that
+    would keep the store busy, and overrun the timeout, towards which Celery counts only its pauses.
+    """
+    due_s = -inf
+
+    def check_if_due() -> None:
+        nonlocal due_s
+        started_s = RealClock.monotonic()
+        if started_s >= min(due_s, deadline_s):
+            check_parents()
+            ended_s = RealClock.monotonic()
+            due_s = ended_s + PARENTS_PAUSE_FACTOR * (ended_s - started_s)
+        if started_s >= deadline_s:
+            raise ResultTimeout("The operation timed out.")
+
+    return check_if_due
+
+
+def _check_distinct(members: list[Any]) -> None:
+    """Reject a repeated task ID, which would count as a redelivery and keep the chord waiting."""
+    counts = Counter(member.id for member in members if not isinstance(member, GroupResult))
+    for task_id, count in counts.items():
+        if count > 1:
+            raise ChordError(
+                f"{count} tasks of the chord's header have the ID {task_id}:"
+                " build a new signature for each task, instead of cloning a frozen one"
+            )
+
+
+def _is_redelivery() -> bool:
+    """Return whether this thread runs a task that the broker has marked as delivered before."""
+    delivery = current_task.request.delivery_info if current_task else None
+    return bool(delivery and delivery.get("redelivered"))
 
 
 def _part_key(chord: ChordTracker, task_id: str) -> str:

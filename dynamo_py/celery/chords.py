@@ -14,8 +14,8 @@ Every value is thus bounded, and a task's cost grows only with the logarithm of 
 
 Each step is idempotent, so a retry or a redelivery resumes after a failure at any of them.
 
-Celery reuses the IDs of the group and its tasks if a chord with a frozen header is sent again.
-Only the callback's ID then differs. Such a chord starts a new *run*, with keys of its own.
+Celery reuses the IDs of the group and its tasks if a frozen chord is sent again. Such a chord
+starts a new *run*, with keys of its own.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SHARD_IDS_MAX = 128
 CHILDREN_COUNT = 16
 """Number of children of a full shard. It is part of the stored format."""
 CLAIMED_TTL_S = 24 * 3600
-"""Time for which a finished chord ignores its tasks, even if the whole chord is redelivered."""
+"""Time for which a finished chord ignores its redelivered tasks."""
 
 
 class _Shard(msgspec.Struct):
@@ -72,7 +72,7 @@ class ChordSummary(msgspec.Struct):
     has_shape: bool = False
     """Whether the order and nesting of the chord's header have been saved."""
     run: int = 0
-    """The number of times that the chord has been started again after it had finished."""
+    """The number of times that the chord has been started again."""
     claim: str = ""
     """The token of the worker that sends the callback. Empty until the chord has finished."""
     callback_id: str | None = None
@@ -103,28 +103,23 @@ class ChordTracker:
         self._shards = store.bucket(bucket, model=_Shard)
         self._key = key
         self._ttl_s = ttl_s
-        summary = self._summaries.get(key).one(ChordSummary())
-        self._run = summary.run
-        self.was_claimed = bool(summary.claim)
-        """Whether the run had already finished when this object was created."""
+        self.found = self._summaries.get(key).one(ChordSummary())
+        """The progress of the run when this object was created."""
+        self._run = self.found.run
 
     def key_of(self, name: str) -> str:
         """Return a key that belongs to this run."""
         return f"{self._key}/{self._run}/{name}"
 
-    def start(self, callback_id: str | None) -> None:
-        """Start a new run if the chord has finished, unless it has sent this same callback."""
+    def start_next_run(self) -> None:
+        """End this run. Only a tracker that is created afterwards belongs to the next one."""
 
         def restarted(summary: ChordSummary | None) -> ChordSummary | Unchanged:
-            if summary is None or not summary.claim:
+            if summary is not None and summary.run != self._run:
                 return UNCHANGED
-            if callback_id and summary.callback_id == callback_id:
-                return UNCHANGED
-            return ChordSummary(run=summary.run + 1)
+            return ChordSummary(run=self._run + 1)
 
-        if self.was_claimed:
-            summary = self._summaries.update(self._key, restarted, ttl=self._ttl_s).value
-            self._run = summary.run if summary else 0
+        self._summaries.update(self._key, restarted, ttl=self._ttl_s)
 
     def set_size(self, size: int) -> None:
         """Record the number of tasks in the chord's header."""
@@ -165,7 +160,7 @@ class ChordTracker:
         return self._change(lambda _: claimed, CLAIMED_TTL_S).claim == token
 
     def delete_shards(self, summary: ChordSummary) -> None:
-        """Delete the task IDs of a chord that has been claimed."""
+        """Delete the task IDs of a run that is over."""
         self._shards.delete_many(list(self._all_shards(summary)))
 
     def _all_shards(self, summary: ChordSummary) -> dict[str, _Shard]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -113,13 +114,89 @@ def test_a_redelivered_task_neither_hastens_nor_repeats_the_callback(app, node, 
     assert (len(keys(node)), len(keys(node, "strong/celery"))) == (2, 1)
 
 
-@pytest.mark.parametrize(("callback_id", "times"), [("callback", 1), ("another", 2)])
-def test_a_finished_chord_runs_again_only_for_another_callback(app, sent, callback_id, times):
-    for task_id in ("callback", callback_id):
-        app.backend.apply_chord(("g", []), app.signature("callback", task_id=task_id))
-        app.backend.set_chord_size("g", 1)
-        finish(app, 0)
+def start(app, size, callback_id="callback"):
+    app.backend.apply_chord(("g", []), app.signature("callback", task_id=callback_id))
+    app.backend.set_chord_size("g", size)
+
+
+def fail(app, position):
+    callback = app.signature("callback", task_id="callback")
+    request = Context(id=f"g-{position}", group="g", group_index=position, chord=callback)
+    app.backend.mark_as_failure(request.id, KeyError(), request=request)
+
+
+@pytest.mark.parametrize(
+    ("first_run", "times"),
+    [([finish, finish], 2), ([fail, finish], 1), ([fail], 1), ([finish], 1), ([], 1)],
+    ids=["succeeded", "failed", "about to fail", "unfinished", "untouched"],
+)
+def test_a_frozen_chord_that_is_sent_again_calls_back(app, node, sent, first_run, times):
+    start(app, 2)
+    for position, end in enumerate(first_run):
+        end(app, position)
+    start(app, 2)
+    finish(app, 1)
+    finish(app, 0)
+    assert sent == [[0, 1]] * times
+    assert [key for key in keys(node) if key.startswith("chord")] == []
+    assert len(keys(node, "strong/celery")) == 1
+
+
+@pytest.mark.parametrize(
+    ("end", "callback_id", "times"),
+    [(finish, "callback", 1), (finish, "another", 2), (fail, "callback", 1)],
+)
+def test_a_redelivered_sender_repeats_only_a_failed_or_different_callback(
+    app, sent, monkeypatch, end, callback_id, times
+):
+    start(app, 1)
+    end(app, 0)
+    sender = SimpleNamespace(request=Context(delivery_info={"redelivered": True}))
+    monkeypatch.setattr("dynamo_py.celery.backend.current_task", sender)
+    start(app, 1, callback_id)
+    finish(app, 0)
     assert sent == [[0]] * times
+
+
+@pytest.mark.parametrize(
+    ("kind", "refusals", "accepted"),
+    [("task", 2, "a"), ("group", 2, "ab"), ("error handler", 2, "b"), ("task", 9, "")],
+)
+def test_a_refused_message_of_a_chord_is_retried_with_pauses(
+    app, monkeypatch, kind, refusals, accepted
+):
+    if not hasattr(app.amqp, "_retry_publish"):
+        pytest.skip("this release of Celery never pauses after a refusal")
+    pauses, names, errors = [], [], [BufferError()] * refusals
+
+    def put(channel, queue, message, **options):
+        name = message["headers"]["task"]
+        if errors and name == (accepted or "a")[-1]:
+            raise errors.pop()
+        names.append(name)
+
+    monkeypatch.setattr("kombu.transport.memory.Channel._put", put)
+    monkeypatch.setattr("kombu.utils.functional.sleep", pauses.append)
+    policy = {"max_retries": 3, "interval_start": 1, "interval_step": 0, "interval_max": 1}
+    app.conf.task_publish_retry_policy = {**policy, "retry_errors": (BufferError,)}
+    handlers = [app.signature("b")] if kind == "error handler" else []
+    callback = app.signature("a", task_id="callback", link_error=handlers)
+    if kind == "group":
+        callback = celery.group(app.signature("a"), app.signature("b"), app=app)
+    request = Context(id="t", group="g", group_index=0, chord=callback)
+    app.backend.set_chord_size("g", 1)
+    if kind == "error handler":
+        app.backend.mark_as_failure("t", KeyError(), request=request)
+    else:
+        app.backend.mark_as_done("t", 1, request)
+    assert ("".join(names), sum(pauses)) == (accepted, min(refusals, 3))
+    assert app.AsyncResult("callback").failed() == ("a" not in accepted)
+
+
+def test_a_header_that_repeats_a_task_id_is_rejected_instead_of_hanging(app):
+    task = app.signature("a", task_id="twin")
+    with pytest.raises(celery.exceptions.ChordError, match=r"2 tasks .* have the ID twin"):
+        celery.chord([task, task.clone((1,))], app.signature("b"), app=app).apply_async()
 
 
 @pytest.fixture
@@ -253,6 +330,33 @@ def test_waiting_for_results_outlasts_temporary_errors_until_its_timeout(app, mo
     errors.append(sync.DeadlineExceeded)
     assert [task_id for task_id, _ in ended] == ["b"]
     assert not errors
+
+
+def test_get_raises_the_error_of_a_header_task_that_fails_between_two_polls(app, monkeypatch):
+    app.backend.set_chord_size("g", 1)
+    clock = SimpleNamespace(sleep=lambda _: fail(app, 0))
+    monkeypatch.setattr("celery.backends.base.time", clock)
+    with pytest.raises(KeyError):
+        app.AsyncResult("callback", parent=app.AsyncResult("g-0")).get()
+    assert isinstance(app.AsyncResult("callback").result, celery.exceptions.ChordError)
+
+
+def test_slow_checks_of_parents_are_spaced_out_and_count_towards_the_timeout(app, monkeypatch):
+    now_s, checks = [0.0], []
+
+    def advance(seconds):
+        now_s[0] += seconds
+
+    def check_parents():
+        checks.append(now_s[0])
+        advance(2)
+
+    clock = SimpleNamespace(monotonic=lambda: now_s[0], sleep=advance)
+    monkeypatch.setattr("dynamo_py.celery.backend.RealClock", clock)
+    monkeypatch.setattr("celery.backends.base.time", clock)
+    with pytest.raises(celery.exceptions.TimeoutError):
+        app.backend.wait_for("t", timeout=25, interval=1, on_interval=check_parents)
+    assert checks == [0, 10, 20, 25]
 
 
 @pytest.mark.parametrize("setting", ["dynamo", "dynamo://", "dynamos://al:secret@[::1]:1,[::1]:2"])
