@@ -40,11 +40,6 @@ WITH_BASELINE = b"\x04"
 Digests = Mapping[bytes, bytes]
 """A hash of the content of each field, by field id."""
 
-HIDES_CONTENT = field_id("\0hides content")
-"""The note that the codec has omitted or altered some stored content."""
-ADDS_FIELDS = field_id("\0adds fields")
-"""The note that the codec has shown fields that are not stored, such as a model's defaults."""
-
 
 class Baseline(NamedTuple):
     """The version of an object from which a writer starts."""

@@ -7,6 +7,7 @@ import logging
 import uuid
 from dataclasses import dataclass, field, replace
 from datetime import date
+from itertools import count
 from unittest.mock import patch
 
 import msgspec
@@ -17,12 +18,13 @@ from dynamo_py import NEVER, ConditionFailed, InvalidRequest, TooManySiblings
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.field_changes import digests_of, split_context
 from dynamo_py.client.updates.by_field import edits, merges, puts
-from dynamo_py.client.values.defaults import Origin, origin_of
+from dynamo_py.client.values.defaults import Origin, origins_of
 from dynamo_py.client.values.models import model_codec
 from dynamo_py.config import SIBLINGS_MAX
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.http.riak.objects import Objects
 from dynamo_py.testing import Simulation
+from simulated_regions import eventually
 
 pydantic = pytest.importorskip("pydantic", minversion="2.12")  # For ``exclude_if``.
 
@@ -82,7 +84,7 @@ def test_random_histories_agree_with_the_naive_model(first):
 BUGS = {
     "no read": (edits.Edit, "needs_stored", False),
     "any read will do": (edits.FieldTimes, "descends", lambda *_: True),
-    "defaults are edits": (edits, "origin_of", lambda *_: Origin.SET),
+    "defaults are edits": (edits, "origins_of", lambda *_: {}),
 }
 
 
@@ -114,9 +116,11 @@ def test_an_old_model_cannot_save_while_the_replicas_are_down_but_a_current_one_
         for number in replicas:
             sim.restart(number)
         await sim.wait_converged()
-        with trio.fail_after(60):
-            while (await stored(sim.store))["title"] == "a":  # The hint is not delivered yet.
-                await trio.sleep(1)
+
+        async def has_delivered_hints():
+            return not (await sim.store.admin.hints()).kept
+
+        await eventually(has_delivered_hints)
         assert await stored(sim.store) == {"title": "c", "due": "Friday", "token": "t"}
 
     Simulation(1, 5, partitions=8).run(main)
@@ -159,7 +163,11 @@ async def test_a_generated_field_that_an_old_form_sets_is_stored_or_rejected(sim
     form = await bucket_of(sim.store, Old).get("k")
     with pytest.raises(ConditionFailed, match="'token'"):
         await bucket_of(sim.store, New).put("k", New("b", token="mine"), context=form)
-    own = NewInPydantic(title="b", token=new_token())
+    with pytest.raises(ConditionFailed, match="'token'"):
+        await bucket_of(sim.store, NewInPydantic).put(
+            "k", NewInPydantic(title="b", token=new_token()), context=form
+        )
+    own = NewInPydantic(title="b", token="mine")
     await bucket_of(sim.store, NewInPydantic).put("k", own, context=form)
     assert await stored(sim.store) == own.model_dump()
 
@@ -179,8 +187,65 @@ class DatedStruct(msgspec.Struct):
 def test_a_default_that_changes_slowly_is_not_taken_for_a_constant(model):
     codec, value = model_codec(model), model(date(2001, 1, 1), ["a"])
     data = codec.encode(value)
-    origins = [origin_of(codec, value, data, digests_of(data), name) for name in ("day", "tags")]
-    assert origins == [Origin.DOUBTFUL, Origin.SET]
+    origins = origins_of(codec, value, data, digests_of(data), ["day", "tags"])
+    assert origins == {"day": Origin.DOUBTFUL, "tags": Origin.SET}
+
+
+TICKS = count(1)
+
+
+@dataclass
+class Stamped:
+    title: str
+    at: float = field(default_factory=lambda: 1.8e9 + next(TICKS) / 1e6)
+    day: str = ""
+
+    def __post_init__(self):
+        self.day = self.day or "2027-01-01"
+
+
+class Validated(pydantic.BaseModel):
+    title: str
+    token: str = ""
+    public: bool = False
+
+    @pydantic.model_validator(mode="after")
+    def fill_in(self):
+        self.token = self.token or new_token()
+        return self
+
+
+@pytest.mark.parametrize(
+    ("value", "name", "origin"),
+    [
+        (Stamped("a"), "title", Origin.SET),
+        (Stamped("a"), "at", Origin.GENERATED),
+        (Stamped("a", at=0.0), "at", Origin.DOUBTFUL),
+        (Stamped("a", day="2001-01-01"), "day", Origin.DOUBTFUL),
+        (Validated(title="a"), "token", Origin.GENERATED),
+        (Validated(title="a"), "public", Origin.CONSTANT),
+        (Validated(title="a", public=False), "public", Origin.PASSED),
+        (Validated(title="a", public=True), "public", Origin.SET),
+    ],
+)
+def test_the_origin_of_a_field(value, name, origin):
+    codec = model_codec(type(value))
+    data = codec.encode(value)
+    assert origins_of(codec, value, data, digests_of(data), [*json.loads(data)])[name] is origin
+
+
+@on_one_node
+async def test_a_stale_form_does_not_hide_an_edit_under_the_old_name_of_a_field(sim):
+    class Renamed(pydantic.BaseModel):
+        name: str = pydantic.Field(validation_alias=pydantic.AliasChoices("name", "title"))
+        age: int = 0
+
+    new = bucket_of(sim.store, Renamed)
+    await bucket_of(sim.store, Old).overwrite("k", Old("a"))
+    form = await new.get("k")
+    await bucket_of(sim.store, Old).update("k", lambda _: Old("b"))
+    await new.put("k", Renamed(name="a", age=1), context=form)
+    assert (await new.get("k")).one() == Renamed(name="b", age=1)
 
 
 @on_one_node
@@ -249,7 +314,23 @@ async def test_a_nested_generated_default_is_stored_once(sim):
     token = (await new.update("k", lambda page: page)).value.note.token
     for form in forms:
         await new.put("k", replace(form.one(), views=1), context=form)
+    with pytest.raises(ConditionFailed, match="generated defaults inside"):
+        await new.put("k", NewPage(replace(form.one().note, title="b")), context=form)
     assert (await new.get("k")).one() == NewPage(New("a", token=token), 1)
+
+
+@on_one_node
+async def test_a_value_with_all_stored_content_survives_a_delete(sim):
+    new = bucket_of(sim.store, NewPage)
+    await bucket_of(sim.store, OldPage).overwrite("k", OldPage(Old("a")))
+    form = await new.get("k")
+    await new.delete("k")
+    saved = await new.put("k", page := replace(form.one(), views=1), context=form)
+    await new.update("k", lambda old: replace(old, views=2))
+    saved = await new.put("k", page, context=saved)
+    await new.delete("k")
+    await new.put("k", replace(page, views=3), context=saved)
+    assert (await new.get("k")).one() == replace(page, views=3)
 
 
 @on_one_node
@@ -258,7 +339,7 @@ async def test_notes_are_not_stored(sim):
     form = await bucket_of(sim.store, NewPage).get("k")
     listed = split_context(form.context.data)[1].times.by_id.keys()
     notes = listed - digests_of(b'{"note":0,"other":0}').keys()
-    assert len(notes) == 3
+    assert len(notes) == 4
     await bucket_of(sim.store, NewPage).put("k", replace(form.one(), views=1), context=form)
     record = (await sim.store.low_level.get(b"b\0k")).record
     assert not any(each in record for each in notes)
@@ -302,13 +383,13 @@ async def siblings_of(store):
 @on_one_node
 async def test_the_stored_merge_keeps_the_times_of_fields_and_the_expiry_time(sim):
     await sim.store.admin.set_bucket("b", ttl=5)
-    objects, count = bucket_of(sim.store), merges.SIBLINGS_UNMERGED_MAX + 1
+    objects, writes = bucket_of(sim.store), merges.SIBLINGS_UNMERGED_MAX + 1
     for ttl in (NEVER, 100):
         form = await objects.overwrite("k", {"a": 0}, ttl=ttl)
-        for number in range(count):
+        for number in range(writes):
             await objects.put("k", {"a": 0, str(number): 1}, context=form, ttl=ttl)
         (only,) = (await objects.get("k")).siblings
-        assert len(only.value) == 1 + count
+        assert len(only.value) == 1 + writes
         assert only.ttl == (None if ttl is NEVER else pytest.approx(100, abs=1))
 
 

@@ -38,8 +38,9 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ex
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
 from dynamo_py.client.updates.by_field.edits import prepared_update, with_change
+from dynamo_py.client.updates.by_field.notes import noted
 from dynamo_py.client.updates.by_field.puts import after_defaults
-from dynamo_py.client.updates.by_field.reads import Version, digests_as_read, noted, stored_version
+from dynamo_py.client.updates.by_field.reads import Version, digests_as_read, stored_version
 from dynamo_py.client.updates.deletes import confirm_deletion
 from dynamo_py.client.updates.expiry import (
     UNSPECIFIED,

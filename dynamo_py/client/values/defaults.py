@@ -1,6 +1,6 @@
 """Finds out whether the application has set a field of an instance, or the model has filled it in.
 
-Most libraries do not record that. This module therefore decodes the value without the field, and
+No library records that reliably. This module therefore decodes the value without the field, and
 compares the result. A *generated* default, such as `uuid4`, differs every time, so two of its
 results show which parts of it vary.
 """
@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections.abc import Sequence
 from enum import Enum, auto
+from itertools import takewhile
 from typing import Any
 
 from dynamo_py.causality.field_changes import Digests
@@ -18,6 +20,10 @@ from dynamo_py.causality.field_times import field_id
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.client.values.shapes import fields_of_class
 from dynamo_py.errors import InvalidRequest
+
+DRIFT_CHARACTERS = 8
+"""Number of characters by which a generated value may differ earlier than two samples do. A time
+that was generated a few seconds before the samples has other last digits."""
 
 
 class Origin(Enum):
@@ -28,45 +34,54 @@ class Origin(Enum):
     """The field equals its default."""
     GENERATED = auto()
     """The field looks like a result of its generated default."""
+    PASSED = auto()
+    """The field looks like its default, but pydantic says that it was passed. The application may
+    have chosen it, or copied it from another instance."""
     DOUBTFUL = auto()
     """The field has a generated default, but does not look like its results."""
 
 
-def origin_of(codec: Codec, value: Any, data: bytes, digests: Digests, name: str) -> Origin:
-    """Return the origin of the JSON field ``name`` in an instance of the codec's model.
+def origins_of(
+    codec: Codec, value: Any, data: bytes, digests: Digests, names: Sequence[str]
+) -> dict[str, Origin]:
+    """Return the origin of the JSON fields ``names`` in an instance of the codec's model.
 
     The instance ``value`` is stored as ``data``, and has these ``digests``.
     """
     assert codec.digests is not None, "only a model has defaults"
-    field, without = field_id(name), _without(data, name)
+    if not names:
+        return {}
+    omitted, members = set(names), members_of(data) or {}
+    rest = object_of({n: text for n, text in members.items() if n not in omitted}, mark_of(data))
     try:
-        samples = [codec.decode(without)]
-        if (digest := (codec.digests(samples[0]) or {}).get(field)) is None:
-            return Origin.SET
-        if digest == digests[field]:
-            return Origin.CONSTANT
-        samples.append(codec.decode(without))
-        attribute = _attribute_of(type(value), name)
-        varies = digest != (codec.digests(samples[1]) or {}).get(field)
-        if not (varies or _has_factory(type(value), attribute)):
-            return Origin.SET
-        first, second = (json.loads(codec.encode(each)).get(name) for each in samples)
-    except InvalidRequest:  # The field has no default, or the model rejects it in this instance.
-        return Origin.SET
-    # A factory such as `list` is constant, but `date.today` only gives the same result for a while.
-    is_scalar = bool(first) and not isinstance(first, dict | list)
-    if not (varies or is_scalar):
-        return Origin.SET
-    # pydantic knows which fields were passed. It does not notice a change inside a nested object.
-    if is_scalar and (passed := _passed_fields(value)) is not None:
-        return Origin.SET if attribute in passed else Origin.GENERATED
-    own = json.loads(data)[name]
-    return Origin.GENERATED if _resembles(own, first, second) else Origin.DOUBTFUL
+        sample = codec.decode(rest)
+        texts = codec.encode(sample), codec.encode(codec.decode(rest))
+    except InvalidRequest:  # A field has no default, or the model rejects it in this instance.
+        if len(names) == 1:
+            return {names[0]: Origin.SET}
+        halves = names[: len(names) // 2], names[len(names) // 2 :]
+        first_half, second_half = (origins_of(codec, value, data, digests, h) for h in halves)
+        return first_half | second_half
+    own, first, second = map(json.loads, (data, *texts))
+    filled = codec.digests(sample) or {}
+    attributes = {each.json_name: each.attribute for each in fields_of_class(type(value)) or ()}
+    # A validator that fills a field in makes it count as passed, also in the sample.
+    passed = _passed_fields(value) - _passed_fields(sample)
 
+    def origin_of(name: str) -> Origin:
+        field, attribute = field_id(name), attributes.get(name, name)
+        if field not in filled:
+            return Origin.SET
+        if filled[field] == digests[field]:
+            return Origin.PASSED if attribute in passed else Origin.CONSTANT
+        samples = first.get(name), second.get(name)
+        if samples[0] == samples[1] and not _may_change_later(sample, attribute, samples[0]):
+            return Origin.SET
+        if _resembles(own[name], *samples):
+            return Origin.PASSED if attribute in passed else Origin.GENERATED
+        return Origin.SET if attribute in passed else Origin.DOUBTFUL
 
-def _without(data: bytes, name: str) -> bytes:
-    members = (members_of(data) or {}).items()
-    return object_of({other: text for other, text in members if other != name}, mark_of(data))
+    return {name: origin_of(name) for name in names}
 
 
 def _resembles(content: Any, first: Any, second: Any) -> bool:
@@ -81,31 +96,37 @@ def _resembles(content: Any, first: Any, second: Any) -> bool:
     if isinstance(content, list):
         is_as_long = len(content) == len(first) == len(second)
         return is_as_long and all(map(_resembles, content, first, second))
-    return not isinstance(content, str) or len(content) in (len(first), len(second))
+    if isinstance(content, str) and len(content) not in (len(first), len(second)):
+        return False
+    pairs = zip(str(first), str(second), strict=False)
+    common = "".join(each for each, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+    return str(content).startswith(common[:-DRIFT_CHARACTERS])
 
 
-def _attribute_of(kind: type, name: str) -> str:
-    fields = fields_of_class(kind) or ()
-    return next((each.attribute for each in fields if each.json_name == name), name)
-
-
-def _passed_fields(value: Any) -> set[str] | None:
-    """Return the fields that a pydantic model was given, or None for any other value."""
+def _passed_fields(value: Any) -> set[str]:
+    """Return the fields that a pydantic model was given. Other libraries do not record them."""
     if hasattr(value, "__pydantic_fields_set__"):
         return set(value.__pydantic_fields_set__)
-    return getattr(value, "__fields_set__", None)
+    return set(getattr(value, "__fields_set__", ()))
 
 
-def _has_factory(kind: Any, attribute: str) -> bool:
-    """Return whether a function provides the default of a field, in any library."""
-    described = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__fields__", {})
-    if attribute in described:
-        return described[attribute].default_factory is not None
+def _may_change_later(sample: Any, attribute: str, content: Any) -> bool:
+    """Return whether code has computed a default that only stays the same for a while.
+
+    That applies to `date.today`, but not to a factory of containers or empty values, like `list`.
+    """
+    if not content or isinstance(content, dict | list):
+        return False
+    declared = _declared_defaults(type(sample))
+    return attribute in declared and bool(declared[attribute] != getattr(sample, attribute))
+
+
+def _declared_defaults(kind: Any) -> dict[str, object]:
+    """Return the defaults in a class of any library. A factory yields some placeholder."""
+    if described := getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__fields__", None):
+        return {name: each.default for name, each in described.items()}
     if dataclasses.is_dataclass(kind):
-        made = (f for f in dataclasses.fields(kind) if f.default_factory is not dataclasses.MISSING)
-        return any(each.name == attribute for each in made)
-    defaults = {each.name: each.default for each in getattr(kind, "__attrs_attrs__", ())}
+        return {each.name: each.default for each in dataclasses.fields(kind)}
     if hasattr(kind, "__struct_defaults__"):  # They belong to the last fields of a msgspec struct.
-        names, values = kind.__struct_fields__[::-1], kind.__struct_defaults__[::-1]
-        defaults = dict(zip(names, values, strict=False))
-    return hasattr(defaults.get(attribute), "factory")
+        return dict(zip(kind.__struct_fields__[::-1], kind.__struct_defaults__[::-1], strict=False))
+    return {each.name: each.default for each in getattr(kind, "__attrs_attrs__", ())}

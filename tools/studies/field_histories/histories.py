@@ -100,8 +100,7 @@ class History:
         found = result_of(replica.bucket(reader.codec).get(KEY))
         document = reader.document_of(found.one()) if found else {}
         context = found.context.to_bytes()
-        # Without hashes, pydantic's generated default comes back as if the user had set it.
-        if found and self._random.random() < 0.1 and reader.name != "aliased":
+        if found and self._random.random() < 0.1:  # As if the header had no room for the hashes.
             context, _ = split_context(context)
         self._forms.append(Form(reader, document, context, self._known[replica], self._at(replica)))
         self._note("reads", f"form {len(self._forms) - 1}: {document}")

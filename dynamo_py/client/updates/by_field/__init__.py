@@ -1,6 +1,7 @@
 """Applies ``resolver="fields"`` to a client's reads and writes. Read the modules in this order:
 
 - `reads` merges the siblings, and gives the context its baseline.
+- `notes` records how the reader's codec has shown the stored object.
 - `edits` finds the fields that a writer has changed, and keeps the stored text of all others.
 - `puts` decides whether a put has to read the key first.
 - `merges` stores the merged value, so that the siblings do not pile up.

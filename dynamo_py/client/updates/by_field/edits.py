@@ -16,15 +16,12 @@ If it is impossible to tell which row applies, the write is rejected.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
 from msgspec.structs import replace
 
 from dynamo_py.causality.field_changes import (
-    ADDS_FIELDS,
-    HIDES_CONTENT,
     Baseline,
     Digests,
     FieldChange,
@@ -37,20 +34,26 @@ from dynamo_py.causality.field_times import (
     FieldTimes,
     all_changed_at,
     field_id,
-    short_hash,
 )
 from dynamo_py.causality.hlc import later
 from dynamo_py.client.results import Context, Stored
 from dynamo_py.client.updates.by_field.model_fields import fields_of_model
+from dynamo_py.client.updates.by_field.notes import (
+    ADDS_FIELDS,
+    HIDES_CONTENT,
+    added_count,
+    generated_inside_note,
+    generated_note,
+    noted,
+)
 from dynamo_py.client.updates.by_field.reads import (
     Version,
     digests_as_read,
     digests_of_stored,
     in_own_form,
-    noted,
 )
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.client.values.defaults import Origin, origin_of
+from dynamo_py.client.values.defaults import Origin, origins_of
 from dynamo_py.errors import ConditionFailed, UnreadableValue
 
 DEFAULT_CHECKS_MAX = 64
@@ -89,17 +92,17 @@ class Edit:
         ]
         if self._is_creation and len(new) > DEFAULT_CHECKS_MAX:
             return {}
-        origins = {ids[name]: origin_of(codec, value, data, digests, name) for name in new}
+        origins = origins_of(codec, value, data, digests, new) if new else {}
         # A creator has seen that there is nothing to keep, so a doubt is no reason to reject it.
         chosen = (Origin.SET, Origin.DOUBTFUL) if self._is_creation else (Origin.SET,)
-        return {each: origin for each, origin in origins.items() if origin not in chosen}
+        return {ids[name]: origin for name, origin in origins.items() if origin not in chosen}
 
     def _is_unseen(self, field: bytes) -> bool:
         """Return whether the writer's content for a field cannot stem from a stored content."""
         if field not in self._before.digests:
             return True
         is_same = self._before.digests[field] == self._digests.get(field)
-        return not is_same and self._before.has_note(_generated_note(field))
+        return not is_same and self._before.has_note(generated_note(field))
 
     @property
     def needs_stored(self) -> bool:
@@ -110,7 +113,8 @@ class Edit:
         if before.has_note(HIDES_CONTENT) or not all(map(before.has_note, model.nested.values())):
             return True
         # The writer's model may differ from the reader's. Release 0.5 also adds no notes.
-        listed = {*before.times.by_id, *before.digests} - {ADDS_FIELDS, *model.nested.values()}
+        notes = {ADDS_FIELDS, *model.nested.values(), *map(generated_inside_note, self._digests)}
+        listed = {*before.times.by_id, *before.digests} - notes
         unknown = model.unknown_among(listed - self._digests.keys())
         is_in_doubt = Origin.DOUBTFUL in self._unset.values()
         return is_in_doubt or bool(unknown or listed & self._unset.keys())
@@ -133,12 +137,13 @@ class Edit:
         """Return the write that keeps the ``stored`` text of every field that has not changed.
 
         The times of ``stored`` must descend from those of the baseline. Raises `ConditionFailed` if
-        it is impossible to tell which fields have changed.
+        it is impossible to tell which fields have changed, and `UnreadableValue` if the model
+        rejects the stored fields.
         """
-        if (current := digests_of_stored(self._codec, stored.data)) is None:
-            raise cannot_tell("the stored value does not fit the model")
-        theirs = members_of(stored.data) or {}
-        changed = self._changes_of(stored, theirs, current)
+        codec, theirs = self._codec, members_of(stored.data) or {}
+        current = digests_as_read(codec, codec.decode(stored.data), stored.data) or {}
+        varying = changed_fields(current, digests_of_stored(codec, stored.data) or {})
+        changed = self._changes_of(stored, current, varying, is_update=is_update)
         copied: dict[str, bytes | None] = {}  # None stands for a field that was removed.
         outdated, times = {}, dict(stored.times.by_id)
         for name in self._members | theirs:
@@ -151,6 +156,9 @@ class Edit:
                 copied[name] = theirs.get(name)
             elif name in theirs and not (is_shown and self._completes(name, theirs[name])):
                 copied[name] = theirs[name]
+            elif is_shown and field not in varying and current.get(field) != self._digests[field]:
+                # The model derives it from stored content that has changed, such as its old name.
+                copied[name] = theirs.get(name)
             elif is_update:  # It returns the defaults that it stores, so they beat those of forms.
                 times[field] = later(0, stored.times.of(field))
         try:
@@ -167,27 +175,35 @@ class Edit:
         """Return whether the writer's text only adds nested defaults to ``stored``."""
         if self._model.note_of(field_id(name)) is None or self._members[name] == stored:
             return False
-        texts = self._members[name], stored
-        return bool(_added_count(*(json.loads(each, parse_float=str) for each in texts)))
+        return bool(added_count(self._members[name], stored))
 
-    def _changes_of(self, stored: Version, theirs: Members, current: Digests) -> set[bytes]:
-        """Return the changed fields. ``current`` is the writer's view of ``stored``."""
-        before = self._before
+    def _changes_of(
+        self, stored: Version, current: Digests, varying: set[bytes], *, is_update: bool
+    ) -> set[bytes]:
+        """Return the changed fields. Raises `ConditionFailed` if a field is in doubt.
+
+        ``current`` is the writer's view of ``stored``, in which some fields are ``varying``.
+        """
+        before, theirs = self._before, members_of(stored.data) or {}
         # The model shows such a field after all, under a name that it does not declare.
         changed = self._changed | (self._unknown & current.keys())
         as_stored = self._codec.stored_digests(stored.data) or {}
         for name in self._members:
             field = field_id(name)
-            is_doubtful = self._unset.get(field) is Origin.DOUBTFUL
+            origin, differs = self._unset.get(field), current.get(field) != self._digests[field]
             # The writer has seen all that is stored of the field, which may be nothing.
-            if is_doubtful and as_stored.get(field) in (None, before.digests.get(field)):
-                changed.add(field)
-            elif is_doubtful and current.get(field) != self._digests[field]:
-                raise cannot_tell(
-                    f"your read did not show the field {name!r}, whose default is generated"
-                )
+            has_seen_all = is_update or as_stored.get(field) in (None, before.digests.get(field))
+            would_replace = name in theirs and differs and not self._is_creation
+            if origin is Origin.DOUBTFUL or (origin is Origin.PASSED and would_replace):
+                if has_seen_all:
+                    changed.add(field)
+                elif differs:
+                    raise cannot_tell(f"your read lacked the field {name!r}, which has a default")
             if field not in changed or field not in before.digests:
                 continue
+            has_others = field not in varying and current.get(field) != before.digests[field]
+            if has_others and before.has_note(generated_inside_note(field)):
+                raise cannot_tell(f"your read had generated defaults inside the field {name!r}")
             is_current = stored.times.of(field) == before.times.of(field)
             if (note := self._model.note_of(field)) is not None:
                 may_differ_by_class = not before.has_note(note)
@@ -198,10 +214,13 @@ class Edit:
                 continue
             # The difference is an edit only if the reader has seen all that the writer sees.
             complete = current.get(field), as_stored.get(field)
-            if is_current and current.get(field) == self._digests[field]:
+            if is_current and not differs:
                 changed.remove(field)
             elif not is_current or before.digests[field] not in complete:
-                raise cannot_tell(f"the field {name!r} was read with another version of its class")
+                raise cannot_tell(
+                    f"the field {name!r} was read with another version of its class, or by an"
+                    " older release"
+                )
         return changed
 
     def _with_copies(
@@ -255,24 +274,25 @@ class Edit:
     def _recorded(
         self, times: FieldTimes, changed: set[bytes], data: bytes, outdated: Mapping[bytes, int]
     ) -> Prepared:
-        """``outdated`` has the times of the fields of which the writer has an older content."""
+        """Record the write of ``data``. The writer has older contents of ``outdated`` fields."""
         change = recorded_change(times, changed, self._digests, data)
         written = change.result.times
         result = Baseline(written._replace(by_id={**written.by_id, **outdated}), self._digests)
-        # The writer's next value may be a new instance, with other results of the same defaults.
+        untouched = self._digests.keys() - changed
         notes = [
-            _generated_note(each)
-            for each in self._digests.keys() - changed
-            if self._before.has_note(_generated_note(each))
-            or (self._unset.get(each) is Origin.GENERATED and not self._is_creation)
+            note
+            for each in untouched
+            for note in (generated_note(each), generated_inside_note(each))
+            if self._before.has_note(note)
         ]
-        result = result.with_notes([*notes, HIDES_CONTENT] if outdated else notes)
-        return data, change._replace(result=noted(result, self._codec, data))
-
-
-def _generated_note(field: bytes) -> bytes:
-    """Return the note that the baseline has a generated default in place of a field's content."""
-    return short_hash(b"\0generated\0" + field)
+        if not self._is_creation:
+            # The writer's next value may be a new instance, with other results of these defaults.
+            generated = (each for each in untouched if self._unset.get(each) is Origin.GENERATED)
+            notes += map(generated_note, generated)
+        if outdated and self._before.has_note(HIDES_CONTENT):
+            notes.append(HIDES_CONTENT)
+        result = noted(result.with_notes(notes), self._codec, data, outdated=outdated)
+        return data, change._replace(result=result)
 
 
 def edit_of(codec: Codec, before: Baseline, value: Any, data: bytes) -> Edit | None:
@@ -297,17 +317,6 @@ def cannot_tell(reason: str) -> ConditionFailed:
     return ConditionFailed(
         f"cannot tell which fields you have edited, because {reason}: {READ_AGAIN}"
     )
-
-
-def _added_count(own: Any, stored: Any) -> int | None:
-    """Count the fields that only ``own`` has. Return None if the two differ in a common part."""
-    if isinstance(own, dict) and isinstance(stored, dict):
-        counts = [_added_count(own[name], stored[name]) if name in stored else 1 for name in own]
-    elif isinstance(own, list) and isinstance(stored, list) and len(own) == len(stored):
-        counts = list(map(_added_count, own, stored))
-    else:
-        return 0 if own == stored else None
-    return None if None in counts else sum(filter(None, counts))
 
 
 def replacement(codec: Codec, value: Any, data: bytes) -> FieldChange | None:

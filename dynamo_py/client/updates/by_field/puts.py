@@ -34,7 +34,7 @@ from dynamo_py.client.updates.by_field.reads import (
 )
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.config import BUCKETS_MAX, LAST_WRITE_WINS
-from dynamo_py.errors import ConditionFailed, DynamoError, InvalidRequest
+from dynamo_py.errors import ConditionFailed, DynamoError, InvalidRequest, UnreadableValue
 from dynamo_py.observability.log import get_logger
 from dynamo_py.resolve import Resolver, fields, last_write_wins
 from dynamo_py.wire.client import values as wire
@@ -100,15 +100,12 @@ async def prepared_put(
         before = await _baseline_of_creation(key)
     if (edit := await key.compute(partial(edit_of, codec, before, value, data))) is None:
         return PreparedPut(data, context, None)
-    if edit.needs_stored:
-        reply = reply or await key.read()
-        return await key.compute(partial(_with_stored, edit, before, context, reply, codec))
-    if context and edit.prefers_stored:
-        with suppress(DynamoError):  # The put loses nothing that its context covers without it.
-            reply = reply or await key.read(is_optional=True)
-            return await key.compute(partial(_with_stored, edit, before, context, reply, codec))
-    data, change = await key.compute(edit.alone)
-    return PreparedPut(data, after_defaults(context, before.times.latest), change)
+    if reply is None and edit.needs_stored:
+        reply = await key.read()
+    elif reply is None and context and edit.prefers_stored:
+        with suppress(DynamoError):  # Without it, the put loses nothing that its context covers.
+            reply = await key.read(is_optional=True)
+    return await key.compute(partial(_prepared, edit, before, context, reply, codec))
 
 
 async def _baseline_of_creation(key: KeyAccess) -> Baseline:
@@ -120,23 +117,36 @@ async def _baseline_of_creation(key: KeyAccess) -> Baseline:
     return Baseline(all_changed_at(0), {})
 
 
-def _with_stored(
-    edit: Edit, before: Baseline, context: bytes, reply: wire.Fetched, codec: Codec
+def _prepared(
+    edit: Edit, before: Baseline, context: bytes, reply: wire.Fetched | None, codec: Codec
 ) -> PreparedPut:
-    """Apply ``edit`` to the version in ``reply``, which must be at least as new as ``context``."""
-    stored = stored_version(reply, codec)
-    covers_vector = record_in(reply).vector.descends(decode_context(context).vector)
-    if (
-        stored is None
-        or not stored.times.descends(before.times)
-        or not (covers_vector or _looks_newer(stored, before, codec))
-    ):
+    """Apply ``edit`` to the version in ``reply``, or to nothing if it can do without."""
+    stored = None if reply is None else _covering_version(reply, before, context, codec)
+    if stored is not None:
+        try:
+            data, change = edit.applied_to(stored)
+            return PreparedPut(data, after_defaults(context, stored.times.latest), change)
+        except UnreadableValue:
+            if edit.needs_stored:
+                raise
+    elif edit.needs_stored:
         raise ConditionFailed(
             "the put has to keep stored content that your value lacks, but the version that you"
             f" have read is gone, or has not reached these replicas yet: {READ_AGAIN}"
         )
-    data, change = edit.applied_to(stored)
-    return PreparedPut(data, after_defaults(context, stored.times.latest), change)
+    data, change = edit.alone()
+    return PreparedPut(data, after_defaults(context, before.times.latest), change)
+
+
+def _covering_version(
+    reply: wire.Fetched, before: Baseline, context: bytes, codec: Codec
+) -> Version | None:
+    """Return the version in ``reply`` if it is at least as new as ``context``."""
+    stored = stored_version(reply, codec)
+    if stored is None or not stored.times.descends(before.times):
+        return None
+    covers_vector = record_in(reply).vector.descends(decode_context(context).vector)
+    return stored if covers_vector or _looks_newer(stored, before, codec) else None
 
 
 def _looks_newer(stored: Version, before: Baseline, codec: Codec) -> bool:

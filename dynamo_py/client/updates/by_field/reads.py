@@ -15,8 +15,6 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, Record, Sibling, decode_record
 from dynamo_py.causality.field_changes import (
-    ADDS_FIELDS,
-    HIDES_CONTENT,
     Baseline,
     Digests,
     baseline_covered_by,
@@ -37,6 +35,7 @@ from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.results import Context, Fetched, fetched
 from dynamo_py.client.siblings import without_unreadable_losers
 from dynamo_py.client.updates.by_field.model_fields import fields_of_model
+from dynamo_py.client.updates.by_field.notes import noted
 from dynamo_py.client.updates.expiry import ttl_of
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import InvalidRequest, UnreadableValue
@@ -149,18 +148,6 @@ def digests_of_stored(codec: Codec, data: bytes) -> Digests | None:
         return digests_as_read(codec, codec.decode(data), data)
     except InvalidRequest:
         return None
-
-
-def noted(baseline: Baseline, codec: Codec, data: bytes) -> Baseline:
-    """Add the notes on how the digests of ``baseline`` differ from the stored JSON ``data``."""
-    stored, shown = codec.stored_digests(data) or {}, baseline.digests
-    model = fields_of_model(codec.model)
-    notes = list(model.nested.values())
-    if any(each not in model.computed for each, _ in stored.items() - shown.items()):
-        notes.append(HIDES_CONTENT)
-    if shown.keys() - stored.keys():
-        notes.append(ADDS_FIELDS)
-    return baseline.with_notes(notes)
 
 
 def recovered_baseline(context: bytes, reply: wire.Fetched, codec: Codec) -> Baseline:
