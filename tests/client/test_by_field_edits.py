@@ -283,6 +283,38 @@ async def test_a_field_that_a_codec_rounds_or_normalizes_keeps_its_stored_text(s
     assert (await raw.get("k")).one() == text % b"e"
 
 
+@on_one_node
+async def test_a_write_stores_the_value_that_it_was_given_after_a_merge(sim):
+    class Line(pydantic.BaseModel):
+        price: int
+        count: int
+        total: int = 0
+        note: str = ""
+
+        @pydantic.model_validator(mode="after")
+        def derive(self):
+            self.total = self.price * self.count
+            self.note = self.note if self.count < 3 else ""
+            return self
+
+    lines = bucket_of(sim.store, Line)
+    form = await lines.overwrite("k", Line(price=1, count=1))
+    await lines.put("k", Line(price=2, count=1, note="few"), context=form)
+    await lines.put("k", Line(price=1, count=3), context=form)
+    await lines.update("k", lambda line: line)
+    assert (await stored(sim.store))["total"] == 6
+    await lines.update("k", lambda line: Line(price=2, count=1, note=line.note))
+    assert await stored(sim.store) == {"price": 2, "count": 1, "total": 2, "note": ""}
+
+
+@on_one_node
+async def test_a_new_order_of_entries_is_stored(sim):
+    objects = bucket_of(sim.store, dict[str, dict[str, Old]])
+    form = await objects.overwrite("k", {"all": {"b": Old("b"), "a": Old("a")}})
+    await objects.put("k", {"all": {"a": Old("a"), "b": Old("b")}}, context=form)
+    assert list((await stored(sim.store))["all"]) == ["a", "b"]
+
+
 @dataclass
 class OldPage:
     note: Old
@@ -300,7 +332,7 @@ async def test_a_nested_object_survives_a_form_with_another_version_of_its_class
     old, new = bucket_of(sim.store, OldPage), bucket_of(sim.store, NewPage)
     note = {"title": "a", "due": "Friday", "token": "t"}
     await bucket_of(sim.store).overwrite("k", {"note": note, "views": 0})
-    with pytest.raises(ConditionFailed, match="another version of its class"):
+    with pytest.raises(ConditionFailed, match="this version of its class"):
         await new.put("k", NewPage(New("a"), 1), context=await old.get("k"))
     await old.put("k", OldPage(Old("b"), 2), context=await new.get("k"))
     assert await stored(sim.store) == {"note": note | {"title": "b"}, "views": 2}

@@ -51,8 +51,7 @@ def origins_of(
     assert codec.digests is not None, "only a model has defaults"
     if not names:
         return {}
-    omitted, members = set(names), members_of(data) or {}
-    rest = object_of({n: text for n, text in members.items() if n not in omitted}, mark_of(data))
+    rest = _without(data, set(names))
     try:
         sample = codec.decode(rest)
         texts = codec.encode(sample), codec.encode(codec.decode(rest))
@@ -64,7 +63,7 @@ def origins_of(
         return first_half | second_half
     own, first, second = map(json.loads, (data, *texts))
     filled = codec.digests(sample) or {}
-    attributes = {each.json_name: each.attribute for each in fields_of_class(type(value)) or ()}
+    attributes = _attributes_of(value)
     # A validator that fills a field in makes it count as passed, also in the sample.
     passed = _passed_fields(value) - _passed_fields(sample)
 
@@ -82,6 +81,32 @@ def origins_of(
         return Origin.SET if attribute in passed else Origin.DOUBTFUL
 
     return {name: origin_of(name) for name in names}
+
+
+def is_derived(codec: Codec, data: bytes, digests: Digests, name: str) -> bool:
+    """Return whether code in the model computes a field from the others, like a total.
+
+    The instance is stored as ``data``, and has these ``digests``.
+    """
+    if codec.digests is None:
+        return False
+    try:
+        sample = codec.decode(_without(data, {name}))
+    except InvalidRequest:
+        return False
+    is_same = (codec.digests(sample) or {}).get(field_id(name)) == digests[field_id(name)]
+    attribute = _attributes_of(sample).get(name, name)
+    return is_same and _may_change_later(sample, attribute, json.loads(data)[name])
+
+
+def _without(data: bytes, names: set[str]) -> bytes:
+    members = (members_of(data) or {}).items()
+    return object_of({name: text for name, text in members if name not in names}, mark_of(data))
+
+
+def _attributes_of(value: Any) -> dict[str, str]:
+    """Return the Python name of each field, by its name in JSON."""
+    return {each.json_name: each.attribute for each in fields_of_class(type(value)) or ()}
 
 
 def _resembles(content: Any, first: Any, second: Any) -> bool:

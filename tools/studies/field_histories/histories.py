@@ -55,6 +55,8 @@ class History:
         self._has_deletes = random.random() < 0.3
         self._forms: list[Form] = []
         self._edits: set[Edit] = set()
+        self._overwrites: Counter[int] = Counter()
+        """The number of overwrites with each timestamp."""
         self._zips = set(DEFAULTS["zip"])
         self.log: list[str] = []
         self.steps: Counter[str] = Counter()
@@ -138,7 +140,7 @@ class History:
         self._note("puts", details)
         if could_read and form.known <= self._known[replica] and not self._has_deletes:
             is_current = form.known == self._known[replica] and "address" in form.document
-            _check_untouched(before, _stored(replica), edited, is_current=is_current)
+            self._check_untouched(before, replica, edited, is_current=is_current)
         document = writer.document_of(value)
         write = self._written(replica, form.known, form.edits, edited)
         assert write.edits is not None, "a put is no delete"
@@ -162,7 +164,7 @@ class History:
             return  # Other models could not read such an object.
         done = result_of(replica.bucket(writer.codec).update(KEY, change))
         self._note("updates", edited)
-        _check_untouched(before, _stored(replica), edited, is_current=True)
+        self._check_untouched(before, replica, edited, is_current=True)
         document = writer.document_of(done.value)
         write = self._written(replica, known, edits, edited)
         assert write.edits is not None, "this update is no delete"
@@ -176,6 +178,7 @@ class History:
         result_of(replica.bucket(writer.codec).overwrite(KEY, value))
         document = writer.document_of(value)
         self._note("overwrites", document)
+        self._overwrites[replica.timestamps[0]] += 1
         self._written(replica, self._known[replica], frozenset(), dict.fromkeys(FIELDS) | document)
 
     def _delete(self, replica: Replica, writer: Writer) -> None:
@@ -260,6 +263,21 @@ class History:
         if stored.keys() - FIELDS or stored.get("address", {}).get("zip", "") not in self._zips:
             raise ViolationError(f"{stored} has an invented value")
 
+    def _check_untouched(
+        self, before: Document | None, replica: Replica, edited: Document, *, is_current: bool
+    ) -> None:
+        """Check that a write has changed no stored content but its edits, not even a default."""
+        if max(self._overwrites.values()) > 1:
+            return  # Either of two overwrites with the same timestamp may win, in any field.
+        now = dict(_parts(_stored(replica) or {}))
+        for path, content in _parts(before or {}):
+            is_edited = path[0] in edited
+            # In an edited address, the zip stays unless the user has set it or had an older one.
+            if is_edited and path[1:] == ("zip",) and is_current:
+                is_edited = edited["address"].get("zip", content) != content
+            if not is_edited and now.get(path) != content:
+                raise ViolationError(f"{path} was not edited, but is {now.get(path)!r}")
+
 
 def _stored(replica: Replica) -> Document | None:
     """Return the merged object as a reader without a model sees it."""
@@ -281,20 +299,6 @@ def _content(content: Any) -> str | None:
 def _is_default(name: str, content: str | None) -> bool:
     is_generated = name == "token" and (content or "").startswith(GENERATED)
     return is_generated or content in DEFAULTS.get(name, ())
-
-
-def _check_untouched(
-    before: Document | None, after: Document | None, edited: Document, *, is_current: bool
-) -> None:
-    """Check that a write has changed no stored content but its edits, not even a default."""
-    now = dict(_parts(after or {}))
-    for path, content in _parts(before or {}):
-        is_edited = path[0] in edited
-        # Within an edited address, the zip stays unless the user has set it or had an older one.
-        if is_edited and path[1:] == ("zip",) and is_current:
-            is_edited = "zip" in edited["address"] and edited["address"]["zip"] != content
-        if not is_edited and now.get(path) != content:
-            raise ViolationError(f"nobody has edited {path}, but {content!r} is {now.get(path)!r}")
 
 
 def _parts(document: Document) -> Iterator[tuple[tuple[str, ...], str]]:

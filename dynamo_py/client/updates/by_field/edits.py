@@ -7,7 +7,7 @@ stored this view would change fields that its user has not touched. So each fiel
 | the writer's value, compared with the baseline | the write stores |
 |---|---|
 | differs | the writer's text, dated by this write |
-| is the same | the stored text, with its time |
+| is the same | the stored text, with its time, unless the model derives the field |
 | was not shown, and is absent or a default | the stored text, with its time |
 | is a default that is not stored yet | the writer's text, with the time of the field's absence |
 
@@ -17,7 +17,7 @@ If it is impossible to tell which row applies, the write is rejected.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -53,7 +53,7 @@ from dynamo_py.client.updates.by_field.reads import (
     in_own_form,
 )
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.client.values.defaults import Origin, origins_of
+from dynamo_py.client.values.defaults import Origin, is_derived, origins_of
 from dynamo_py.errors import ConditionFailed, UnreadableValue
 
 DEFAULT_CHECKS_MAX = 64
@@ -62,6 +62,28 @@ READ_AGAIN = "read the key again, and repeat the edit"
 
 Prepared = tuple[bytes, FieldChange | None]
 """The data to write, and the record of its changes."""
+
+
+class _Inspected(NamedTuple):
+    """A stored version, and the way in which the writer's codec reads it."""
+
+    members: Members
+    mark: bytes
+    times: FieldTimes
+    as_stored: Digests
+    as_read: Digests
+    varying: set[bytes]
+    """The fields that read differently every time, because they have a generated default."""
+
+
+def _inspected(stored: Version, codec: Codec) -> _Inspected:
+    """Raises `UnreadableValue` if the codec rejects ``stored``."""
+    data = stored.data
+    as_read = digests_as_read(codec, codec.decode(data), data) or {}
+    varying = changed_fields(as_read, digests_of_stored(codec, data) or {})
+    as_stored = codec.stored_digests(data) or {}
+    members = members_of(data) or {}
+    return _Inspected(members, mark_of(data), stored.times, as_stored, as_read, varying)
 
 
 class Edit:
@@ -140,27 +162,24 @@ class Edit:
         it is impossible to tell which fields have changed, and `UnreadableValue` if the model
         rejects the stored fields.
         """
-        codec, theirs = self._codec, members_of(stored.data) or {}
-        current = digests_as_read(codec, codec.decode(stored.data), stored.data) or {}
-        varying = changed_fields(current, digests_of_stored(codec, stored.data) or {})
-        changed = self._changes_of(stored, current, varying, is_update=is_update)
+        found = _inspected(stored, self._codec)
+        changed = self._changes_of(found, is_update=is_update)
+        changed |= self._revealed(found, changed)
         copied: dict[str, bytes | None] = {}  # None stands for a field that was removed.
         outdated, times = {}, dict(stored.times.by_id)
-        for name in self._members | theirs:
+        for name in self._members | found.members:
             field = field_id(name)
             if field in changed or (field in self._model.computed and name in self._members):
                 continue
-            is_shown = field in self._before.digests and name in self._members
-            if is_shown and stored.times.of(field) != self._before.times.of(field):
+            if self._is_shown(name) and not self._is_current(field, found):
                 outdated[field] = self._before.times.of(field)  # Another writer has changed it.
-                copied[name] = theirs.get(name)
-            elif name in theirs and not (is_shown and self._completes(name, theirs[name])):
-                copied[name] = theirs[name]
-            elif is_shown and field not in varying and current.get(field) != self._digests[field]:
-                # The model derives it from stored content that has changed, such as its old name.
-                copied[name] = theirs.get(name)
-            elif is_update:  # It returns the defaults that it stores, so they beat those of forms.
+                copied[name] = found.members.get(name)
+            elif not self._may_use_own_text(name, found):
+                copied[name] = found.members.get(name)
+            elif is_update and found.as_stored.get(field) != self._digests[field]:
+                # An update returns the defaults that it stores, so they beat those of any form.
                 times[field] = later(0, stored.times.of(field))
+        current = found.as_read
         try:
             data = self._with_copies(stored, copied, current)
         except UnreadableValue:
@@ -171,57 +190,100 @@ class Edit:
         changed |= set(map(field_id, left_out))
         return self._recorded(stored.times._replace(by_id=times), changed, data, outdated)
 
-    def _completes(self, name: str, stored: bytes) -> bool:
-        """Return whether the writer's text only adds nested defaults to ``stored``."""
-        if self._model.note_of(field_id(name)) is None or self._members[name] == stored:
-            return False
-        return bool(added_count(self._members[name], stored))
+    def _is_shown(self, name: str) -> bool:
+        """Return whether both the baseline and the writer's value have a field."""
+        return name in self._members and field_id(name) in self._before.digests
 
-    def _changes_of(
-        self, stored: Version, current: Digests, varying: set[bytes], *, is_update: bool
-    ) -> set[bytes]:
-        """Return the changed fields. Raises `ConditionFailed` if a field is in doubt.
+    def _is_current(self, field: bytes, found: _Inspected) -> bool:
+        """Return whether no other writer has changed a field since the baseline."""
+        return found.times.of(field) == self._before.times.of(field)
 
-        ``current`` is the writer's view of ``stored``, in which some fields are ``varying``.
+    def _may_use_own_text(self, name: str, found: _Inspected) -> bool:
+        """Return whether the writer's text for an unchanged field loses no stored content."""
+        field = field_id(name)
+        if not self._is_shown(name):
+            return name not in found.members
+        if name not in found.members:
+            # The model may take it from stored content that has changed, such as its old name.
+            return field in found.varying or found.as_read.get(field) == self._digests[field]
+        if found.as_stored.get(field) == self._digests[field]:
+            return True
+        if self._model.note_of(field) is None:
+            return is_derived(self._codec, self._data, self._digests, name)
+        is_recomputed = field in self._model.with_computed and field not in found.varying
+        return is_recomputed or bool(added_count(self._members[name], found.members[name]))
+
+    def _revealed(self, found: _Inspected, changed: set[bytes]) -> set[bytes]:
+        """Return the unchanged fields whose stored text would read differently beside the changes.
+
+        For example, a validator may hide the assignee of a closed task. A writer who reopens the
+        task has passed an empty assignee, and must not get the hidden one.
         """
-        before, theirs = self._before, members_of(stored.data) or {}
+        altered = {
+            name: text
+            for name, text in found.members.items()
+            if self._is_shown(name)
+            and (field := field_id(name)) not in changed
+            and field not in found.varying
+            and self._is_current(field, found)
+            and found.as_stored.get(field) != found.as_read.get(field) == self._digests[field]
+        }
+        if not altered or found.mark not in (b"", mark_of(self._data)):
+            return set()
+        combined = object_of(self._members | altered, mark_of(self._data))
+        as_read = digests_of_stored(self._codec, combined) or self._digests
+        return {each for each in map(field_id, altered) if as_read.get(each) != self._digests[each]}
+
+    def _changes_of(self, found: _Inspected, *, is_update: bool) -> set[bytes]:
+        """Return the changed fields. Raises `ConditionFailed` if a field is in doubt."""
         # The model shows such a field after all, under a name that it does not declare.
-        changed = self._changed | (self._unknown & current.keys())
-        as_stored = self._codec.stored_digests(stored.data) or {}
+        changed = self._changed | (self._unknown & found.as_read.keys())
         for name in self._members:
             field = field_id(name)
-            origin, differs = self._unset.get(field), current.get(field) != self._digests[field]
-            # The writer has seen all that is stored of the field, which may be nothing.
-            has_seen_all = is_update or as_stored.get(field) in (None, before.digests.get(field))
-            would_replace = name in theirs and differs and not self._is_creation
-            if origin is Origin.DOUBTFUL or (origin is Origin.PASSED and would_replace):
-                if has_seen_all:
-                    changed.add(field)
-                elif differs:
-                    raise cannot_tell(f"your read lacked the field {name!r}, which has a default")
-            if field not in changed or field not in before.digests:
-                continue
-            has_others = field not in varying and current.get(field) != before.digests[field]
-            if has_others and before.has_note(generated_inside_note(field)):
-                raise cannot_tell(f"your read had generated defaults inside the field {name!r}")
-            is_current = stored.times.of(field) == before.times.of(field)
-            if (note := self._model.note_of(field)) is not None:
-                may_differ_by_class = not before.has_note(note)
-            else:  # A writer without a model may have a value from which a model has omitted parts.
-                is_nested = b"{" in theirs.get(name, b"")
-                may_differ_by_class = self._codec.model is None and is_current and is_nested
-            if not may_differ_by_class:
-                continue
-            # The difference is an edit only if the reader has seen all that the writer sees.
-            complete = current.get(field), as_stored.get(field)
-            if is_current and not differs:
+            if field in self._unset and self._replaces_unseen(name, found, is_update=is_update):
+                changed.add(field)
+            elif field in changed and self._is_shown(name) and not self._is_edited(name, found):
                 changed.remove(field)
-            elif not is_current or before.digests[field] not in complete:
-                raise cannot_tell(
-                    f"the field {name!r} was read with another version of its class, or by an"
-                    " older release"
-                )
         return changed
+
+    def _replaces_unseen(self, name: str, found: _Inspected, *, is_update: bool) -> bool:
+        """Return whether a field that may have only its default counts as changed."""
+        field = field_id(name)
+        origin, differs = self._unset[field], found.as_read.get(field) != self._digests[field]
+        would_replace = name in found.members and differs and not self._is_creation
+        if not (origin is Origin.DOUBTFUL or (origin is Origin.PASSED and would_replace)):
+            return False
+        # The writer has seen all that is stored of the field, which may be nothing.
+        if is_update or found.as_stored.get(field) in (None, self._before.digests.get(field)):
+            return True
+        if differs:
+            raise cannot_tell(f"your read lacked the field {name!r}, which has a default")
+        return False
+
+    def _is_edited(self, name: str, found: _Inspected) -> bool:
+        """Return whether a field differs by an edit, and not only by its nested classes."""
+        field, before = field_id(name), self._before
+        seen, as_read = before.digests[field], found.as_read.get(field)
+        has_others = field not in found.varying and as_read != seen
+        if has_others and before.has_note(generated_inside_note(field)):
+            raise cannot_tell(f"your read had generated defaults inside the field {name!r}")
+        is_current = self._is_current(field, found)
+        if (note := self._model.note_of(field)) is not None:
+            may_differ_by_class = not before.has_note(note)
+        else:  # A writer without a model may have a value from which a model has omitted parts.
+            is_nested = b"{" in found.members.get(name, b"")
+            may_differ_by_class = self._codec.model is None and is_current and is_nested
+        if not may_differ_by_class:
+            return True
+        if is_current and as_read == self._digests[field]:
+            return False
+        # The difference is an edit only if the reader has seen all that the writer sees.
+        if is_current and seen in (as_read, found.as_stored.get(field)):
+            return True
+        raise cannot_tell(
+            f"the field {name!r} was not read with this version of its class, or was read by an"
+            " older release"
+        )
 
     def _with_copies(
         self, stored: Version, copied: Mapping[str, bytes | None], current: Digests
