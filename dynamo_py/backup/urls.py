@@ -15,7 +15,6 @@ a whole word, and a shorter query value, as in ``sp=r``, only as part of the who
 
 # Users do not always escape a password, so it extends to the last "@", even past a "/" or a "?".
 _PASSWORD = re.compile(r":/+[^:/]*:(.+)@", re.DOTALL)
-_QUERY = re.compile(r":/[^?]*\?(.+)", re.DOTALL)
 
 
 def without_secrets(text: str, url: str) -> str:
@@ -26,14 +25,15 @@ def without_secrets(text: str, url: str) -> str:
     """
     secrets: set[str] = set()
     for link in (url, *re.split(r"::(?=\w+://)", url)):  # fsspec chains URLs with "::".
-        if password := _PASSWORD.search(link):
+        # Without an "@" at the end, a failing search would take quadratic time.
+        if password := _PASSWORD.search(link, 0, link.rfind("@") + 1):
             # A library may split a password at these characters, and quote only a piece.
             secrets |= {password[1], *re.split(r"[/?#@:\[\]]", password[1])}
-        if query := _QUERY.search(link):
-            values = [pair.split("=", 1)[-1] for pair in query[1].split("&")]
+        if query := link.partition(":/")[2].partition("?")[2]:
+            values = [pair.split("=", 1)[-1] for pair in query.split("&")]
             # Add each run of letters and digits in the values.
             values += re.findall(r"[^\W_]+", unquote(" ".join(values)))
-            secrets |= {query[1], *(each for each in values if len(each) >= DISTINCT_CHARS_MIN)}
+            secrets |= {query, *(each for each in values if len(each) >= DISTINCT_CHARS_MIN)}
     # A message may show a secret as it is, decoded, percent-encoded, or escaped by `repr`.
     forms = set()
     for secret in secrets:
@@ -44,7 +44,7 @@ def without_secrets(text: str, url: str) -> str:
     for form in sorted(forms, key=len, reverse=True):
         if len(form) >= DISTINCT_CHARS_MIN:
             text = text.replace(form, HIDDEN)
-        else:
+        elif form in text:
             # `[^\W_]` is a letter or a digit, so this matches only a whole word.
             text = re.sub(rf"(?<![^\W_]){re.escape(form)}(?![^\W_])", HIDDEN, text)
     return text

@@ -14,6 +14,7 @@ from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.net.tls.security_files import read_text
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.security.private_files import check_is_private
+from dynamo_py.wire.limits import check_text
 from dynamo_py.wire.reasons.advice import advised
 
 if TYPE_CHECKING:
@@ -169,7 +170,17 @@ def required_region(region: object) -> str:
         return os.environ.get("DYN_REGION", "").strip()
     if not isinstance(region, str):
         raise InvalidRequest(f'region: a name such as "eu", not {excerpt(region)}')
+    check_text("region", region)
     return region
+
+
+def required_cluster(cluster: object) -> str | None:
+    """Validate the ``cluster`` argument of `connect`."""
+    if cluster is not None:
+        if not isinstance(cluster, str):
+            raise InvalidRequest(f"cluster: the name of a cluster, not {excerpt(cluster)}")
+        check_text("cluster", cluster)
+    return cluster
 
 
 def credential_in(file: str) -> str:

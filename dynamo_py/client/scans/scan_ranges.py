@@ -15,10 +15,11 @@ import msgspec
 
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX
 from dynamo_py.observability.shell import command, quoted
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.keys import SEPARATOR, key_bytes, text_or_bytes
-from dynamo_py.wire.limits import cursor_text
+from dynamo_py.wire.limits import check_bound, cursor_text
 from dynamo_py.wire.reasons.advice import advised
 
 GROUP_END = b"/"
@@ -67,6 +68,8 @@ def scan_range(
     ``bucket`` is the prefix of the bucket's routing keys.
     """
     key_prefix, low, high = key_bytes(prefix), key_bytes(start or b""), key_bytes(stop or b"")
+    for name, key in (("prefix", key_prefix), ("start", low), ("stop", high)):
+        check_bound(name, key)
     bounds = {name: key for name, key in (("start", low), ("stop", high)) if key}
     for name, key in bounds.items():
         if not key.startswith(key_prefix):
@@ -74,7 +77,7 @@ def scan_range(
             raise advised(
                 InvalidRequest(f"{name} does not begin with the prefix: write "),
                 python=f"scan({_shown(key_prefix)}, {name}={_shown(whole)}), {otherwise}",
-                shell=f"--{name} {quoted(whole)}, {otherwise}",
+                shell=f"--{name} {quoted(_abridged(whole))}, {otherwise}",
             )
     if high and low > high:
         error = InvalidRequest("start is the lesser key, also of a scan in reverse: ")
@@ -120,7 +123,7 @@ def _with_example(error: InvalidRequest, *, start: bytes, stop: bytes) -> Invali
     return advised(
         error,
         python=f"scan(start={_shown(start)}, stop={_shown(stop)})",
-        shell=f"--start {quoted(start)} --stop {quoted(stop)}",
+        shell=f"--start {quoted(_abridged(start))} --stop {quoted(_abridged(stop))}",
     )
 
 
@@ -136,12 +139,18 @@ def _no_order(bucket: bytes, key_prefix: bytes) -> InvalidRequest:
     return advised(
         InvalidRequest(f"reverse: {problem}: "),
         python=call,
-        shell=command("scan", prefix=group, bucket=name, reverse=True),
+        shell=command("scan", prefix=_abridged(group), bucket=name, reverse=True),
     )
 
 
 def _shown(key: bytes) -> str:
-    return repr(text_or_bytes(key))
+    return repr(text_or_bytes(_abridged(key)))
+
+
+def _abridged(key: bytes) -> bytes:
+    """Drop the middle of a key that no message has room for, because quoting it is slow."""
+    kept = MESSAGE_CHARACTERS_MAX
+    return key if len(key) <= 2 * kept else key[:kept] + key[-kept:]
 
 
 # --- cursors --------------------------------------------------------------------------------------

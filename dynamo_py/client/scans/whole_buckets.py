@@ -13,18 +13,27 @@ import msgspec
 
 from dynamo_py.client.routing.everywhere import PREFIX_S, confirm_prefix
 from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import OnProgress, PartitionWalk, WalkedRange
 from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
+    InvalidRequest,
     PermissionDenied,
     QuorumNotMet,
     WrongState,
     only_replica_damaged,
 )
 from dynamo_py.wire.client import values as wire
-from dynamo_py.wire.client.buckets import STRONG_KEYS, CountKeys, is_strong
+from dynamo_py.wire.client.buckets import (
+    NO_PROPERTIES,
+    STRONG_KEYS,
+    CountKeys,
+    GetBuckets,
+    SetBucket,
+    is_strong,
+)
 from dynamo_py.wire.keys import bucket_prefix
 
 CONCURRENT_DELETES = 16
@@ -230,6 +239,40 @@ async def await_commits(
     narrowed = (STRONG_KEYS if STRONG_KEYS.startswith(each) else each for each in prefixes)
     if strong := [each for each in narrowed if each.startswith(STRONG_KEYS)]:
         await PartitionWalk(requests, strong).run(settle)
+
+
+async def delete_bucket(
+    requests: Requests, bucket: str, *, timeout_s: float, on_progress: OnProgress | None
+) -> int:
+    """Delete a bucket's keys and then its properties, and return the number of deleted keys.
+
+    Only the properties need the admin right. If it is missing, `PermissionDenied` is raised before
+    the first delete.
+    """
+    prefix = bucket_prefix(bucket)
+    had_properties = await _has_properties(requests, bucket, timeout_s)
+    if had_properties:
+        # A user cannot see the rights of its roles, so try a change that changes nothing. A node
+        # checks the right first, and may then find that the current properties are inconsistent.
+        with suppress(InvalidRequest):
+            await ask_for(requests, SetBucket(bucket), timeout_s=timeout_s)
+    # If a later request fails, its error must say that earlier deletes may have been applied.
+    with as_one_call(requests) as steps:
+        deleted = await delete_keys(steps, prefix, timeout_s=timeout_s, on_progress=on_progress)
+        if await _has_properties(steps, bucket, timeout_s):
+            try:
+                unset = SetBucket(bucket, **NO_PROPERTIES._asdict())
+                await ask_for(steps, unset, timeout_s=timeout_s)
+            except PermissionDenied:
+                # Properties that were set during a writer's drop survive, like concurrent writes.
+                if had_properties:
+                    raise
+    return deleted
+
+
+async def _has_properties(requests: Requests, bucket: str, timeout_s: float) -> bool:
+    known = await ask_for(requests, GetBuckets(), timeout_s=timeout_s)
+    return any(each.bucket == bucket and each.properties != NO_PROPERTIES for each in known.entries)
 
 
 async def delete_keys(

@@ -24,6 +24,7 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.protocol.exchange import HttpError
 from dynamo_py.observability.printable import shortened
+from dynamo_py.wire.limits import check_change_size
 
 IN_STORE = {"counter": "counter", "set": "set", "gset": "set", "map": "map"}
 """Maps each Riak data type to the store's data type. A gset is a grow-only set."""
@@ -40,7 +41,10 @@ _seen_times = msgspec.msgpack.Decoder(dict[int, int])
 
 
 def change_in(body: bytes, data_type: str) -> Operation:
-    """Parse a request body into an `Operation`. Raises `HttpError` 400 if it is invalid."""
+    """Parse a request body into an `Operation`.
+
+    Raises `HttpError` 400 if it is invalid, and `InvalidRequest` if its paths are too long.
+    """
     try:
         operation = msgspec.json.decode(body)
     except UNREADABLE as error:
@@ -69,6 +73,7 @@ class _OperationBuilder:
     def __init__(self) -> None:
         self._parts = Operation()
         self._dropped: set[str] = set()
+        self._prefix_characters = 0
 
     def change(self, seen: dict[int, int] | None) -> Operation:
         """Return the finished operation. ``seen`` is the client's decoded context, if any."""
@@ -119,6 +124,9 @@ class _OperationBuilder:
         if name.count(PATH_SEPARATOR) >= DEPTH_MAX - 1:
             raise HttpError(400, f"a field can have at most {DEPTH_MAX - 1} maps around it")
         prefix = name + PATH_SEPARATOR if name else ""
+        # Each field's path repeats the map's name, so a small body can make a huge change.
+        self._prefix_characters += len(prefix) * (len(updates) + len(removed))
+        check_change_size("map", self._prefix_characters)
         self._dropped.update(prefix + _field_of(field)[0] for field in removed)
         for field, inner in updates.items():
             its_name, its_type = _field_of(field)

@@ -11,7 +11,12 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.cluster.maps.buckets import BucketMap, check_quorum, is_last_write_wins
+from dynamo_py.cluster.maps.buckets import (
+    HTTP_PROPERTIES_BYTES_MAX,
+    BucketMap,
+    check_quorum,
+    is_last_write_wins,
+)
 from dynamo_py.cluster.maps.index_history import without_history
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import LAST_WRITE_WINS, REPLICAS_MAX
@@ -25,7 +30,11 @@ from dynamo_py.http.serving.rights import check_as
 from dynamo_py.observability.shell import command
 from dynamo_py.wire.client.buckets import INDEX, TYPE_END, BucketProperties, SetBucket, type_of
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY
+from dynamo_py.wire.limits import TEXT_CHARACTERS_MAX
 from dynamo_py.wire.messages import Message
+
+BODY_BYTES_MAX = 64 * 1024
+"""Maximum size of a body with properties. It leaves room for all defaults, and for indentation."""
 
 _WORDS: dict[object, int] = {
     "default": 0,
@@ -103,12 +112,19 @@ def change_of(
     ``held`` contains the bucket's current properties, and ``replicas`` is the number of replicas
     currently in effect. Raises `HttpError` 400 if a property is invalid.
     """
+    # Looking for misspelled names is slow, so first reject names that cannot fit anyway. A merge
+    # may have left the bucket with more than the limit.
+    if sum(map(len, wanted.keys() - _NAMES)) > max(HTTP_PROPERTIES_BYTES_MAX, len(held.http)):
+        raise _too_large()
     _check_names(wanted, held.indexed)
     _check_values(wanted, replicas)
     quorums: dict[str, Any] = {
         name: _count_of(name, wanted[name]) for name in _QUORUMS if name in wanted
     }
     http = _new_http_property(bucket, wanted, held)
+    # The node checks the exact limit, but would reject a text this long without naming that limit.
+    if http is not None and len(http) > TEXT_CHARACTERS_MAX:
+        raise _too_large()
     return SetBucket(
         bucket,
         **quorums,
@@ -116,6 +132,14 @@ def change_of(
         http=http,
         # The indexes are stored in `http` too, and this change must not replace them.
         keeps_indexes=None if http is None else True,
+    )
+
+
+def _too_large() -> HttpError:
+    return HttpError(
+        400,
+        "props: a bucket's Riak properties and the names of its indexes have at most"
+        f" {HTTP_PROPERTIES_BYTES_MAX} characters together: send fewer or shorter properties",
     )
 
 
@@ -186,6 +210,12 @@ def _count_of(name: str, wanted: object) -> int:
 
 def wanted_in(request: HttpRequest) -> dict[str, Any]:
     """Return the ``props`` object from the request's JSON body."""
+    if len(request.body) > BODY_BYTES_MAX:
+        raise HttpError(
+            400,
+            f"a body with properties has at most {BODY_BYTES_MAX} bytes, and a bucket stores at"
+            f" most {HTTP_PROPERTIES_BYTES_MAX} characters of them: send fewer or shorter ones",
+        )
     try:
         return msgspec.json.decode(request.body, type=dict[str, dict[str, Any]])["props"]
     except (*UNREADABLE, KeyError):

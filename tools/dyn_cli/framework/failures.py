@@ -18,6 +18,9 @@ import click
 
 from dyn_cli.framework.suggestions import OPTIONS
 
+# Without the `\b`, the search would start again at each character of a long word.
+_URL = re.compile(r"\b\w++://[^\s)]+")
+
 
 class ExitStatus(IntEnum):
     """The exit statuses of `dyn-cli`."""
@@ -129,16 +132,17 @@ def status_of(error: BaseException) -> ExitStatus:
 
 
 def message_of(error: BaseException) -> str:
-    """Return a one-line message for the error."""
+    """Return a one-line message for the error, without the middle of any long input."""
     from dynamo_py.backup.urls import without_secrets
     from dynamo_py.errors import DynamoError
+    from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX, one_line, printable
     from dynamo_py.wire.reasons.advice import message_for_shell
 
     match error:
         case click.UsageError():
             text = _usage_text(error)
             # A usage error may quote a URL that contains a password.
-            for url in re.findall(r"\w+://[^\s)]+", error.format_message()):
+            for url in dict.fromkeys(_URL.findall(error.format_message())):
                 text = without_secrets(text, url)
         case click.ClickException():
             text = error.format_message()
@@ -157,7 +161,9 @@ def message_of(error: BaseException) -> str:
                 f"a bug in dyn-cli: {type(error).__name__}: {error}"
                 " (set DYN_DEBUG=1 to see where it happened)"
             )
-    return " ".join(text.split("\n"))
+    text = " ".join(text.split("\n"))
+    # This comes last, because a secret that is cut in two would no longer be recognized.
+    return text if len(printable(text)) <= MESSAGE_CHARACTERS_MAX else one_line(text)
 
 
 def _usage_text(error: click.UsageError) -> str:
