@@ -41,7 +41,7 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import STARTS_MAX, PlacementChanged
 from dynamo_py.coordinator.scan import confirm_proposals
 from dynamo_py.coordinator.strong_expiry import decide_expiries
-from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, cursor_expired
+from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
 from dynamo_py.feed.listing import LISTED_PARTITIONS_MAX
 from dynamo_py.feed.rounds import LateReplies, Rounds
 from dynamo_py.feed.states import read_states
@@ -85,6 +85,7 @@ from dynamo_py.wire.peer.change_log import (
     LogStarts,
     LogTime,
 )
+from dynamo_py.wire.reasons.advice import cursor_expired
 
 CLOCK_LEAD_MAX = timestamp_at(60_000)
 """The time by which the log of a silent node may plausibly be ahead of all other logs."""

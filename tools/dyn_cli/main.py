@@ -152,17 +152,22 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
         click.echo(error.format_message(), err=True)
     elif _wants_json(arguments) and status is not ExitStatus.INPUT_OUTPUT:
         try:
-            print_json(error_document(error))
+            print_json(error_document(error, arguments))
         except (OutputClosed, OutputFailed):
             close_output()
-            note(message_of(error))
+            note(_message(error, arguments))
     else:
-        text = _no_node_text(error) or message_of(error)
-        is_from_store = not isinstance(error, Failed | click.ClickException)
-        note(for_same_store(text, arguments) if is_from_store else text)
+        note(for_same_store(_no_node_text(error), arguments) or _message(error, arguments))
 
 
-def error_document(error: BaseException) -> dict[str, object]:
+def _message(error: BaseException, arguments: Sequence[str]) -> str:
+    """Return an error's message, with suggested commands that fit the command line."""
+    text = message_of(error)
+    # After a usage error, the options themselves may be wrong.
+    return text if isinstance(error, click.ClickException) else for_same_store(text, arguments)
+
+
+def error_document(error: BaseException, arguments: Sequence[str] = ()) -> dict[str, object]:
     """Return the JSON document for an error.
 
     It contains the error's type and message. Errors from the store add their details, such as
@@ -170,7 +175,8 @@ def error_document(error: BaseException) -> dict[str, object]:
     """
     from dynamo_py.errors import ConditionFailed, DynamoError
 
-    described: dict[str, object] = {"type": type(error).__name__, "message": message_of(error)}
+    message = _message(error, arguments)
+    described: dict[str, object] = {"type": type(error).__name__, "message": message}
     match error:
         case Failed():
             described["type"] = error.kind

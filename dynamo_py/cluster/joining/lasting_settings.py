@@ -33,6 +33,8 @@ def ignored_settings(config: NodeConfig, state: ClusterState, node: bytes) -> li
         in_force.pop("replicas", None)
     if not in_force.get("machine") and config.machine == in_force.get("name"):
         in_force.pop("machine")  # The setting only spells out the default.
+    if not config.region:
+        in_force.pop("region", None)  # An empty name stands for the cluster's only region.
     warnings = list(config.warnings())
     for setting, fixed in in_force.items():
         if setting in config.given and (given := getattr(config, setting)) != fixed:

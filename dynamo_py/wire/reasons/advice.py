@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from dynamo_py.errors import DynamoError, WrongState, stated_cause, with_cause
+from dynamo_py.errors import CursorExpired, DynamoError, WrongState, stated_cause, with_cause
 from dynamo_py.observability.printable import one_line
 from dynamo_py.wire.reasons.kinds import Cause
 
@@ -30,6 +30,16 @@ def with_keyword(error: D, keyword: str) -> D:
 def needs_force(message: str) -> WrongState:
     """Return the error for a risky change, whose ``message`` advises ``--force``."""
     return with_keyword(WrongState(message), "force=True")
+
+
+def cursor_expired(reason: str) -> CursorExpired:
+    """Return the error for a cursor that has expired because of ``reason``."""
+    error = CursorExpired(
+        f"the cursor has expired, because {reason}: discard your copy of the data and start again"
+        " without a cursor"
+    )
+    skip = ", or use the cursor 'now' to skip the missed changes"
+    return advised(error, python=f" (cursor=None){skip}", shell=skip)
 
 
 def message_for_shell(error: DynamoError) -> str:

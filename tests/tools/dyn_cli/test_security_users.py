@@ -97,11 +97,10 @@ def test_the_list_shows_how_users_log_in_and_what_they_may(capsys):
 def test_a_right_is_sent_with_its_scope(admin, command, call):
     assert security(command, "ann", "write", "--bucket", "carts", "--prefix", "a/") == 0
     assert security(command, "ann", "read", "--all") == 0
-    scopes = [
-        (named["bucket"], named["prefix"], named["everything"]) for _, _, named in admin.asked
-    ]
+    changes = [each for each in admin.asked if each[0] != "users"]
+    scopes = [(named["bucket"], named["prefix"], named["everything"]) for _, _, named in changes]
     assert scopes == [("carts", "a/", False), (None, "", True)]
-    assert {name for name, _, _ in admin.asked} == {call}
+    assert {name for name, _, _ in changes} == {call}
 
 
 @pytest.mark.parametrize(

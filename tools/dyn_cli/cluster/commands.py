@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.cluster.jobs import job_lines
-from dyn_cli.cluster.waiting import CONDITIONS, CONVERGED, REGIONS, wait_for
+from dyn_cli.cluster.waiting import CONDITIONS, CONVERGED, REGIONS, noting_unknown, wait_for
 from dyn_cli.framework.checks import without_effect
-from dyn_cli.framework.command import CommandGroup, LazyCommands
+from dyn_cli.framework.command import CommandGroup, LazyCommands, answer_for_this_store
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, TextTable, known, size
 
@@ -63,7 +63,7 @@ async def status(store: Store, timeout_s: float, lists_all: bool) -> Answer:
       machine      shown only if several nodes share a machine
     """
     found = await store.admin.status(timeout=timeout_s)
-    return Answer(_document(found), _text(found, lists_all))
+    return answer_for_this_store(Answer(_document(found), _text(found, lists_all)))
 
 
 def _document(found: Status) -> dict[str, object]:
@@ -251,8 +251,9 @@ def wait(settings: Settings, conditions: tuple[str, ...], ignore: tuple[str, ...
     """
     if {CONVERGED, REGIONS}.issuperset(conditions):
         without_effect("--ignore", reason=f"on the wait for {' and '.join(conditions)}")
-    found = wait_for(settings, [CONDITIONS[name].new_check(ignore) for name in conditions])
+    ignore = tuple(filter(None, ignore))
+    checks = [CONDITIONS[name].new_check(ignore) for name in conditions]
+    found = wait_for(settings, [noting_unknown(ignore), *checks])
     rest = f" (ignoring {', '.join(ignore)})" if ignore else ""
-    return Answer(
-        _document(found), (CONDITIONS[name].done.format(found) + rest for name in conditions)
-    )
+    lines = (CONDITIONS[name].done.format(found) + rest for name in conditions)
+    return answer_for_this_store(Answer(_document(found), lines))

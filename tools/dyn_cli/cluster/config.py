@@ -13,6 +13,7 @@ from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.connection import ask
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, TextTable
+from dyn_cli.framework.rules import OPTIONAL
 from dyn_cli.security.required import REQUIRED, SETTING, confirm_required
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ def config_commands() -> None:
     """Show and change the settings of running nodes."""
 
 
-@config_commands.command("get")
+@config_commands.command("get", rules={"node": OPTIONAL})
 @click.argument("node", required=False, default="")
 async def get_config(store: Store, timeout_s: float, node: str) -> Answer:
     """Show the settings of a running node.
@@ -63,8 +64,6 @@ def set_config(settings: Settings, node: str, changes: Sequence[str], force: boo
     Before it sets security.mode=required, the command lists the users, admins and members, and asks
     you to confirm them. Without a terminal, you must pass --force if there is more than one admin.
     """
-    if "=" in node:
-        raise usage_error(f"name the node first: config set NODE {node}")
     wanted = {}
     for change in changes:
         name, equals, value = change.partition("=")

@@ -11,12 +11,13 @@ from dyn_cli.framework.command import command, for_this_store
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import ExitStatus, message_of
 from dyn_cli.framework.options import Settings
-from dyn_cli.framework.output import Answer
+from dyn_cli.framework.output import Answer, note
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.diagnosis.condensing import condensed_findings, is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.observability import shell
+from dynamo_py.observability.shell import quoted
 
 REPORT_S = 15.0
 """Default timeout of a request. It is long, because the nodes may be overloaded."""
@@ -39,6 +40,7 @@ def doctor(settings: Settings, ignore: tuple[str, ...], lists_all: bool) -> Answ
     """
     with progress_line("examining the nodes"):
         state, findings, inputs, machines = _examine(settings)
+    _note_unknown(ignore, findings, machines)
     findings = [each for each in findings if each.code not in ignore and each.culprit not in ignore]
     is_healthy = all(each.severity is Severity.NOTE for each in findings)
     is_short = is_large(machines.of) and not lists_all
@@ -72,16 +74,28 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object],
             raise
         culprit = f"store in {settings.data}"
         remedy = f"restore a backup, or run {shell.command('salvage', settings.data, 'NEW')}"
-        finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, message_of(error), remedy)
+        evidence = for_this_store(message_of(error))
+        finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, evidence, remedy)
         return "the store cannot be opened", [finding], {}, Machines([])
     # Keys may be secrets, so the inputs have only their salted hashes.
     summary, inputs = summarize(found), inputs_of(found, salt=os.urandom(16))
-    findings = [each._replace(remedy=for_this_store(each.remedy)) for each in summary.findings]
-    if settings.data is None:
-        return summary.text, findings, inputs, found.machines
-    # An embedded store always has one node.
-    findings = [each for each in findings if each.code is not Code.TOO_FEW_NODES]
-    return summary.text, findings, inputs, Machines([])
+    findings = [
+        each._replace(evidence=for_this_store(each.evidence), remedy=for_this_store(each.remedy))
+        for each in summary.findings
+    ]
+    if settings.data is not None:  # An embedded store always has one node.
+        findings = [each for each in findings if each.code is not Code.TOO_FEW_NODES]
+    return for_this_store(summary.text), findings, inputs, found.machines
+
+
+def _note_unknown(ignore: Sequence[str], findings: Sequence[Finding], machines: Machines) -> None:
+    """Warn of each value of ``--ignore`` that is probably mistyped."""
+    known = {"", *Code, *(each.culprit for each in findings)}
+    members = {*machines.of, *(each.label for each in machines.of.values())}
+    for name in dict.fromkeys(ignore):
+        # A culprit such as "disk of n3" is valid even while the node is healthy.
+        if name not in known and name.rpartition(" of ")[2] not in members:
+            note(f"--ignore {quoted(name)} names no code, node or current culprit")
 
 
 def _lines(state: str, findings: Sequence[Finding]) -> Iterator[str]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dyn_cli.cluster.machine_option import chosen_name, machine_option, note_other_nodes_in_ring
-from dyn_cli.framework.command import command, next_command, usage_error
+from dyn_cli.framework.command import answer_for_this_store, command, next_command, usage_error
 from dyn_cli.framework.connection import ask
 from dyn_cli.framework.failures import message_of
 from dyn_cli.framework.options import Settings
@@ -236,7 +236,8 @@ def loss_lines(loss: Loss) -> list[str]:
 
 
 def _answer(done: Changed, no_change_text: str = "nothing was changed") -> Answer:
-    return Answer({"done": done.done, "staged": done.staged}, _text(done, no_change_text))
+    document = {"done": done.done, "staged": done.staged}
+    return answer_for_this_store(Answer(document, _text(done, no_change_text)))
 
 
 def _text(done: Changed, no_change_text: str) -> Iterator[str]:

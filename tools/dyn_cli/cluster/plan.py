@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from dyn_cli.cluster.membership import CHANGE_S
-from dyn_cli.framework.command import command, next_command
+from dyn_cli.framework.command import answer_for_this_store, command, next_command
 from dyn_cli.framework.output import Answer, TextTable, counted, known, size
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ async def plan(store: Store, timeout_s: float) -> Answer:
         "in_distinct_zones": found.spread,
         "silent": found.silent,
     }
-    return Answer(document, _text(found))
+    return answer_for_this_store(Answer(document, _text(found)))
 
 
 def _text(found: Plan) -> Iterator[str | TextTable]:

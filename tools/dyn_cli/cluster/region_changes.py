@@ -107,7 +107,7 @@ async def _remove_own_region(store: Store, name: str, show: Show, *, force: bool
             show(message_of(error))
     raise NodeUnavailable(
         f"the nodes of {name} have stopped answering, and no other region is reachable to confirm"
-        " the removal: run `dyn-cli region list` in another region"
+        " the removal: run `dyn-cli region list --node HOST:PORT` with a node of another region"
     )
 
 

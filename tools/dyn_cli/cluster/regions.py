@@ -9,7 +9,7 @@ import click
 
 from dyn_cli.cluster.membership import CHANGE_S
 from dyn_cli.cluster.region_changes import Show, add_region, move_home, remove_region
-from dyn_cli.framework.command import CommandGroup
+from dyn_cli.framework.command import CommandGroup, answer_for_this_store
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import TimedOut
 from dyn_cli.framework.options import Number, Settings
@@ -153,4 +153,4 @@ def _change(
                 f"not done within {settings.timeout_s:g} s: {pending}; run the command again to"
                 " resume"
             ) from None
-    return Answer({"done": [*done, result]}, (*done, result))
+    return answer_for_this_store(Answer({"done": [*done, result]}, (*done, result)))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dyn_cli.cluster.jobs import job_lines
-from dyn_cli.framework.command import command
+from dyn_cli.framework.command import answer_for_this_store, command
 from dyn_cli.framework.connection import ask, with_store_in_trio
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import (
@@ -49,7 +49,7 @@ def transfers(settings: Settings, follow: bool) -> Answer | None:
     """
     if not follow:
         found = ask(settings, lambda store, timeout_s: store.admin.transfers(timeout=timeout_s))
-        return Answer(_document(found), _text(found))
+        return answer_for_this_store(Answer(_document(found), _text(found)))
     if settings.is_json or not is_terminal(sys.stdout):
         _follow(settings, _changes(settings.is_json))
         return None

@@ -10,6 +10,7 @@ from dyn_cli.cluster.hints import pending_hints
 from dyn_cli.cluster.in_sync import InSync
 from dyn_cli.cluster.region_changes import CaughtUp
 from dyn_cli.cluster.transfers import pending_changes
+from dyn_cli.framework.command import for_this_store
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import TimedOut
 from dyn_cli.framework.options import Settings
@@ -18,7 +19,7 @@ from dyn_cli.framework.terminal import poll_until, progress_line
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import Status
+    from dynamo_py.wire.client.cluster import NodeStatus, Status
 
 POLL_S = 0.2
 CONVERGED = "converged"
@@ -44,16 +45,36 @@ def _ignoring(
     """Make ``check`` ignore the named nodes and machines, but only while they are down."""
 
     async def pending(store: Store, found: Status) -> list[str]:
-        from dynamo_py.wire.machine_names import MachineName
-
         named = set(names)
-        for seen in found.nodes:
-            if seen.machine and any(map(MachineName(seen.region, seen.machine).is_called, names)):
-                named.add(seen.name)
+        named.update(seen.name for seen in found.nodes for name in names if _is_called(seen, name))
         running = (seen.name for seen in found.nodes if seen.state != "down")
         return await check(store, found, named.difference(running))
 
     return pending
+
+
+def noting_unknown(names: Sequence[str]) -> Pending:
+    """Return a condition that always holds, and warns once of each name that is no member's."""
+    unchecked = dict.fromkeys(names)
+
+    async def pending(store: Store, found: Status) -> list[str]:
+        from dynamo_py.observability.shell import quoted
+
+        for name in unchecked:
+            if not any(_is_called(seen, name) for seen in found.nodes):
+                note(f"--ignore {quoted(name)} names no node or machine of the cluster")
+        unchecked.clear()
+        return []
+
+    return pending
+
+
+def _is_called(node: NodeStatus, name: str) -> bool:
+    """Return whether ``name`` is the name of the node or of its machine."""
+    from dynamo_py.wire.machine_names import MachineName
+
+    machine = MachineName(node.region, node.machine)
+    return name == node.name or (bool(node.machine) and machine.is_called(name))
 
 
 class _Condition(NamedTuple):
@@ -112,7 +133,7 @@ class Waiting:
 
     def _set_pending(self, pending: str) -> None:
         self.pending = pending
-        self._show(f"waiting: {pending}")
+        self._show(f"waiting: {for_this_store(pending)}")
 
     async def until_met(self, store: Store) -> Status:
         """Wait until all conditions hold in the same poll, and return the status from that poll."""

@@ -16,7 +16,7 @@ import click
 from dyn_cli.data.keys import found_document, value_lines
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
-from dyn_cli.framework.failures import Interrupted, OutputClosed, die_of, interruptible
+from dyn_cli.framework.failures import Interrupted, OutputClosed, die_of, interruptible, message_of
 from dyn_cli.framework.key_options import bucket_option
 from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.framework.output import (
@@ -96,9 +96,7 @@ def changes(
             with_store(settings, print_feed, timeout_s=settings.timeout_s)
         except CursorExpired as error:
             advice = f"delete {typed(os.fsencode(cursor_file or ''))}" if saved else "omit --cursor"
-            # Nodes of release 0.5 advise "cursor=None", as in Python.
-            text = error.message.replace(" (cursor=None)", "")
-            raise CursorExpired(f"{text} ({advice})") from None
+            raise CursorExpired(f"{message_of(error)} ({advice})") from None
         except OutputClosed:
             raise  # `changes | head` ends silently.
         except BaseException:

@@ -315,7 +315,7 @@ def context_text(result: Fetched | Stored) -> str:
     return base64.urlsafe_b64encode(result.context.to_bytes()).decode()
 
 
-@command("scan", rules=dict.fromkeys(("start_of_keys", "--prefix", "--start"), FILTERS))
+@command("scan", rules=dict.fromkeys(("start_of_keys", "--prefix", "--start", "--stop"), FILTERS))
 @click.argument("start_of_keys", metavar="[PREFIX]", default="")
 @bucket_option
 @click.option("--prefix", default="", help="List only keys with this prefix (the same as PREFIX).")

@@ -24,7 +24,7 @@ from dyn_cli.framework.output import (
     print_json,
     print_text,
 )
-from dyn_cli.framework.rules import TUNES
+from dyn_cli.framework.rules import OPTIONAL, TUNES
 
 if TYPE_CHECKING:
     from dyn_cli.dev.cluster import DevCluster
@@ -194,7 +194,7 @@ def status(settings: Settings, directory: Path) -> Answer:
     return Answer(_document(cluster), (_table(cluster),))
 
 
-@_dev_command("add")
+@_dev_command("add", rules={"--node": TUNES, "--region": OPTIONAL})
 @_directory_option
 @click.option(
     "--stage", is_flag=True, help="Only stage the join. `dyn-cli cluster commit` applies it."

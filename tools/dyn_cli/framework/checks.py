@@ -6,6 +6,7 @@ checked before click converts them, which is also before a callback reads a file
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
@@ -13,6 +14,7 @@ from itertools import islice
 
 import click
 
+from dyn_cli.framework.options import PathText
 from dyn_cli.framework.output import note
 from dyn_cli.framework.rules import Rule
 
@@ -20,6 +22,8 @@ _GIVEN, _RULES = "dyn_cli.given_options", "dyn_cli.rules"
 _NEGATIVE_NUMBER = re.compile(r"-(\.?\d[\d_.eE+-]*|Infinity)")
 _LONG_OPTION = re.compile(r"--([a-z][a-z0-9-]*(=.*)?)?", re.DOTALL)
 """Matches ``--`` and any word that looks like a long option, including a mistyped one."""
+_Part = str | tuple[click.Option, tuple[str, ...]]
+"""An argument, the word ``--``, or an option with its values."""
 
 
 def check_words(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Rule]) -> None:
@@ -27,7 +31,11 @@ def check_words(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Ru
 
     ``rules`` has the rule of each parameter, by the first of its ``opts``.
     """
-    options = list(_options_in(ctx, words))
+    parts = list(_parts_of(ctx, words))
+    for name, rule in rules.items():
+        if rule.is_program:
+            _check_program(ctx, name, parts)
+    options = [part for part in parts if not isinstance(part, str)]
     if any(option.opts[0] not in rules for option, _ in options):
         return  # Only --help has no rule, and it ends the command.
     # `meta` is shared with the groups, so this also has the options before the command's name.
@@ -37,11 +45,15 @@ def check_words(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Ru
         name = option.opts[0]
         for value in values:
             _check_not_empty(ctx, name, value, rules[name])
-        if not option.multiple and given.get(name, values) != values:
+        meant = tuple(_canonical(option, value) for value in values)
+        if not option.multiple and given.get(name, meant) != meant:
             _report_repetition(ctx, name, rules[name])
-        given[name] = values
+        given[name] = meant
     if not isinstance(ctx.command, click.Group):
         _check_arguments(ctx, words, rules)
+        for rule in rules.values():
+            if rule.pair_names:
+                _check_target_of_pairs(ctx, parts, rule.pair_names)
 
 
 def is_given(name: str) -> bool:
@@ -68,10 +80,8 @@ def without_effect(*names: str, reason: str) -> None:
     note(text)
 
 
-def _options_in(
-    ctx: click.Context, words: Sequence[str]
-) -> Iterator[tuple[click.Option, tuple[str, ...]]]:
-    """Yield each option in ``words`` with its values. Unknown options are left to click."""
+def _parts_of(ctx: click.Context, words: Sequence[str]) -> Iterator[_Part]:
+    """Yield the parts of ``words``, up to and including ``--``. Skip unknown options."""
     known = {
         name: each
         for each in ctx.command.get_params(ctx)
@@ -83,8 +93,10 @@ def _options_in(
         is_argument = word == "-" or not word.startswith("-")
         # For a group, the first argument is the name of a command, which gets the other words.
         if word == "--" or (is_argument and not ctx.allow_interspersed_args):
+            yield word
             return
         if is_argument:
+            yield word
             continue
         name, equals, attached = word.partition("=")
         option = known.get(name)
@@ -103,6 +115,47 @@ def _options_in(
                     following = value.partition("=")[0]
                     raise click.UsageError(f"{name} has no value before {following}{advice}", ctx)
             yield option, (attached, *separate) if equals else separate
+
+
+def _canonical(option: click.Option, value: str) -> str:
+    """Return the same text for all spellings of one path, such as ``d``, ``d/`` and ``./d``."""
+    is_path = isinstance(option.type, click.Path | click.File | PathText)
+    if not is_path or value == "-" or "\0" in value:
+        return value
+    return os.path.realpath(value if os.path.lexists(value) else os.path.expanduser(value))
+
+
+def _check_program(ctx: click.Context, name: str, parts: Sequence[_Part]) -> None:
+    """Report the words that dyn-cli would take away from the program in the argument ``name``."""
+    arguments = [each.opts[0] for each in ctx.command.params if isinstance(each, click.Argument)]
+    places = [place for place, part in enumerate(parts) if isinstance(part, str) and part != "--"]
+    if not (in_program := places[arguments.index(name) :]):
+        return
+    later = parts[in_program[0] + 1 :]
+    taken = ["/".join(part[0].opts) for part in later if not isinstance(part, str)]
+    usage = " ".join([ctx.command_path, *ctx.command.collect_usage_pieces(ctx)])
+    if "--" in later:
+        note(f"the command does not receive {' and '.join([*taken, '--'])}: write {usage}")
+    elif taken:
+        text = f"{taken[0]} could be meant for dyn-cli or for the command: write {usage}"
+        raise click.UsageError(text, ctx)
+
+
+def _check_target_of_pairs(ctx: click.Context, parts: Sequence[_Part], names: str) -> None:
+    """Reject a NAME=VALUE that has moved into the place of an omitted first argument."""
+    first = next((part for part in parts if isinstance(part, str)), "")
+    name, equals, _ = first.partition("=")
+    if not equals:
+        return
+    from dynamo_py.observability.shell import quoted
+
+    target = next(each for each in ctx.command.params if isinstance(each, click.Argument))
+    noun, word = target.opts[0], quoted(first)
+    if re.fullmatch(names, name):
+        line = f"{ctx.command_path.partition(' ')[2]} {noun.upper()} {word}"
+        advice = f"name the {noun} first: {line}. If that is the {noun}'s name, put -- before it"
+        raise click.UsageError(advice, ctx)
+    note(f"{word} is taken as the {noun}'s name: put -- before it if you mean that")
 
 
 def _check_arguments(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Rule]) -> None:
@@ -125,8 +178,8 @@ def _check_not_empty(ctx: click.Context, label: str, value: str, rule: Rule) -> 
     if not value.strip() and not is_allowed:
         state = "blank" if value else "empty"
         raise click.UsageError(f"{label} is {state}, and must have a value if it is given", ctx)
-    if not value and rule.warns_if_empty:
-        note(f"{label} is empty, so it excludes no key: omit it if you mean that")
+    if not value and rule.warning_if_empty:
+        note(f"{label} is empty, so {rule.warning_if_empty}: omit it if you mean that")
 
 
 def _report_repetition(ctx: click.Context, name: str, rule: Rule) -> None:

@@ -37,11 +37,12 @@ from dyn_cli.framework.options import (
     DEFAULT_NODE,
     REQUEST_TIMEOUT_S,
     SECONDS,
+    PathText,
     Settings,
     UserPath,
     addresses,
 )
-from dyn_cli.framework.output import Answer, print_answer
+from dyn_cli.framework.output import Answer, TextTable, print_answer
 from dyn_cli.framework.rules import RULES, SELECTS, Rule
 from dyn_cli.framework.suggestions import for_same_store, suggestion_for
 
@@ -134,8 +135,28 @@ def next_command(name: str, /, *arguments: object, **options: object) -> str:
 
 def for_this_store(advice: str) -> str:
     """Add the current ``--node`` or ``--data`` to the commands between backticks in a text."""
+    if "`" not in advice:
+        return advice
     options = _store_options().items()
     return for_same_store(advice, [f"--{name}={each}" for name, given in options for each in given])
+
+
+def answer_for_this_store(answer: Answer) -> Answer:
+    """Apply `for_this_store` to an answer that quotes the nodes' advice, and has no user data."""
+
+    def completed(part: Any) -> Any:
+        match part:
+            case str():
+                return for_this_store(part)
+            case dict():
+                return {name: completed(each) for name, each in part.items()}
+            case TextTable():
+                return part._replace(rows=completed(part.rows))
+            case list() | tuple():
+                return [completed(each) for each in part]
+        return part
+
+    return answer._replace(document=completed(answer.document), text=map(completed, answer.text))
 
 
 def _store_options() -> dict[str, list[str]]:
@@ -192,14 +213,6 @@ def _common_options() -> list[click.Parameter]:
     ]
 
 
-class _PathText(click.types.StringParamType):
-    """A text that the shell completes as a path, although it may also be a URL."""
-
-    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> Any:
-        """Tell the shell to offer the names of files and directories."""
-        return click.Path().shell_complete(ctx, param, incomplete)
-
-
 class _WithCommonOptions(click.Command):
     """A command that accepts the common options and lists them in a separate help section."""
 
@@ -219,7 +232,7 @@ class _WithCommonOptions(click.Command):
         for each in (*self.params, *self._common):
             placeholder = (each.metavar or each.name or "").upper()
             if each.type is click.STRING and _PATH_PARAMETER.search(placeholder):
-                each.type = _PathText()
+                each.type = PathText()
         self.params = [*self.params, *self._common]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -70,6 +70,14 @@ class Type(click.ParamType):  # type: ignore[type-arg]  # Takes none before clic
             self.fail(str(error), param, ctx)
 
 
+class PathText(click.types.StringParamType):
+    """A text that the shell completes as a path, although it may also be a URL."""
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> Any:
+        """Tell the shell to offer the names of files and directories."""
+        return click.Path().shell_complete(ctx, param, incomplete)
+
+
 class Number(click.IntRange):
     """An integer within a range."""
 

@@ -125,18 +125,24 @@ OPTIONS = {
 }
 """Maps options of other tools to advice on the equivalent in dyn-cli. A key such as ``node run/-p``
 applies only to that command."""
-_COMMAND_WITH_STORE = re.compile(r"`dyn-cli (?!salvage|node |dev |security (?:init|renew))(?=\w)")
-"""Matches the start of a suggested command that connects to a store."""
+_COMMAND_WITH_STORE = re.compile(
+    r"`dyn-cli (?!salvage|node |dev |security (?:init|renew))(?=\w)([^`]*`?)"
+)
+"""Matches a suggested command that connects to a store."""
+_STAGEABLE = re.compile(r"cluster (?:join|leave|remove|replace)\b")
+_QUOTED = re.compile(r"""\$'(?:\\.|[^'\\])*'|'[^']*'|"'\"""")
 
 
 def for_same_store(message: str, arguments: Sequence[str]) -> str:
     """Add the ``--node`` or ``--data`` of ``arguments`` to the commands in a store's error message.
 
     A node does not know these options, but without them the command would act on another store.
+    Likewise, advice for a staged change gets ``--stage``, so that it does not take effect at once.
     """
     from dynamo_py.observability.shell import command
 
     found: dict[str, list[str]] = {"--node": [], "--data": []}
+    others = set()
     words = iter(arguments)
     for word in words:
         if word == "--":
@@ -144,8 +150,18 @@ def for_same_store(message: str, arguments: Sequence[str]) -> str:
         name, equals, value = word.partition("=")
         if name in found:
             found[name].append(value if equals else next(words, ""))
+        others.add(name)
     start = command("", node=found["--node"], data=found["--data"]).removesuffix("`")
-    return _COMMAND_WITH_STORE.sub(lambda _: start + " ", message)
+
+    def completed(suggested: re.Match[str]) -> str:
+        rest = suggested[1]
+        present = set(re.split("[ =`]", _QUOTED.sub("", rest).partition(" -- ")[0]))
+        change = _STAGEABLE.match(rest)
+        if change and {"cluster", "--stage"} <= others and "--stage" not in present:
+            rest = f"{change[0]} --stage{rest[change.end() :]}"
+        return f"{start if present.isdisjoint(found) else '`dyn-cli'} {rest}"
+
+    return _COMMAND_WITH_STORE.sub(completed, message)
 
 
 def suggestion_for(word: str, context: click.Context) -> str | None:

@@ -12,14 +12,14 @@ import click
 from msgspec import NODEFAULT
 
 from dyn_cli.framework import options
-from dyn_cli.framework.rules import RULES, SELECTS, SETS, TUNES
+from dyn_cli.framework.rules import CONTENT, RULES, SELECTS, SETS, TUNES
 from dynamo_py import config
 from dynamo_py.config import ADDRESS, SECTIONS, SETTINGS, is_named_alike
 from dynamo_py.config.values import Setting, choices_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_IDENTITY = "--config", "--name", "--data", "--cluster", "--region", "--security"
+_IDENTITY = "--config", "--name", "--data", "--cluster", "--security"
 SETTING_RULES = {
     **{
         each.option: SETS if each.range == ADDRESS else TUNES
@@ -29,6 +29,7 @@ SETTING_RULES = {
     **dict.fromkeys(_IDENTITY, SELECTS),
     # An empty value overrides the file with the default, in which the node shares no failures.
     **dict.fromkeys(("--zone", "--machine"), RULES["--zone"]),
+    "--region": CONTENT,  # With an empty name, the node joins the cluster's only region.
 }
 """The rules of the options of `node run`. Only those that say which node to run select."""
 

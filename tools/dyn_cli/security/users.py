@@ -7,7 +7,8 @@ import json
 import os
 import sys
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -22,7 +23,7 @@ from dyn_cli.framework.output import PROGRAM, Answer, TextTable, is_terminal, no
 if TYPE_CHECKING:
     from dynamo_py.client.admin import Admin
     from dynamo_py.client.bucket import Store
-    from dynamo_py.client.users import User
+    from dynamo_py.client.users import Grant, User
 
 RIGHTS = ("read", "write", "admin")
 TIMEOUT_S = 20.0
@@ -248,9 +249,10 @@ def revoke(settings: Settings, user: str, role: str | None, **what: Any) -> Answ
     """Revoke a right or a role from a user.
 
     Pass the same arguments as for `grant`. The user keeps any access that other rights or roles
-    allow. `security user list` shows them.
+    allow. If you are an admin of the whole cluster, a note names them.
     """
-    from dynamo_py.client.users import WHOLE_BUCKET
+    from dynamo_py.client.users import WHOLE_BUCKET, Grant
+    from dynamo_py.errors import DynamoError
 
     # A file name without a right or a role suggests that the user wants to revoke a certificate.
     if not (role or what["right"]) and os.path.isfile(user):
@@ -265,9 +267,26 @@ def revoke(settings: Settings, user: str, role: str | None, **what: Any) -> Answ
             await admin.take_role(user, role, timeout=timeout_s)
         else:
             await admin.revoke(user, **what, timeout=timeout_s)
+        with suppress(DynamoError):  # The revocation has succeeded, whatever happens here.
+            users = await admin.users(timeout=timeout_s)
+            revoked = role or Grant(what["right"], what["bucket"], what["prefix"])
+            for line in _still_granted(users, user, revoked):
+                note(line)
 
     _change(settings, user, take)
     return Answer({"user": user, "role": role, **what}, (f"{user} has {text} no longer",))
+
+
+def _still_granted(users: dict[str, User], user: str, revoked: Grant | str) -> Iterator[str]:
+    """Describe each way in which a user still has the access of a revoked right or role."""
+    from dyn_cli.security.remaining import remaining
+
+    for holder, found, is_complete in remaining(users, user, revoked):
+        access = "this access" if is_complete else "part of this access"
+        source = f"{found.right} on {_scope(found.bucket, found.prefix)}"
+        if holder != user:
+            source = f"the role {holder}, which has {source}"
+        yield f"{user} still has {access} through {source}"
 
 
 def _checked(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
+from inspect import signature
 from pathlib import Path
 
 import click
@@ -15,6 +16,8 @@ import pytest
 from dyn_cli.framework.command import Command, CommandGroup
 from dyn_cli.framework.rules import RULES, SELECTS
 from dyn_cli.main import TASKS, cli, run
+from dynamo_py.client.admin import Admin
+from dynamo_py.config import SETTINGS
 from shopping_cart.main import cli as shopping_cart
 
 
@@ -31,14 +34,15 @@ COMMANDS = {path: each for path, each in EVERYTHING if isinstance(each, Command)
 MAY_BE_EMPTY = {
     *("set value", "put value", "sadd members", "srem members", "lock program"),
     *("find value", "find to", "find --from", "find --to", "dev add --zone"),
-    *("node run --zone", "node run --machine"),
+    *("node run --zone", "node run --machine", "node run --region"),
 }
 """The only parameters that may be empty. An empty value of these never selects more."""
 WARN_IF_EMPTY = {
     *("scan start_of_keys", "scan --prefix", "scan --start", "count prefix"),
-    *("changes --prefix", "find --prefix"),
+    *("changes --prefix", "find --prefix", "scan --stop"),
+    *("config get node", "doctor --ignore", "cluster wait --ignore", "dev add --region"),
 }
-"""The filters of commands that only list keys."""
+"""The filters of commands that only list keys, and values whose absence is harmless."""
 
 
 def options_of(command: click.Command) -> list[click.Option]:
@@ -171,6 +175,57 @@ def test_a_valid_line_keeps_all_its_values(line, values):
 def test_a_value_before_the_command_counts_as_the_first(capsys, tmp_path):
     assert run(["--data", f"{tmp_path}/a", "get", "k", "--data", f"{tmp_path}/b"]) == 2
     assert "--data has several values" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("other", ["d/", "./d", "{}/d", "~/d", "link"])
+def test_two_spellings_of_a_path_are_one_value(other, verdict, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "link").symlink_to("d")
+    for path, name in (("get", "--data"), ("node run", "--data"), ("dev status", "--dir")):
+        words = [name, "d", name, other.format(tmp_path)]
+        assert verdict(COMMANDS[f"dyn-cli {path}"], words) == "", path
+    assert "several values" in verdict(COMMANDS["dyn-cli get"], ["--bucket=d", "--bucket=d/"])
+
+
+def test_a_setting_whose_default_is_empty_may_be_empty(verdict):
+    for setting in SETTINGS.values():
+        if setting.option and setting.default == "":
+            assert verdict(COMMANDS["dyn-cli node run"], [setting.option, ""]) == ""
+
+
+def test_lock_takes_no_option_away_from_its_job(verdict):
+    lock = COMMANDS["dyn-cli lock"]
+    for option in [*options_of(lock), click.Option(["--help"], is_flag=True)]:
+        words = option.opts[:1] if option.is_flag else written(option, "1")
+        said = verdict(lock, ["name", "job", *words, "file"])
+        assert said.startswith(f"rejected: {words[0]} could be meant for dyn-cli"), said
+        assert verdict(lock, ["name", *words, "job", "file"]) == ""
+        assert verdict(lock, ["name", "--", "job", *words, "--"]) == ""
+
+
+@pytest.mark.parametrize(
+    ("line", "lost"), [("name ls -- -l", "--"), ("name job --ttl 5 -- file", "--ttl and --")]
+)
+def test_lock_warns_of_dashes_in_the_middle_of_its_job(line, lost, verdict):
+    said = verdict(COMMANDS["dyn-cli lock"], line.split())
+    assert said.startswith(f"dyn-cli: the command does not receive {lost}: write")
+
+
+def test_a_property_or_setting_is_not_taken_for_an_omitted_name(verdict):
+    properties = set(signature(Admin.set_bucket).parameters) - {"self", "bucket", "timeout"}
+    assert "ttl" in properties
+    for group, noun, names in (("bucket", "bucket", properties), ("config", "node", SETTINGS)):
+        command = COMMANDS[f"dyn-cli {group} set"]
+        for name in names:
+            said = verdict(command, ["--timeout", "1", f"{name}=1", "r=1"])
+            assert said.startswith(f"rejected: name the {noun} first"), name
+            assert verdict(command, ["--", f"{name}=1", "r=1"]) == ""
+
+
+def test_any_other_bucket_name_with_an_equals_sign_gets_a_warning(verdict):
+    said = verdict(COMMANDS["dyn-cli bucket set"], ["tenant=42", "r=1"])
+    assert said.startswith("dyn-cli: tenant=42 is taken as the bucket's name")
 
 
 def test_help_is_shown_whatever_else_is_wrong(capsys):
