@@ -315,7 +315,9 @@ class Importer:
                 if TYPE_FIELD not in value.fields:
                     check_readable(value.value, codec)
         elif isinstance(content, Saved):
-            entry = ImportedKey(bucket, content.key_bytes, values_of(content, codec))
+            # `export` names the bucket in every row. Other programs also write a key and a value.
+            is_exported = bool(content.bucket)
+            entry = ImportedKey(bucket, content.key_bytes, values_of(content, codec), is_exported)
         else:
             key, data = key_and_value(content, self._columns, codec)
             entry = ImportedKey(bucket, key, [SavedValue(data, expires_ms=0, fields={})])

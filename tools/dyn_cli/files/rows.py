@@ -31,6 +31,9 @@ class ImportedKey(NamedTuple):
     bucket: str
     key: bytes
     values: list[SavedValue]
+    has_exact_expiry: bool = False
+    """Whether the source records expiry times, so that a value without one never expires. Otherwise
+    such a value gets its bucket's TTL."""
 
     @property
     def routing_key(self) -> bytes:

@@ -1,8 +1,9 @@
 """Stores imported keys in bulk, replacing their current values. This is safe to repeat.
 
 A key with a single value and no metadata is simply overwritten. Any other key is written the way a
-restore writes it, with its siblings, expiry times and metadata fields. In both cases, a value
-without an expiry time gets its bucket's TTL.
+restore writes it, with its siblings, expiry times and metadata fields. A value without an expiry
+time gets its bucket's TTL, unless its source records expiry times. An overwrite would apply that
+TTL, so such a value takes the second way too.
 """
 
 from __future__ import annotations
@@ -38,15 +39,28 @@ async def store_entries(
     """
     requests = store.low_level.requests
     outcomes: dict[bytes, int | DynamoError] = {}
-    plain = sorted((each for each in entries if each.is_plain), key=_bucket)
+    plain = sorted((each for each in entries if _is_overwrite(requests, each)), key=_bucket)
     for bucket, bucket_entries in groupby(plain, _bucket):
         values = {each.key: each.values[0].value for each in bucket_entries}
         send = partial(_overwrite, store.bucket(bucket, codec="raw"))
         prefix = bucket_prefix(bucket)
         by_key = await until_done(requests, values, send, wait_s=wait_s)
         outcomes |= {prefix + key: outcome for key, outcome in by_key.items()}
-    others = (_saved_key(requests, each, now_ms) for each in entries if not each.is_plain)
+    others = [
+        _saved_key(requests, each, now_ms) for each in entries if each.routing_key not in outcomes
+    ]
     return outcomes | await restore_keys(requests, others, wait_s=wait_s)
+
+
+def _is_overwrite(requests: Requests, entry: ImportedKey) -> bool:
+    if entry.has_exact_expiry and requests.properties_of(entry.bucket).ttl_ms:
+        return False
+    return entry.is_plain
+
+
+def _default_ttl_ms(requests: Requests, entry: ImportedKey) -> int:
+    """Return the TTL for the entry's values that have no expiry time, or 0 for none."""
+    return 0 if entry.has_exact_expiry else requests.properties_of(entry.bucket).ttl_ms
 
 
 async def _overwrite(bucket: Bucket, values: dict[bytes, bytes]) -> dict[bytes, int | DynamoError]:
@@ -59,7 +73,7 @@ async def _overwrite(bucket: Bucket, values: dict[bytes, bytes]) -> dict[bytes, 
 
 def _saved_key(requests: Requests, entry: ImportedKey, now_ms: int) -> SavedKey:
     values = entry.values
-    if ttl_ms := requests.properties_of(entry.bucket).ttl_ms:
+    if ttl_ms := _default_ttl_ms(requests, entry):
         values = [each._replace(expires_ms=each.expires_ms or now_ms + ttl_ms) for each in values]
     return SavedKey(entry.routing_key, NEWEST, requests.write_id(), values)
 
@@ -69,8 +83,8 @@ def expected_key(requests: Requests, partition: int, entry: ImportedKey) -> Expe
 
     The row number is left at 0 for the ledger to fill in.
     """
-    # In a bucket with a TTL, a value without its own expiry time gets one that is not known here.
-    default_ms = ANY_EXPIRY if requests.properties_of(entry.bucket).ttl_ms else 0
+    # The expiry time that a value gets from its bucket's TTL is not known here.
+    default_ms = ANY_EXPIRY if _default_ttl_ms(requests, entry) else 0
     values = [
         fingerprint_of(each.value, each.expires_ms or default_ms, each.fields.items())
         for each in entry.values

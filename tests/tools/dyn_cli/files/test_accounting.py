@@ -195,12 +195,45 @@ def test_a_file_that_grows_during_its_import_is_no_success(bucket, dyn_cli, monk
     assert (ran.status, "has changed" in ran.err) == (ExitStatus.ANSWER_IS_NO, True)
 
 
-def test_every_kind_of_row_gets_the_ttl_of_its_bucket(bucket, dyn_cli, store):
+def test_every_kind_of_foreign_row_gets_the_ttl_of_its_bucket(bucket, dyn_cli, store):
     store.admin.set_bucket(bucket.name, ttl=3600)
     kinds = {"text": "x", "set": ["x"], "counter": 1}
-    write_rows({"bucket": bucket.name, "key": kind, kind: value} for kind, value in kinds.items())
-    assert dyn_cli("import", "rows.jsonl").status == 0
-    assert [0 < found.siblings[0].ttl <= 3601 for found in bucket.scan(values=True)] == [True] * 3
+    write_rows({"key": kind, kind: value} for kind, value in kinds.items())
+    assert dyn_cli("import", "rows.jsonl", "--bucket", bucket.name).status == 0
+    Path("rows.csv").write_text("id,name\n1,Ann\n")
+    assert dyn_cli("import", "rows.csv", "--bucket", bucket.name, "--key", "id").status == 0
+    assert [0 < found.siblings[0].ttl <= 3601 for found in bucket.scan(values=True)] == [True] * 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
+def test_an_exported_key_without_an_expiry_time_never_expires(bucket, dyn_cli, store, suffix):
+    raw, path = store.bucket(bucket.name, codec="raw"), f"rows.{suffix}"
+    raw.put("plain", b"sold")
+    raw.put("siblings", b"one")
+    raw.put("siblings", b"two")
+    raw.counter("counter").add()
+    raw.set_of("set").add("ann")
+    raw.put("timed", b"held", ttl=5000)
+    assert dyn_cli("export", path, "--bucket", raw.name).status == 0
+    for key in ("plain", "siblings", "counter", "set"):
+        raw.expire(key, 600)
+    for name in (raw.name, f"{raw.name} copy"):
+        store.admin.set_bucket(name, ttl=600)
+        assert dyn_cli("import", path, "--bucket", name).status == 0
+        found = store.bucket(name).scan(values=True)
+        ttls = {each.key: [sibling.ttl for sibling in each.siblings] for each in found}
+        assert ttls.pop("timed")[0] > 4000
+        assert ttls == {"plain": [None], "siblings": [None] * 2, "counter": [None], "set": [None]}
+
+
+def test_never_is_rejected_for_a_bucket_whose_type_has_a_ttl(dyn_cli, store):
+    store.admin.set_bucket("timed/", ttl=600)
+    ran = dyn_cli("bucket", "set", "timed/seats", "ttl=never")
+    assert (ran.status != 0, "inherits a TTL from its type timed/" in ran.err) == (True, True)
+    assert dyn_cli("bucket", "set", "timed/seats", "ttl=none").status == 0
+    assert dyn_cli("bucket", "set", "timed/", "ttl=never").status == 0
+    assert store.admin.bucket("timed/").ttl is None
 
 
 @pytest.mark.slow

@@ -37,6 +37,7 @@ def test_all_that_redis_has_a_counterpart_for_is_imported(valkey, dyn_cli, store
     valkey.xadd("events", {"a": 1})
     port = valkey.connection_pool.connection_kwargs["port"]
     url = f"redis://:very%23secret@127.0.0.1:{port}/3"
+    store.admin.set_bucket("redis", ttl=600)
     ran = dyn_cli("import", url, "--bucket", "redis")
     assert (ran.status, ran.out) == (1, "6 keys stored\n")
     assert "2 of them, first ranks" in ran.err
@@ -48,6 +49,7 @@ def test_all_that_redis_has_a_counterpart_for_is_imported(valkey, dyn_cli, store
     assert bucket.get(b"\xff").one() == b"\0\xff"
     assert bucket.get("empty").one() == b""
     assert 4900 < bucket.get("ends").siblings[0].ttl <= 5000
+    assert [bucket.ttl(key) for key in ("text", "set", "hash")] == [None] * 3
     assert bucket.set_of("set").value() == {"a", "ä", b"\xff"}
     assert bucket.map("hash").value() == {"name": "Ann", "photo": b"\xff"}
     rejected = Path(f"redis-127.0.0.1-{port}-3.rejected").read_text()

@@ -236,9 +236,8 @@ def _to_source_key(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceK
     except UNREADABLE_ROW as error:
         return SourceKey(key.name, str(error))
     # Redis has no buckets, so the bucket's name is left empty.
-    return SourceKey(
-        key.name, ImportedKey("", key.name, [saved._replace(expires_ms=expires_ms)]), loss
-    )
+    values = [saved._replace(expires_ms=expires_ms)]
+    return SourceKey(key.name, ImportedKey("", key.name, values, has_exact_expiry=True), loss)
 
 
 def _member(data: bytes) -> bytes:
