@@ -343,6 +343,8 @@ def _query_of(query: str) -> dict[str, str]:
     found = dict(pairs)
     if "where" in found:  # Keeping only the last filter would return wrong results.
         found["where"] = REPEATED.join(value for name, value in pairs if name == "where")
+    if "ttl" in found:  # Conflicting values become one invalid value, so that none is ignored.
+        found["ttl"] = ",".join(dict.fromkeys(value for name, value in pairs if name == "ttl"))
     return found
 
 

@@ -11,7 +11,7 @@ from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpR
 from dynamo_py.http.riak.data_types import state_in
 from dynamo_py.http.riak.names import key_of, requested_bucket
 from dynamo_py.http.serving.descriptions import CHANGED, COUNT, DONE, NUMBER, READ, WRITE
-from dynamo_py.http.serving.parameters import check_choices, is_chosen
+from dynamo_py.http.serving.parameters import check_choices, is_chosen, lifetime_in
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.values import CounterBounds
@@ -39,7 +39,7 @@ class CounterRoutes(Resource):
         "POST",
         PATH,
         {200: COUNT, 204: DONE, 412: CHANGED},
-        query=f"{WRITE} returnvalue minimum maximum",
+        query=f"{WRITE} ttl returnvalue minimum maximum",
         body=NUMBER,
     )
     async def add_to_counter(self, request: HttpRequest) -> HttpResponse:
@@ -48,8 +48,10 @@ class CounterRoutes(Resource):
         # The empty path stands for the counter itself, as opposed to a field of a map.
         change = encode_change(Operation(amounts={"": _amount_in(request.body)}))
         bounds = _bounds_in(request.query)
-        amount = (await self.put(request, key, change, data_type=_COUNTER, bounds=bounds)).amount
-        return _number(amount) if is_chosen(request.query, "returnvalue") else HttpResponse(204)
+        lifetime = lifetime_in(request.query)._asdict()
+        stored = await self.put(request, key, change, data_type=_COUNTER, bounds=bounds, **lifetime)
+        returns_value = is_chosen(request.query, "returnvalue")
+        return _number(stored.amount) if returns_value else HttpResponse(204)
 
     def _key(self, request: HttpRequest) -> bytes:
         check_choices(request.query)

@@ -29,7 +29,7 @@ from dynamo_py.http.serving.descriptions import (
     READ,
     WRITE,
 )
-from dynamo_py.http.serving.parameters import check_choices, is_chosen
+from dynamo_py.http.serving.parameters import check_choices, is_chosen, lifetime_in
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.values import Fetched
@@ -62,14 +62,14 @@ class DataTypeRoutes(Resource):
         "POST",
         f"{PATH}/{{key}}",
         {200: DATA_TYPE, 204: DONE, 301: PAGE},
-        query=f"{WRITE} returnbody include_context",
+        query=f"{WRITE} ttl returnbody include_context",
         body=OPERATION,
     )
     async def change_data_type(self, request: HttpRequest) -> HttpResponse:
         """Apply an operation to a counter, set or map."""
         return await self._change(request, returns_body=is_chosen(request.query, "returnbody"))
 
-    @route("POST", PATH, {201: MADE, 301: PAGE}, query=WRITE, body=OPERATION)
+    @route("POST", PATH, {201: MADE, 301: PAGE}, query=f"{WRITE} ttl", body=OPERATION)
     async def change_new_data_type(self, request: HttpRequest) -> HttpResponse:
         """Create a counter, set or map under a generated key.
 
@@ -115,7 +115,8 @@ class DataTypeRoutes(Resource):
             )
         in_store = IN_STORE[data_type]
         change = encode_change(change_in(request.body, data_type))
-        stored = await self.put(request, key, change, data_type=in_store)
+        lifetime = lifetime_in(request.query)._asdict()
+        stored = await self.put(request, key, change, data_type=in_store, **lifetime)
         if not returns_body:
             return HttpResponse(204)
         # The reply to the put has a counter's new value. A set or map has to be read again.

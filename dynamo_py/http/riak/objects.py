@@ -61,6 +61,7 @@ from dynamo_py.http.serving.parameters import (
     context_and_baseline,
     context_of,
     is_chosen,
+    lifetime_in,
     read_quorum,
     timeout_s_of,
     write_quorum,
@@ -77,6 +78,7 @@ _PATHS = (
     "/buckets/{bucket}/keys/{key} /types/{type}/buckets/{bucket}/keys/{key} /riak/{bucket}/{key}"
 )
 T = TypeVar("T")
+_Write = Callable[..., Awaitable[Stored]]
 
 UNCHANGED = "x-riak-if-not-modified"
 HAS_A_VALUE = "the key has a value: send its ETag as If-Match, or If-Match: * to replace any"
@@ -155,7 +157,7 @@ class Objects(Resource):
         "PUT POST",
         _PATHS,
         {200: VALUE, 204: DONE, 300: SIBLINGS, 412: CHANGED},
-        query=f"{WRITE} returnbody",
+        query=f"{WRITE} ttl returnbody",
         headers="X-Riak-Vclock If-Match If-None-Match",
         body=VALUE_BODY,
     )
@@ -168,7 +170,7 @@ class Objects(Resource):
         "POST",
         "/buckets/{bucket}/keys /types/{type}/buckets/{bucket}/keys /riak/{bucket}",
         {201: CREATED},
-        query=WRITE,
+        query=f"{WRITE} ttl",
         body=VALUE_BODY,
     )
     async def store_new_object(self, request: HttpRequest) -> HttpResponse:
@@ -188,6 +190,7 @@ class Objects(Resource):
         key = prefixed_key(target.prefix, name)
         fields = fields_of(request)
         check_choices(query)
+        lifetime = lifetime_in(query)
         properties = view_of(self.node).buckets.properties_of_key(key)
         # Check the user's rights first, because the next error would reveal the bucket's codec.
         if codec := properties.codec:
@@ -195,14 +198,15 @@ class Objects(Resource):
             await self.decode(request, partial(check_readable, request.body, target.bucket, codec))
         context = _vclock_of(request)
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
+        options = {"if_absent": if_absent, **lifetime._asdict()}
+        write: _Write = partial(self.put, request, key, **options)
 
         # `replaced` is the context of the versions that the write replaces, or empty for none.
         async def put(replaced: bytes) -> None:
             if properties.resolver == BY_FIELD:
-                await self._put_by_field(request, key, replaced, fields, if_absent=if_absent)
+                await self._put_by_field(request, key, replaced, fields, write)
             else:
-                seen = plain_context(replaced)
-                await self.put(request, key, request.body, seen, if_absent=if_absent, fields=fields)
+                await write(request.body, plain_context(replaced), fields=fields)
 
         try:
             if _is_conditional(request):
@@ -261,10 +265,12 @@ class Objects(Resource):
         key: bytes,
         context: bytes,
         fields: dict[str, bytes],
-        *,
-        if_absent: bool,
+        write: _Write,
     ) -> None:
-        """Store the body, with a record of the fields that have changed since ``context``."""
+        """Store the body, with a record of the fields that have changed since ``context``.
+
+        ``write`` is `put` with the request's key, condition and TTL. A stored merge has its own.
+        """
         check_key(key, self.node, request)
         access = self._access(request, key)
         put = PreparedPut(request.body, b"", None)
@@ -272,10 +278,8 @@ class Objects(Resource):
             put = await prepared_put(access, context, RAW, request.body, request.body)
         if put.change is not None:
             fields = fields | put.change.fields
-        write = partial(
-            self.put, request, key, put.data, put.context, fields=fields, if_absent=if_absent
-        )
-        await keeping_siblings_few(access, RAW, write, lambda done: done.siblings)
+        send = partial(write, put.data, put.context, fields=fields)
+        await keeping_siblings_few(access, RAW, send, lambda done: done.siblings)
 
     def _access(self, request: HttpRequest, key: bytes) -> KeyAccess:
         environment = self.node.environment

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo_py.causality.data_types import AMOUNT_MAX
+from dynamo_py.client.properties import TTL_S_MAX
 
 Described = dict[str, Any]
 
@@ -217,6 +218,16 @@ QUERY: dict[str, Described] = {
         "description": "The timeout in milliseconds. 0 selects the maximum, which is one hour.",
         "schema": {"type": "integer", "minimum": 0},
         "example": 5000,
+    },
+    "ttl": {
+        "description": "The seconds until the value expires, or `never`. It overrides the bucket's"
+        " `ttl` property.",
+        "schema": {
+            "anyOf": [
+                {"type": "number", "exclusiveMinimum": 0, "maximum": TTL_S_MAX},
+                {"type": "string", "enum": ["never"]},
+            ]
+        },
     },
     "keys": _text(f"Whether to list the keys. {_STREAM}", enum=["true", "false"]),
     "buckets": _text(f"Whether to list the buckets. {_STREAM}", enum=["true", "false"]),

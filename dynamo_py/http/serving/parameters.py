@@ -1,12 +1,15 @@
-"""Parses common query parameters and headers: quorums, timeouts, flags and the causal context."""
+"""Parses common query parameters and headers: quorums, times, flags and the causal context."""
 
 from __future__ import annotations
 
 import base64
 import binascii
+import re
 from collections.abc import Mapping
 
 from dynamo_py.causality.field_changes import Baseline, split_context
+from dynamo_py.client.properties import TTL_S_MAX
+from dynamo_py.client.updates.expiry import ENDLESS, UNSPECIFIED, Lifetime, lifetime_of
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.observability.printable import shortened
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Quorum
@@ -21,6 +24,7 @@ VCLOCK = "x-riak-vclock"
 ANY = Quorum()
 """A quorum with nothing specified, so that the bucket's properties apply."""
 _WORDS = {"default": 0, "one": 1, "quorum": MAJORITY, "all": ALL}
+_SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _CHOICES = (
     *("basic_quorum", "notfound_ok", "returnbody"),
     *("returnvalue", "include_context", "return_terms", "stream"),
@@ -85,6 +89,20 @@ def timeout_s_of(query: Mapping[str, str], usual_s: float = TIMEOUT_S) -> float:
     if wait_ms is None:
         raise HttpError(400, f"timeout={text}: whole milliseconds")
     return min(wait_ms / 1000 or TIMEOUT_S_MAX, TIMEOUT_S_MAX)
+
+
+def lifetime_in(query: Mapping[str, str]) -> Lifetime:
+    """Parse a write's ``ttl``, which is seconds or ``never``. Raises `HttpError` 400 if invalid."""
+    text = query.get("ttl")
+    if text is None:
+        return UNSPECIFIED
+    if text == "never":
+        return ENDLESS
+    if _SECONDS.fullmatch(text) and 0 < float(text) <= TTL_S_MAX:
+        return lifetime_of(float(text))
+    raise HttpError(
+        400, f"ttl={shortened(text)}: never, or a number of seconds above 0, at most {TTL_S_MAX}"
+    )
 
 
 def is_chosen(query: Mapping[str, str], name: str) -> bool:

@@ -36,6 +36,8 @@ class HttpRoute(NamedTuple):
     """The position and name of each path parameter, which the pattern writes as ``{name}``."""
     handler: Handler | None
     plain: PlainHandler | None
+    takes_ttl: bool
+    """Whether a request may have the query parameter ``ttl``."""
 
 
 _NO_MATCH = _Branch()
@@ -72,11 +74,13 @@ class Routes:
                 branch = branch.by_name.setdefault(segment, _Branch())
         assert method not in branch.handlers, f"{method} {pattern} has two handlers"
         is_async = iscoroutinefunction(handler)
+        declaration = getattr(handler, "declaration", None)
         branch.handlers[method] = HttpRoute(
             pattern,
             tuple(parameters),
             cast(Handler, handler) if is_async else None,
             None if is_async else cast(PlainHandler, handler),
+            takes_ttl=declaration is not None and "ttl" in declaration.query.split(),
         )
 
     def find(self, method: str, segments: Sequence[str]) -> tuple[HttpRoute, dict[str, str]]:
@@ -109,7 +113,8 @@ def _options(branch: _Branch, allowed: str) -> HttpRoute:
     """Return a route that answers OPTIONS with the methods that the path allows."""
     pattern = next(iter(branch.handlers.values())).pattern
     answer = HttpResponse(204, headers={"Allow": allowed})
-    return HttpRoute(pattern, (), None, lambda _, respond: respond(answer))
+    # A browser's preflight request has the query of the write that follows it.
+    return HttpRoute(pattern, (), None, lambda _, respond: respond(answer), takes_ttl=True)
 
 
 def _allowed(methods: Iterable[str]) -> list[str]:

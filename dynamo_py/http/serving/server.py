@@ -243,6 +243,10 @@ class HttpServer:
     def _dispatch(self, http: HttpConnection, request: HttpRequest) -> None:
         """Pass a request to its handler. Errors from routing or a synchronous handler propagate."""
         route, request.parameters = self.routes.find(request.method, request.segments)
+        if "ttl" in request.query and not route.takes_ttl:
+            raise HttpError(
+                400, "ttl has no effect here: only writes of a value, counter, set or map take it"
+            )
         # A plain handler is synchronous, and needs no task. `REMOTE` gives the audit log and the
         # statistics the client's address.
         if route.plain is not None:
