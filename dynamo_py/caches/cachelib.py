@@ -73,6 +73,9 @@ class DynamoPyCache(BaseCache):
             access={"tls": tls, "credential": credential, "region": region},
         )
 
+    def __repr__(self) -> str:
+        return self._entries.repr_of(self)
+
     def get(self, key: str) -> Any:
         """Return the value of ``key``, or None if it is not cached."""
         return self._entries.get(key)

@@ -72,6 +72,9 @@ class DynamoPyCache(BaseCache):
             access=options,
         )
 
+    def __repr__(self) -> str:
+        return self._entries.repr_of(self)
+
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | Never | None:
         """Return the seconds until a value expires. None means never, and 0 or less immediately."""
         seconds: float | Never | None = (

@@ -47,6 +47,9 @@ class DynamoPyBackend(BytesBackend):
             access=arguments,
         )
 
+    def __repr__(self) -> str:
+        return self._entries.repr_of(self)
+
     def get_serialized(self, key: str) -> Any:
         """Return the value of ``key``, or ``NO_VALUE`` if it is not cached."""
         return self._entries.get(key, NO_VALUE)

@@ -105,6 +105,10 @@ class CacheEntries:
         self._dumps = dumps
         self._loads = loads
 
+    def repr_of(self, backend: object) -> str:
+        """Return the repr of a ``backend``. It omits the location, which may contain a secret."""
+        return f"<{type(backend).__name__} bucket={self._name!r}>"
+
     @cached_property
     def _bucket(self) -> Bucket:
         if str(self._name).startswith(STRONG):
@@ -203,7 +207,7 @@ class CacheEntries:
             if winner is not None and not held.is_counter:
                 # A plain value has to be rewritten. Keep its exact expiry time, because a TTL would
                 # delay it. The condition keeps the write from undoing a `set` or `delete`.
-                expires_ms = winner.expires_ms or None
+                expires_ms = winner.expires_ms
                 kept = {"expires_ms": expires_ms, "expiry_seen": seen, "if_unchanged": True}
                 value = self._value_in(held, winner)
                 if not is_number(value):

@@ -14,13 +14,15 @@ from dynamo_py.client.properties import (
     QuorumLike,
     TtlLike,
     change_of,
+    check_inherits_no_ttl,
     properties_from,
 )
-from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_keys
 from dynamo_py.client.users import WHOLE_BUCKET, User, has_wildcard, scope_of, user_from
+from dynamo_py.client.values.markers import NEVER
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
 from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest
@@ -455,7 +457,8 @@ class Admin:
         """Change properties of a bucket, and return all of its properties after the change.
 
         Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
-        describes each of them. ``ttl=NEVER`` removes the bucket's TTL, as None does.
+        describes each of them. ``ttl=NEVER`` removes the bucket's TTL, as None does, but is
+        rejected if the bucket would then inherit a TTL from its type.
 
         When the call returns, this store and the nodes of its region use the new properties. The
         call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
@@ -477,6 +480,10 @@ class Admin:
             # In the message, 0 and "" unset a property, which a strong bucket allows too.
             strong.refuse_quorums(**{name: getattr(message, name) or None for name in quorums})
             strong.refuse_resolver(message.resolver or None)
+        if ttl is NEVER:
+            left = Countdown(self._requests, timeout)
+            check_inherits_no_ttl(bucket, await self.buckets(timeout=timeout))
+            timeout = left()
         done = await ask_for(self._requests, message, timeout_s=timeout)
         # Use the new properties in this store now, without waiting for its next fetch of the ring.
         (entry,) = done.entries

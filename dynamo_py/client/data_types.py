@@ -117,8 +117,9 @@ class Counter:
 
         A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
         first addition, so it counts the events in a fixed time window. ``ttl=NEVER`` removes the
-        expiry time. Outside a strong bucket, two calls can return the same value, so use a strong
-        bucket to generate unique numbers or to enforce a limit.
+        expiry time. The bucket's TTL applies only to a new counter. Outside a strong bucket, two
+        calls can return the same value, so use a strong bucket to generate unique numbers or to
+        enforce a limit.
 
         In a strong bucket, you can limit the new value with ``minimum`` and ``maximum``, both
         inclusive. If the new value would lie outside them, the call adds nothing and raises
@@ -231,10 +232,10 @@ class MapChange:
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
-        """Send the changes, unless there are none or the block raised an exception."""
+        """Send the changes and the ``ttl``, if there are any, unless the block has raised."""
         self._changes.is_open = False
         change = self._changes.to_operation()
-        if kind is None and change != Operation():
+        if kind is None and (change != Operation() or self._ttl is not None):
             # No shield is needed: a cancelled block has raised, and does not get here.
             await self._key.change(change, self._ttl, self._timeout_s)  # noqa: ASYNC102
 

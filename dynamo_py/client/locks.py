@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo_py.causality import decode_context
 from dynamo_py.client.foreign_names import answers, needs_async
-from dynamo_py.client.properties import TTL_S_MAX, TtlLike, ttl_ms
+from dynamo_py.client.properties import TTL_S_MAX, TtlLike, means_never, ttl_ms
 from dynamo_py.client.results import Fetched, Stored, context_bytes
 from dynamo_py.client.routing.requests import (
     ATTEMPT_S_MIN,
@@ -34,7 +34,6 @@ from dynamo_py.client.routing.requests import (
     Requests,
     Task,
 )
-from dynamo_py.client.values.markers import NEVER
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -153,7 +152,7 @@ class Lease:
         renew: bool,
     ) -> None:
         """``locks`` is the bucket `LOCKS`, and ``holder`` names this process to other clients."""
-        if ttl is NEVER:
+        if means_never(ttl):
             raise InvalidRequest(
                 "ttl: a lock cannot have NEVER, because a holder that has crashed would keep it"
                 " forever: pass a number of seconds, and renew=True"

@@ -6,6 +6,8 @@ they know the cluster's number of replicas and the available resolvers and codec
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum
@@ -17,7 +19,7 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties as SentProperties
-from dynamo_py.wire.client.buckets import SetBucket
+from dynamo_py.wire.client.buckets import SetBucket, type_of
 from dynamo_py.wire.keys import bucket_prefix
 
 QuorumLike = int | Literal["quorum", "all", "everywhere"] | None
@@ -105,6 +107,19 @@ def change_of(bucket: str, properties: dict[str, Any]) -> SetBucket:
     return SetBucket(bucket, **change)
 
 
+def check_inherits_no_ttl(bucket: str, known: Mapping[str, BucketProperties]) -> None:
+    """Raise `InvalidRequest` if removing the bucket's TTL would only uncover the TTL of its type.
+
+    ``known`` has the properties of buckets and bucket types, by name.
+    """
+    bucket_type = type_of(bucket)
+    if bucket_type != bucket and bucket_type in known and known[bucket_type].ttl:
+        raise InvalidRequest(
+            f"ttl: the bucket inherits a TTL from its type {bucket_type}, so its values would still"
+            " expire: remove the type's TTL, or make each write permanent"
+        )
+
+
 def quorum_number(name: str, quorum: QuorumLike) -> int:
     """Convert a quorum to its wire format. Raises `InvalidRequest` if it is invalid."""
     match quorum:
@@ -150,10 +165,18 @@ def ttl_ms(ttl_s: object) -> int:
     if isinstance(ttl_s, timedelta):
         ttl_s = ttl_s.total_seconds()
     if not isinstance(ttl_s, int | float) or not 0 < ttl_s <= TTL_S_MAX:
+        advice = ": for no expiry, use the constant dynamo_py.NEVER" if means_never(ttl_s) else ""
         raise InvalidRequest(
-            f"ttl: a number of seconds above 0, at most {TTL_S_MAX}, not {excerpt(ttl_s)}"
+            f"ttl: a number of seconds above 0, at most {TTL_S_MAX}, not {excerpt(ttl_s)}{advice}"
         )
     return max(1, round(ttl_s * 1000))
+
+
+def means_never(ttl: object) -> bool:
+    """Return whether ``ttl`` is `NEVER`, or an invalid value that a user may write instead."""
+    if isinstance(ttl, str):
+        return ttl.lower() == "never"
+    return ttl is NEVER or (isinstance(ttl, float) and ttl == math.inf)
 
 
 def _name(what: str, name: object) -> str:

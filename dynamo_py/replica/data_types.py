@@ -48,6 +48,7 @@ def changed(
     timestamp: int,
     now_ms: int,
     expires_ms: int,
+    expires_if_new: bool = False,
     is_alone: bool = False,
     on_fold: Callable[[], None] | None = None,
 ) -> ChangedValue:
@@ -55,6 +56,7 @@ def changed(
 
     The value keeps its expiry time, unless ``expires_ms`` is a new time or `ENDS_EXPIRY`. A counter
     that has an expiry time gets no new time, so that it counts the events of one fixed time window.
+    With ``expires_if_new``, the new time applies only if the change creates the value.
     ``is_alone`` means that no other node has a replica of the key. ``on_fold`` is called if the
     parts of earlier actors are combined for that reason.
 
@@ -93,7 +95,8 @@ def changed(
     if expires_ms == ENDS_EXPIRY:
         return ChangedValue(value, NEVER_EXPIRES)
     current_expires_ms = max((sibling.expires_ms for sibling in alive), default=0)
-    if not expires_ms or (current_expires_ms and data_type == COUNTER):
+    is_in_window = current_expires_ms and data_type == COUNTER
+    if not expires_ms or is_in_window or (expires_if_new and alive):
         expires_ms = current_expires_ms
     return ChangedValue(value, expires_ms)
 

@@ -76,8 +76,8 @@ class Admin:
     repeat. A machine's name is its ``machine`` setting, which defaults to the name of its first
     node. Write ``REGION/NAME`` if several regions have a machine of that name.
 
-    A call that changes something raises `InvalidRequest` for an empty name, token id or prefix. It
-    never takes an empty value to mean "all" or "any".
+    A call that changes something raises `InvalidRequest` for an empty name or token id, instead of
+    taking it to mean "all" or "any". An empty ``prefix`` covers the whole bucket, with a warning.
     """
 
     def __init__(self, calls: AsyncAdmin, runner: Runner) -> None:
@@ -410,7 +410,8 @@ class Admin:
         """Change properties of a bucket, and return all of its properties after the change.
 
         Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
-        describes each of them. ``ttl=NEVER`` removes the bucket's TTL, as None does.
+        describes each of them. ``ttl=NEVER`` removes the bucket's TTL, as None does, but is
+        rejected if the bucket would then inherit a TTL from its type.
 
         When the call returns, this store and the nodes of its region use the new properties. The
         call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
@@ -740,8 +741,9 @@ class Counter:
 
         A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
         first addition, so it counts the events in a fixed time window. ``ttl=NEVER`` removes the
-        expiry time. Outside a strong bucket, two calls can return the same value, so use a strong
-        bucket to generate unique numbers or to enforce a limit.
+        expiry time. The bucket's TTL applies only to a new counter. Outside a strong bucket, two
+        calls can return the same value, so use a strong bucket to generate unique numbers or to
+        enforce a limit.
 
         In a strong bucket, you can limit the new value with ``minimum`` and ``maximum``, both
         inclusive. If the new value would lie outside them, the call adds nothing and raises
@@ -847,7 +849,7 @@ class MapChange:
         return MapChange(self._runner.run(self._calls.__aenter__()), self._runner)
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
-        """Send the changes, unless there are none or the block raised an exception."""
+        """Send the changes and the ``ttl``, if there are any, unless the block has raised."""
         return self._runner.run(self._calls.__aexit__(kind, error, traceback))
 
     def counter(self, name: str) -> CounterField:

@@ -52,3 +52,24 @@ def test_dogpile(dynamo_store, bucket):
     region.set("one", 1)
     region.set_multi({"two": 2, "three": 3})
     assert ttls(bucket) == [None] * 3
+
+
+def test_an_increment_keeps_a_value_permanent(dynamo_store, bucket):
+    cache = cachelib.DynamoPyCache(dynamo_store)
+    cache.set("counter", 1, NEVER)
+    cache.set("huge", 2**70, NEVER)
+    cache.set_many({"plain": 1}, NEVER)
+    assert [cache.inc(key) for key in ("counter", "huge", "plain")] == [2, 2**70 + 1, 2]
+    other = django.DynamoPyCache(dynamo_store, {})
+    other.set("touched", 1, 50)
+    other.touch("touched", NEVER)
+    assert other.incr("touched") == 2
+    assert ttls(bucket) == [None] * 4
+
+
+def test_a_repr_names_the_bucket_without_connecting_or_showing_secrets():
+    url, options = "dynamo://127.0.0.1:1", {"bucket": "pages", "credential": "token:secret"}
+    assert repr(cachelib.DynamoPyCache(url, **options)) == "<DynamoPyCache bucket='pages'>"
+    assert repr(django.DynamoPyCache(url, {"OPTIONS": options})) == "<DynamoPyCache bucket='pages'>"
+    region = make_region().configure("dynamo_py", arguments={"url": url, **options})
+    assert repr(region.backend) == "<DynamoPyBackend bucket='pages'>"

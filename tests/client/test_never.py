@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import math
 import pickle
 
 import pytest
@@ -11,8 +12,10 @@ import trio
 
 import dynamo_py
 from dynamo_py import NEVER, UNCHANGED, ConditionFailed, InvalidRequest, ProtocolError, aio, sync
+from dynamo_py.cluster.maps.buckets import apply_put_defaults
 from dynamo_py.sync import calls
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.codec import encode_request
 from dynamo_py.wire.levels import LEVEL_WITH_ENDED_EXPIRY
@@ -244,6 +247,87 @@ def test_it_removes_the_ttl_of_a_bucket(dynamo_store):
     assert dynamo_store.admin.set_bucket("seats", ttl=NEVER).ttl is None
 
 
-def test_a_lock_rejects_it(dynamo_store):
+@pytest.mark.parametrize("ttl", [NEVER, "never", math.inf])
+def test_a_lock_rejects_it(dynamo_store, ttl):
     with pytest.raises(InvalidRequest, match=r"a lock cannot have NEVER.*renew=True"):
-        dynamo_store.lock("nightly", ttl=NEVER)
+        dynamo_store.lock("nightly", ttl=ttl)
+
+
+@pytest.mark.parametrize("ttl", ["never", math.inf])
+def test_the_error_for_another_spelling_names_it(dynamo_store, ttl):
+    with pytest.raises(InvalidRequest, match=r"dynamo_py\.NEVER"):
+        dynamo_store.bucket("seats").put("14C", b"sold", ttl=ttl)
+
+
+@pytest.mark.parametrize("kind", ["timed/", "strong/"])
+def test_a_bucket_that_would_inherit_a_ttl_rejects_it(dynamo_store, kind):
+    admin, name = dynamo_store.admin, f"{kind}seats"
+    admin.set_bucket(kind, ttl=HOLD_S)
+    admin.set_bucket(name, ttl=60)
+    with pytest.raises(InvalidRequest, match=f"inherits a TTL from its type {kind}"):
+        admin.set_bucket(name, ttl=NEVER)
+    assert admin.bucket(name).ttl == 60
+    assert admin.set_bucket(name, ttl=None).ttl is None
+    assert admin.set_bucket(kind, ttl=NEVER).ttl is None
+    assert admin.set_bucket(name, ttl=NEVER).ttl is None
+
+
+@pytest.mark.parametrize("name", ["carts", "strong/carts"])
+def test_a_block_without_changes_still_applies_its_ttl(dynamo_store, name):
+    carts = dynamo_store.bucket(name)
+    with carts.map("ann").change():
+        pass
+    assert not carts.get("ann").exists
+    with carts.map("ann").change(ttl=60) as fields:
+        fields.counter("tea").add()
+    with carts.map("ann").change(ttl=HOLD_S):
+        pass
+    assert carts.ttl("ann") > 60
+    with carts.map("ann").change(ttl=NEVER):
+        pass
+    assert (carts.ttl("ann"), carts.map("ann").value()) == (None, {"tea": 1})
+
+
+async def check_that_only_new_counters_get_the_bucket_ttl(store, name):
+    bucket, permanent = store.bucket(name), ["older", "never", "persisted"]
+    await count(bucket, "older", None)
+    await store.admin.set_bucket(name, ttl=HOLD_S)
+    await count(bucket, "never", NEVER)
+    await count(bucket, "persisted", None)
+    await bucket.expire("persisted", None)
+    for key in (*permanent, "new"):
+        await count(bucket, key, None)
+    assert await expiring(bucket, [*permanent, "new"]) == ["new"]
+    await count(bucket, "never", 60)
+    await bucket.delete("older")
+    await count(bucket, "older", None)
+    assert await expiring(bucket, permanent) == ["older", "never"]
+
+
+@pytest.mark.parametrize("name", ["views", "strong/views"])
+async def test_a_permanent_counter_stays_permanent(name):
+    async with dynamo_py.open_node(None) as node:
+        await check_that_only_new_counters_get_the_bucket_ttl(node.store, name)
+
+
+@pytest.mark.slow
+def test_a_permanent_counter_stays_permanent_in_a_cluster():
+    async def main(sim):
+        for name in ("views", "strong/views"):
+            await check_that_only_new_counters_get_the_bucket_ttl(sim.store, name)
+
+    Simulation(seed=1, nodes=3, partitions=8).run(main)
+
+
+def test_a_forwarded_addition_does_not_carry_the_bucket_ttl():
+    put = Put(b"b\0k", b"", b"", b"id", 0, Quorum(), 0, data_type="counter")
+    assert apply_put_defaults(BucketProperties(ttl_ms=1000), put).ttl_ms == 0
+
+
+@pytest.mark.parametrize("ttl", [NEVER, 5000])
+def test_each_change_of_a_set_restarts_the_bucket_ttl(dynamo_store, ttl):
+    dynamo_store.admin.set_bucket("tags", ttl=HOLD_S)
+    tags = dynamo_store.bucket("tags")
+    tags.set_of("ann").add("new", ttl=ttl)
+    tags.set_of("ann").add("old")
+    assert tags.ttl("ann") == pytest.approx(HOLD_S, abs=60)

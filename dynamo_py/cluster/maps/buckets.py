@@ -352,8 +352,10 @@ def _with_codec_for(
 def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
     """Return ``put`` with the bucket's defaults for the quorums and TTL that it does not set."""
     quorum = apply_write_defaults(properties, put.quorum)
-    # A put without a value is a delete, which gets no default TTL.
-    ttl_ms = put.ttl_ms if put.value is None else put.ttl_ms or properties.ttl_ms
+    # A put without a value is a delete, which gets no default TTL. Only a new counter gets it, so
+    # the node that applies an addition must still be able to tell that it has no TTL of its own.
+    has_default = put.value is not None and put.data_type != "counter"
+    ttl_ms = put.ttl_ms or (properties.ttl_ms if has_default else 0)
     if quorum is put.quorum and ttl_ms == put.ttl_ms:
         return put
     return msgspec.structs.replace(put, quorum=quorum, ttl_ms=ttl_ms)

@@ -7,7 +7,13 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.client.properties import QUORUMS, change_of, properties_from
+from dynamo_py.client.properties import (
+    QUORUMS,
+    change_of,
+    check_inherits_no_ttl,
+    means_never,
+    properties_from,
+)
 from dynamo_py.config import BUCKET_CODECS, BUCKET_RESOLVERS
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, body_of, json_response
@@ -83,18 +89,13 @@ class BucketPage(Resource):
         bucket_prefix(bucket)  # Validates the name.
         check_as(SetBucket(bucket), self.node, request)
         changes = body_of(request, PropertyChanges).changes
-        if changes.get("ttl") == "never":
-            self._check_inherits_no_ttl(bucket)
+        if means_never(changes.get("ttl")):
+            entries = view_of(self.node).buckets.public_entries
+            known = {each.bucket: properties_from(each.properties) for each in entries}
+            check_inherits_no_ttl(bucket, known)
         change = change_of(bucket, {name: _parsed(name, text) for name, text in changes.items()})
         await self.ask(request, change, Buckets)
         return await self.console_properties(request)
-
-    def _check_inherits_no_ttl(self, bucket: str) -> None:
-        """Reject ``never`` if removing the bucket's TTL would only uncover the TTL of its type."""
-        bucket_type = type_of(bucket)
-        has_type = bucket_type not in ("", bucket)
-        if has_type and view_of(self.node).buckets.properties_of(bucket_type).ttl_ms:
-            raise InvalidRequest(f"ttl: the bucket inherits a TTL from its type {bucket_type}")
 
 
 def _texts(properties: BucketProperties) -> dict[str, str]:
@@ -112,7 +113,7 @@ def _parsed(name: str, text: str) -> Any:
         raise InvalidRequest(f"a bucket has no property {name!r}")
     try:
         if name == "ttl":
-            return None if text == "never" else float(text)
+            return None if means_never(text) else float(text)
         return int(text) if name in QUORUMS else text
     except ValueError:  # It is a word such as `quorum`, or empty to unset the property.
         return text or None

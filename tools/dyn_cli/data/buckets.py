@@ -342,13 +342,17 @@ def _read_all(texts: Iterable[str]) -> dict[str, Any]:
     return properties
 
 
-def _read(text: str) -> tuple[str, int | float | str | None]:
+def _read(text: str) -> tuple[str, object]:
     """Parse ``NAME=VALUE``. If it is invalid, raise a usage error that lists the valid choices."""
     name, equals, value = text.partition("=")
     if name not in PROPERTIES or not equals:
         raise usage_error(f"{text!r}: write NAME=VALUE, with one of {', '.join(PROPERTIES)}")
-    if value == UNSET or (name, value.lower()) == ("ttl", NEVER):
+    if value == UNSET:
         return name, None
+    if (name, value.lower()) == ("ttl", NEVER):
+        from dynamo_py.client.values.markers import Never
+
+        return name, Never.NEVER
     if name == "index":
         if not value.strip(", "):  # Probably an unset variable, which must not drop the indexes.
             raise usage_error(f"{text!r} names no field: to remove the indexes, write index=none")
