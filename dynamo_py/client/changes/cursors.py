@@ -14,10 +14,11 @@ from functools import lru_cache
 
 import msgspec
 
-from dynamo_py.errors import UNREADABLE, InvalidRequest, cursor_expired
+from dynamo_py.errors import UNREADABLE, InvalidRequest
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client.changes import Backlog, FeedPosition
 from dynamo_py.wire.limits import cursor_text
+from dynamo_py.wire.reasons.advice import cursor_expired
 
 NOW = "now"
 """The cursor that starts a feed at the current time."""
