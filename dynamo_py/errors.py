@@ -428,14 +428,6 @@ class CursorExpired(WrongState):
     """
 
 
-def cursor_expired(reason: str) -> CursorExpired:
-    """Return the error for a cursor that has expired because of ``reason``."""
-    return CursorExpired(
-        f"the cursor has expired, because {reason}: discard your copy of the data and start again"
-        " without a cursor, or use the cursor 'now' to skip the missed changes"
-    )
-
-
 class NodeRemoved(WrongState):
     """This node has left its cluster or was removed from it, and cannot return.
 
