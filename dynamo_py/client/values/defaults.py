@@ -106,7 +106,8 @@ def _without(data: bytes, names: set[str]) -> bytes:
 
 def _attributes_of(value: Any) -> dict[str, str]:
     """Return the Python name of each field, by its name in JSON."""
-    return {each.json_name: each.attribute for each in fields_of_class(type(value)) or ()}
+    kind: Any = type(value)
+    return {each.json_name: each.attribute for each in fields_of_class(kind) or ()}
 
 
 def _resembles(content: Any, first: Any, second: Any) -> bool:

@@ -55,8 +55,6 @@ class History:
         self._has_deletes = random.random() < 0.3
         self._forms: list[Form] = []
         self._edits: set[Edit] = set()
-        self._overwrites: Counter[int] = Counter()
-        """The number of overwrites with each timestamp."""
         self._zips = set(DEFAULTS["zip"])
         self.log: list[str] = []
         self.steps: Counter[str] = Counter()
@@ -178,7 +176,6 @@ class History:
         result_of(replica.bucket(writer.codec).overwrite(KEY, value))
         document = writer.document_of(value)
         self._note("overwrites", document)
-        self._overwrites[replica.timestamps[0]] += 1
         self._written(replica, self._known[replica], frozenset(), dict.fromkeys(FIELDS) | document)
 
     def _delete(self, replica: Replica, writer: Writer) -> None:
@@ -267,15 +264,16 @@ class History:
         self, before: Document | None, replica: Replica, edited: Document, *, is_current: bool
     ) -> None:
         """Check that a write has changed no stored content but its edits, not even a default."""
-        if max(self._overwrites.values()) > 1:
-            return  # Either of two overwrites with the same timestamp may win, in any field.
+        # Either of two edits with the same time may win, and a write may decide that anew.
+        times = Counter((each.field, each.time) for each in self._edits)
+        tied = {name for (name, _), count in times.items() if count > 1}
         now = dict(_parts(_stored(replica) or {}))
         for path, content in _parts(before or {}):
             is_edited = path[0] in edited
             # In an edited address, the zip stays unless the user has set it or had an older one.
             if is_edited and path[1:] == ("zip",) and is_current:
                 is_edited = edited["address"].get("zip", content) != content
-            if not is_edited and now.get(path) != content:
+            if not (is_edited or path[0] in tied) and now.get(path) != content:
                 raise ViolationError(f"{path} was not edited, but is {now.get(path)!r}")
 
 
