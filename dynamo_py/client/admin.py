@@ -20,7 +20,7 @@ from dynamo_py.client.properties import (
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.partition_walk import OnProgress
-from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_keys
+from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_bucket
 from dynamo_py.client.users import WHOLE_BUCKET, User, has_wildcard, scope_of, user_from
 from dynamo_py.client.values.markers import NEVER
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
@@ -31,7 +31,7 @@ from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.loop.real_clock import new_token
 from dynamo_py.wire.client import cluster as wire
 from dynamo_py.wire.client.activity import Activity, GetActivity
-from dynamo_py.wire.client.buckets import NO_PROPERTIES, GetBuckets, SetBucket, is_strong
+from dynamo_py.wire.client.buckets import GetBuckets, is_strong
 from dynamo_py.wire.client.cluster import (
     GetHints,
     GetSync,
@@ -88,6 +88,20 @@ def _node_name(name: object) -> str:
     raise InvalidRequest(
         f"node: a name of 1 to {NAME_CHARACTERS_MAX} characters, not {excerpt(name)}"
     )
+
+
+def _is_text(given: object) -> bool:
+    return isinstance(given, str)
+
+
+def _is_by_name(given: object) -> bool:
+    return isinstance(given, Mapping) and all(map(_is_text, given))
+
+
+def _role_name(name: object) -> bytes:
+    if isinstance(name, str):
+        return name.encode()
+    raise InvalidRequest(f"role: the name of a role, not {excerpt(name)}")
 
 
 def _machine_name(name: object) -> str:
@@ -412,6 +426,7 @@ class Admin:
     async def config(self, node: str = "", *, timeout: float = TIMEOUT_S) -> Config:
         """Return the settings of a running node, by default of the node that serves this
         request."""
+        node = "" if node == "" else _node_name(node)
         return await ask_for(self._requests, GetConfig(node), timeout_s=timeout)
 
     async def set_config(
@@ -423,6 +438,8 @@ class Admin:
         Raises `InvalidRequest` for an invalid name or value, and `WrongState` for a setting that
         cannot be changed at runtime.
         """
+        if not _is_by_name(changes):
+            raise InvalidRequest(f"changes: values by setting name, not {excerpt(changes)}")
         texts = [(n, v if isinstance(v, str) else written(v)) for n, v in changes.items()]
         return await ask_for(self._requests, SetConfig(_node_name(node), texts), timeout_s=timeout)
 
@@ -527,16 +544,9 @@ class Admin:
         ``on_progress`` is called after each partition. ``timeout`` applies to each request, not to
         the whole call.
         """
-        # If a later request fails, its error must say that earlier deletes may have been applied.
-        with as_one_call(self._requests) as requests:
-            deleted = await delete_keys(
-                requests, bucket_prefix(bucket), timeout_s=timeout, on_progress=on_progress
-            )
-            known = await ask_for(requests, GetBuckets(), timeout_s=timeout)
-            if any(e.bucket == bucket and e.properties != NO_PROPERTIES for e in known.entries):
-                message = SetBucket(bucket, **NO_PROPERTIES._asdict())
-                await ask_for(requests, message, timeout_s=timeout)
-        return deleted
+        return await delete_bucket(
+            self._requests, bucket, timeout_s=timeout, on_progress=on_progress
+        )
 
     async def users(self, *, timeout: float = TIMEOUT_S) -> dict[str, User]:
         """Return users and roles by name.
@@ -580,14 +590,16 @@ class Admin:
         """Revoke an access token. ``token`` is its id, or a prefix of that id. `users` lists the
         ids in the ``tokens`` of each user."""
         # Without a token, the message would remove the user.
-        if not token:
+        if not _is_text(token) or not token:
             raise InvalidRequest(f"token: the id of an access token, not {excerpt(token)}")
         await self._change_user(ChangeUser(REMOVE_USER, user, token=token), timeout)
 
     async def _change_user(self, message: ChangeUser | ChangeGrant, timeout_s: float) -> None:
         # Validate here, because a node would treat such a message as malformed and disconnect.
-        if not 0 < len(message.user) <= NAME_CHARACTERS_MAX:
+        if not _is_text(message.user) or not 0 < len(message.user) <= NAME_CHARACTERS_MAX:
             raise InvalidRequest(f"a user's name has 1 to {NAME_CHARACTERS_MAX} characters")
+        if isinstance(message, ChangeUser) and not isinstance(message.password, str):
+            raise InvalidRequest(f"password: a text, not a {type(message.password).__name__}")
         if isinstance(message, ChangeGrant) and not 0 < len(message.right) <= NAME_CHARACTERS_MAX:
             raise InvalidRequest(f"right: read, write or admin, not {excerpt(message.right)}")
         if isinstance(message, ChangeGrant) and message.right == ROLE and not message.scope:
@@ -638,9 +650,9 @@ class Admin:
 
     async def give_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
         """Give a user all rights of ``role``. A role is itself a user."""
-        await self._change_user(ChangeGrant(user, ROLE, role.encode()), timeout)
+        await self._change_user(ChangeGrant(user, ROLE, _role_name(role)), timeout)
 
     async def take_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
         """Take away a role that `give_role` gave to a user."""
-        message = ChangeGrant(user, ROLE, role.encode(), is_withdrawn=True)
+        message = ChangeGrant(user, ROLE, _role_name(role), is_withdrawn=True)
         await self._change_user(message, timeout)

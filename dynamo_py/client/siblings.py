@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.values.codecs import refuse_coroutine
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.resolve import Resolver
 from dynamo_py.resolve import named as resolver_named
 
@@ -27,7 +28,8 @@ def resolver_from(given: str | Resolver | None) -> Resolver | None:
         return resolver_named(given)
     if given is not None and not callable(given):
         raise InvalidRequest(
-            f"a resolver is a function of the list of values, or the name of one, not {given!r}"
+            "a resolver is a function of the list of values, or the name of one, not"
+            f" {excerpt(given)}"
         )
     return given
 

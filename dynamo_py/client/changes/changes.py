@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic
 
@@ -102,7 +103,8 @@ class Changes(Generic[V_co]):
 
 
 def _is_number(given: object) -> bool:
-    return isinstance(given, int | float)
+    """Return whether ``given`` is a float, or an integer that a float can represent."""
+    return isinstance(given, float) or (isinstance(given, int) and given <= sys.float_info.max)
 
 
 def feed_timeout_s(timeout: float | None, *, follow: bool) -> float:

@@ -30,6 +30,7 @@ from dynamo_py.client.parts.columns import (
 from dynamo_py.client.values.shapes import TypeShape, root_field, shape_of
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.keys import key_bytes
 
 log = get_logger(__name__)
@@ -219,9 +220,9 @@ def record_batches(
 
 def _check_names(columns: object, key: object) -> None:
     if not isinstance(key, str):
-        raise InvalidRequest(f"key: pass a name for the column of keys, not {key!r}")
+        raise InvalidRequest(f"key: pass a name for the column of keys, not {excerpt(key)}")
     if columns is not None and not _is_list_of_distinct_names(columns):
-        raise InvalidRequest(f"columns: pass a list of distinct names, not {columns!r}")
+        raise InvalidRequest(f"columns: pass a list of distinct names, not {excerpt(columns)}")
 
 
 def _is_list_of_distinct_names(columns: object) -> bool:

@@ -20,7 +20,7 @@ from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.client.properties import TTL_S_MAX
 from dynamo_py.client.results import dot_text
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
-from dynamo_py.config import BY_FIELD
+from dynamo_py.config import BY_FIELD, VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.http.console import data_types, records, texts
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, body_of, json_response
@@ -35,6 +35,7 @@ from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.cluster import Explain, Explanation, Holding
 from dynamo_py.wire.client.values import Fetched, Stored
 from dynamo_py.wire.keys import split_routing_key
+from dynamo_py.wire.limits import CHANGE_BYTES_MAX
 from dynamo_py.wire.locks import LOCK_PREFIX
 
 
@@ -131,7 +132,7 @@ class ObjectPage(Resource):
         and the TTL of its bucket.
         """
         key = self._key(request)
-        edit = body_of(request, ObjectEdit)
+        edit = body_of(request, ObjectEdit, VALUE_BYTES_MAX)
         properties = self._properties(key)
         offload = self.node.environment.offload
         if not edit.like:  # This is a new value, and no edit of an existing sibling.
@@ -142,7 +143,7 @@ class ObjectPage(Resource):
             return _stored_response(await self.put(request, key, value, _context_of(edit)))
         found = await self.get(request, key)
         # The edited sibling comes last, so that its fields override those of the merged ones.
-        sources = _plain_values(found, [*edit.merged, edit.like])
+        sources = _plain_values(found, [*dict.fromkeys(edit.merged), edit.like])
         value = await offload(partial(_edited, sources[-1], edit.text, properties))
         kept = {"fields": _merged_fields(sources), **_same_expiry(sources, found)}
         return _stored_response(await self.put(request, key, value, _context_of(edit), **kept))
@@ -151,7 +152,7 @@ class ObjectPage(Resource):
     async def console_delete(self, request: HttpRequest) -> HttpResponse:
         """Delete the displayed siblings of a key."""
         key = self._key(request)
-        edit = body_of(request, ObjectEdit)
+        edit = body_of(request, ObjectEdit, VALUE_BYTES_MAX)
         return _stored_response(await self.put(request, key, None, _context_of(edit)))
 
     @route(
@@ -160,7 +161,7 @@ class ObjectPage(Resource):
     async def console_change(self, request: HttpRequest) -> HttpResponse:
         """Change a counter, set or map."""
         key = self._key(request)
-        step = body_of(request, data_types.Step)
+        step = body_of(request, data_types.Step, CHANGE_BYTES_MAX)
         if step.remove is not None and self._required_type(split_routing_key(key)[0]) == "gset":
             raise InvalidRequest("nothing can be removed from a set of this bucket type")
         change = encode_change(step.change())

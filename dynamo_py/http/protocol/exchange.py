@@ -15,6 +15,8 @@ T = TypeVar("T")
 
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
+FORM_BYTES_MAX = 64 * 1024
+"""Maximum size of a JSON body that carries no value."""
 
 _EMPTY: Mapping[str, str] = {}
 REPEATED = "\0"
@@ -88,8 +90,10 @@ argument exactly once, immediately or later. Use it for routes that are requeste
 task per request would be too expensive."""
 
 
-def body_of(request: HttpRequest, kind: type[T]) -> T:
+def body_of(request: HttpRequest, kind: type[T], bytes_max: int = FORM_BYTES_MAX) -> T:
     """Decode the request's JSON body as the type ``kind``, or raise `HttpError` 400."""
+    if len(request.body) > bytes_max:
+        raise HttpError(400, f"the body has at most {bytes_max} bytes, not {len(request.body)}")
     try:
         return msgspec.json.decode(request.body, type=kind)
     except UNREADABLE as error:

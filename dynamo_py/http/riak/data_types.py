@@ -34,6 +34,7 @@ from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.values import Fetched
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.limits import check_change_size
 
 PATH = "/types/{type}/buckets/{bucket}/datatypes"
 
@@ -114,6 +115,7 @@ class DataTypeRoutes(Resource):
                 400, "only a counter at /types/strong/buckets/B/counters/K can have bounds"
             )
         in_store = IN_STORE[data_type]
+        check_change_size(data_type, len(request.body))
         change = encode_change(change_in(request.body, data_type))
         lifetime = lifetime_in(request.query)._asdict()
         stored = await self.put(request, key, change, data_type=in_store, **lifetime)

@@ -215,7 +215,9 @@ async def _drop(store: Store, bucket: str) -> int:
     try:
         with progress_line(f"deleting the keys of {bucket}") as show:
             deleted = await store.admin.drop_bucket(bucket, on_progress=on_progress)
-    except BaseException:
+    except BaseException as error:
+        if isinstance(error, PermissionDenied) and error.outcome == "not_applied":
+            raise  # Nothing was deleted, and the same command would fail again.
         deleted = 0 if latest is None else latest.keys
         note(
             f"bucket {bucket} is not dropped yet: {counted(deleted, 'key')} deleted so far;"

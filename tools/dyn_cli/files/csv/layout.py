@@ -34,7 +34,7 @@ _ROWS_COMPARED = 200
 """Maximum number of rows that are examined to detect the delimiter and the header."""
 _SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
 """Matches a first line such as ``sep=;``, which declares the delimiter for Excel."""
-_DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
+_DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S[^\s@]*+@\S+\.\w++|\\N|[0-9a-f-]{32,36}")
 """Matches cells that are data rather than column names: numbers, dates, email addresses, NULL and
 UUIDs."""
 _LABELS_MAX = 20
