@@ -22,6 +22,8 @@ _GIVEN, _RULES = "dyn_cli.given_options", "dyn_cli.rules"
 _NEGATIVE_NUMBER = re.compile(r"-(\.?\d[\d_.eE+-]*|Infinity)")
 _LONG_OPTION = re.compile(r"--([a-z][a-z0-9-]*(=.*)?)?", re.DOTALL)
 """Matches ``--`` and any word that looks like a long option, including a mistyped one."""
+_LEASE_OPTIONS = {"--ttl", "--wait"}
+"""Options that released scripts write after a locked command, and most likely mean for the lock."""
 _Part = str | tuple[click.Option, tuple[str, ...]]
 """An argument, the word ``--``, or an option with its values."""
 
@@ -136,6 +138,8 @@ def _check_program(ctx: click.Context, name: str, parts: Sequence[_Part]) -> Non
     usage = " ".join([ctx.command_path, *ctx.command.collect_usage_pieces(ctx)])
     if "--" in later:
         note(f"the command does not receive {' and '.join([*taken, '--'])}: write {usage}")
+    elif taken and set(taken) <= _LEASE_OPTIONS:
+        note(f"the command does not receive {' and '.join(taken)}: write {usage}")
     elif taken:
         text = f"{taken[0]} could be meant for dyn-cli or for the command: write {usage}"
         raise click.UsageError(text, ctx)

@@ -194,12 +194,15 @@ def test_a_setting_whose_default_is_empty_may_be_empty(verdict):
             assert verdict(COMMANDS["dyn-cli node run"], [setting.option, ""]) == ""
 
 
-def test_lock_takes_no_option_away_from_its_job(verdict):
+def test_lock_takes_no_option_away_from_its_job_silently(verdict):
     lock = COMMANDS["dyn-cli lock"]
     for option in [*options_of(lock), click.Option(["--help"], is_flag=True)]:
         words = option.opts[:1] if option.is_flag else written(option, "1")
         said = verdict(lock, ["name", "job", *words, "file"])
-        assert said.startswith(f"rejected: {words[0]} could be meant for dyn-cli"), said
+        if words[0] in ("--ttl", "--wait"):
+            assert said.startswith(f"dyn-cli: the command does not receive {words[0]}"), said
+        else:
+            assert said.startswith(f"rejected: {words[0]} could be meant for dyn-cli"), said
         assert verdict(lock, ["name", *words, "job", "file"]) == ""
         assert verdict(lock, ["name", "--", "job", *words, "--"]) == ""
 
