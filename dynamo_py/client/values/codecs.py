@@ -20,6 +20,7 @@ from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.client.values.stored_forms import Form, keep_mark
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import InvalidRequest, UnreadableValue
+from dynamo_py.observability.printable import excerpt
 from dynamo_py.value_types import V
 
 
@@ -226,7 +227,7 @@ def codec_named(name: object) -> Codec:
     """Return the codec called ``name``. Raises `InvalidRequest` if there is none."""
     found = _CODECS.get(name) if isinstance(name, str) else None
     if found is None:
-        raise InvalidRequest(f'there is no codec {name!r}: use "json", "cbor" or "raw"')
+        raise InvalidRequest(f'there is no codec {excerpt(name)}: use "json", "cbor" or "raw"')
     return found
 
 

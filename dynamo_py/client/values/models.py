@@ -34,6 +34,7 @@ from dynamo_py.client.values.shapes import shape_of
 from dynamo_py.client.values.stored_forms import Form, merged_form, with_mark
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
+from dynamo_py.observability.printable import excerpt
 
 MODELS_CACHED_MAX = 512
 """Maximum number of models whose codecs are cached. Building a codec can take milliseconds, and
@@ -72,7 +73,7 @@ class _Model:
     """Converts the instances of one model, and translates its library's errors."""
 
     def __init__(self, model: object) -> None:
-        self._name = model.__name__ if isinstance(model, type) else repr(model)
+        self._name = model.__name__ if isinstance(model, type) else excerpt(model)
         try:
             self._converters = Converters(model)
             prepare_classes(model)
