@@ -18,10 +18,10 @@ from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.coordinator.get import GetCoordinator
 from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.server.admin import fencing_requests, region_requests
-from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.server.admin.draining import Draining
 from dynamo_py.server.clients.tasks import ClientTasks
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.buckets import GetBuckets
 from dynamo_py.wire.client.members import Drained
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.messages import DECLARED, RETIRED, Done, Request, node_request, only_if, request
@@ -29,7 +29,6 @@ from dynamo_py.wire.rights import ANY_USER
 
 CHANGES = {
     "set_bucket": lambda admin: admin.set_bucket("b", ttl=60, timeout=1),
-    "drop_bucket": lambda admin: admin.drop_bucket("b", timeout=1),
     "set_replicas": lambda admin: admin.set_replicas(1, timeout=1),
     "raise_fencing_tokens": lambda admin: admin.raise_fencing_tokens(2**40, timeout=1),
     "set_config": lambda admin: admin.set_config("n1", {"forget_after_s": 77}, timeout=1),
@@ -49,6 +48,8 @@ READS = {
     "config": lambda admin: admin.config("n1", timeout=1),
     "fencing_token_bound": lambda admin: admin.fencing_token_bound(timeout=1),
     "bucket_sizes": lambda admin: admin.bucket_sizes(timeout=1),
+    # A drop starts by reading the bucket's properties.
+    "drop_bucket": lambda admin: admin.drop_bucket("b", timeout=1),
 }
 
 
@@ -160,7 +161,7 @@ def refuse(*arguments):
 
 
 def test_a_drop_is_not_applied_only_if_it_has_deleted_nothing(monkeypatch):
-    carry_out, denied = ClientTasks._carry_out, {0, 1, 2, 3}
+    carry_out, denied, refused = ClientTasks._carry_out, {0, 1, 2, 3}, []
 
     async def deny(self, message, job):
         if isinstance(message, Scan) and message.partition in denied:
@@ -168,6 +169,10 @@ def test_a_drop_is_not_applied_only_if_it_has_deleted_nothing(monkeypatch):
             raise PermissionDenied("denied")
         if isinstance(message, Scan):
             message = replace(message, further=0)
+            if not denied and message.deletes:  # Fail the step after the last delete.
+                refused.append(GetBuckets)
+        if type(message) in refused:
+            raise PermissionDenied("denied")
         return await carry_out(self, message, job)
 
     async def main(sim):
@@ -181,7 +186,6 @@ def test_a_drop_is_not_applied_only_if_it_has_deleted_nothing(monkeypatch):
         assert await sim.store.bucket("b").count() == 0
 
     monkeypatch.setattr(ClientTasks, "_carry_out", deny)
-    monkeypatch.setattr(BucketRequests, "get", refuse)
     Simulation(nodes=1, partitions=4).run(main)
 
 

@@ -16,12 +16,13 @@ from dynamo_py import DynamoError, InvalidRequest, config
 from dynamo_py.causality import data_types
 from dynamo_py.causality.siblings import TIMES_FIELD
 from dynamo_py.client.scans.conditions import ANY, filters_of, find_message
+from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.written_queries import written_range, written_where
 from dynamo_py.cluster.maps.access import SCOPE_BYTES_MAX
 from dynamo_py.cluster.maps.buckets import HTTP_PROPERTIES_BYTES_MAX
 from dynamo_py.http.console.data_types import Step
 from dynamo_py.http.protocol.exchange import HttpError
-from dynamo_py.http.riak import bucket_types
+from dynamo_py.http.riak import bucket_types, properties
 from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX, excerpt
 from dynamo_py.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire import limits
@@ -47,9 +48,12 @@ STATED = {
     "the metadata": limits.METADATA_FIELDS_MAX,
     "the names and contents": limits.METADATA_BYTES_MAX,
     "a counter": STATE_BYTES_MAX,
+    "one change": limits.CHANGE_BYTES_MAX,
+    "the members and fields": limits.CHANGE_ITEMS_MAX,
     "the path of a field in a map": data_types.DEPTH_MAX,
     "the keys of a transaction": transactions.KEYS_MAX,
     "the names of a bucket's indexes": HTTP_PROPERTIES_BYTES_MAX,
+    "an HTTP body": properties.BODY_BYTES_MAX,
     "a compound index": FIELDS_MAX,
     "the conditions": FILTERS_MAX,
     "the path of a field in `where`": limits.PATH_STEPS_MAX,
@@ -170,6 +174,11 @@ async def test_no_call_ends_in_a_recursion_error_or_a_huge_message(name):
 
         for call in (
             lambda: store.bucket(huge).get("k"),
+            lambda: store.bucket("b", codec=huge).get("k"),
+            lambda: store.bucket("b", resolver=huge).get("k"),
+            lambda: store.bucket("b", model=huge).get("k"),
+            lambda: bucket.update("k", lambda _: 1, resolve=huge),
+            lambda: first(bucket.changes(follow=False, timeout=huge)),
             lambda: bucket.get(huge),
             lambda: bucket.get("k", r=huge),
             lambda: bucket.get("k", timeout=huge),
@@ -196,6 +205,59 @@ async def test_no_call_ends_in_a_recursion_error_or_a_huge_message(name):
                     await call()
             except DynamoError as error:
                 assert len(error.message) <= MESSAGE_CHARACTERS_MAX  # noqa: PT017
+
+
+@pytest.mark.parametrize("given", [5, 1.5, HUGE["list"]], ids=["int", "float", "list"])
+async def test_a_name_that_is_not_a_text_is_rejected_without_retries(given):
+    async with dynamo_py.open_node(":memory:") as node:
+        admin = node.store.admin
+        for call in (
+            lambda: node.store.bucket("b").get("k", node=given),
+            lambda: admin.config(given),
+            lambda: admin.set_config("memory", given),
+            lambda: admin.add_user(given),
+            lambda: admin.add_user("ann", password=given),
+            lambda: admin.remove_token("ann", given),
+            lambda: admin.give_role("ann", given),
+        ):
+            with pytest.raises(InvalidRequest):
+                await call()
+
+
+@pytest.mark.parametrize("option", ["cluster", "region", "codec"])
+async def test_connect_rejects_a_huge_option_before_it_dials(option):
+    for huge in HUGE.values():
+        with pytest.raises(InvalidRequest, match=option):
+            async with dynamo_py.connect("127.0.0.1:24999", **{option: huge}):
+                pass
+
+
+@pytest.mark.parametrize("name", ["prefix", "start", "stop"])
+def test_a_scan_checks_the_size_of_a_bound_first(name):
+    with pytest.raises(InvalidRequest, match=f"^{name}: at most"):
+        scan_range(b"sorted/b\0", **{name: b"\xff" * (limits.BOUND_BYTES_MAX + 1)}, reverse=True)
+
+
+@pytest.mark.slow
+async def test_a_node_rejects_a_wide_change_before_it_applies_it():
+    names = list(map(str, range(limits.CHANGE_ITEMS_MAX + 1)))
+    members = tuple(name.encode() for name in names)
+    async with dynamo_py.open_node(":memory:") as node:
+
+        async def send(data_type, **parts):
+            value = data_types.encode_change(data_types.Operation(**parts))
+            put = replace(PUT, value=value, data_type=data_type)
+            await node.node.requests.ask(put, timeout_s=30)
+
+        with pytest.raises(InvalidRequest, match="at most 200000 members and fields"):
+            await send("map", amounts=dict.fromkeys(names, 1))
+        with pytest.raises(InvalidRequest, match="at most 200000 members and fields"):
+            await send("set", added={"": members})
+        with pytest.raises(InvalidRequest, match="a change of a set has at most 4194304 bytes"):
+            await send("set", removed={"": members * 3})
+        # Neither removed nor repeated members take up space.
+        await send("set", removed={"": members}, added={"": (b"\x07",) * len(members)})
+        assert await node.store.bucket("b").set_of("k").value() == {7}
 
 
 def test_a_change_with_a_huge_amount_is_an_invalid_request():

@@ -238,3 +238,21 @@ def test_a_password_from_a_windows_file_logs_in(cli, store, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(saved))
     assert cli("security user add windows")[0] == 0
     assert cli("security user list", "windows:pässword")[0] == 0
+
+
+@pytest.mark.parametrize("properties", [{"r": 1}, {"codec": "json", "index": "a"}])
+def test_a_drop_that_lacks_the_admin_right_deletes_nothing(cli, store, properties):
+    name = f"dropped{next(NUMBERS)}"
+    store.bucket(name).overwrite("k", b"1")
+    store.admin.set_bucket(name, **properties)
+    status, output = cli(f"bucket drop {name} --force", new_user(store, "write", bucket=name))
+    assert status == 5
+    assert "no right to administer" in output
+    assert "give the command again" not in output
+    assert store.bucket(name).count() == 1
+
+
+def test_a_writer_can_drop_a_bucket_without_properties(cli, store):
+    store.bucket("plain").overwrite("k", b"1")
+    assert cli("bucket drop plain --force", new_user(store, "write", bucket="plain"))[0] == 0
+    assert store.bucket("plain").count() == 0
