@@ -16,7 +16,7 @@ from math import ceil, inf
 from typing import Any, TypeVar
 
 try:
-    from celery import current_app, current_task, states, uuid
+    from celery import current_app, states, uuid
     from celery.backends.base import KeyValueStoreBackend
     from celery.canvas import maybe_signature
     from celery.exceptions import ChordError, ImproperlyConfigured
@@ -48,6 +48,8 @@ WAIT_RETRY_S = 0.5
 """Pause after a temporary error while a caller waits for results."""
 PARENTS_PAUSE_FACTOR = 4
 """A waiting caller pauses its checks of parent tasks for this many times as long as one took."""
+RUN_OPTION = "dynamo_chord_run"
+"""The option of a callback that names the run to which the tasks of its header belong."""
 _EXPOSED_PASSWORD = re.compile(
     r"(?i:dynamos?)://.*([,;].*@|[?&]credential=(?!(file|cert)(:|%3[Aa]))[^&])"
 )
@@ -123,7 +125,8 @@ class ResultBackend(KeyValueStoreBackend):
         started_s = RealClock.monotonic()
         left_s = timeout
         if check_parents := options.get("on_interval"):
-            deadline_s = inf if timeout is None else started_s + timeout
+            # The meaning of 0 depends on Celery's release, so Celery applies that timeout itself.
+            deadline_s = started_s + timeout if timeout else inf
             options["on_interval"] = _paced(check_parents, deadline_s)
         while True:
             try:
@@ -206,26 +209,32 @@ class ResultBackend(KeyValueStoreBackend):
         members = list(members)
         _check_distinct(members)
         chord = self._retried(lambda: self._chord(group_id))
-        if self._retried(lambda: self._needs_next_run(chord, body.id)):
+        if self._retried(lambda: self._needs_next_run(chord, body)):
             self._retried(chord.start_next_run)
             self._delete_run(chord, chord.found)
             chord = self._retried(lambda: self._chord(group_id))
+        # Each task of the header carries the callback, even through chains, retries and `replace`.
+        body.options[RUN_OPTION] = chord.found.run
         shape = self.app.GroupResult(group_id, members).as_tuple()
         self._retried(lambda: self._write_for_chord(chord.key_of("shape"), shape, ""))
-        self._retried(chord.expect_shape)
+        self._retried(lambda: chord.expect_shape(_identity(body)))
 
-    def _needs_next_run(self, chord: ChordTracker, callback_id: str | None) -> bool:
+    def _needs_next_run(self, chord: ChordTracker, callback: Any) -> bool:
         """Return whether a chord that is being sent must leave an earlier run behind."""
         found = chord.found
-        if not found.claim:
-            # An unfinished run continues, unless a failed task has already decided its outcome.
-            keys = [_part_key(chord, task_id) for task_id in chord.task_ids(found) or ()]
-            parts = (self.decode(payload) for payload in self.mget(keys) if payload)
-            return any(part["status"] in states.PROPAGATE_STATES for part in parts)
-        if _is_redelivery() and callback_id and callback_id == found.callback_id:
-            # The broker has repeated the task that sends the chord. One callback is enough.
-            return self.get_state(callback_id) in states.PROPAGATE_STATES
-        return True
+        if not (found.claim or found.has_shape):
+            return False
+        # A duplicate of any earlier task of a chain makes a worker send the chord again, and no
+        # flag tells that worker so. It therefore repeats only a run that has failed.
+        if not self.app.current_worker_task:
+            return True
+        if found.claim:
+            is_same = callback.id and _identity(callback) == found.callback_id
+            return not is_same or self.get_state(callback.id) in states.PROPAGATE_STATES
+        keys = [_part_key(chord, task_id) for task_id in chord.task_ids(found) or ()]
+        parts = (self.decode(payload) for payload in self.mget(keys) if payload)
+        has_failed = any(part["status"] in states.PROPAGATE_STATES for part in parts)
+        return has_failed or found.callback_id not in (None, _identity(callback))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record the number of tasks for which a chord waits."""
@@ -240,7 +249,9 @@ class ResultBackend(KeyValueStoreBackend):
         if not request.id or not request.group:
             return
         chord = self._retried(lambda: self._chord(request.group))
-        if chord.found.claim:
+        # The tasks that release 0.5 has sent do not name their run.
+        run = _options(request.chord).get(RUN_OPTION, chord.found.run)
+        if chord.found.claim or run != chord.found.run:
             return
         # The chord keeps its own copy, because the task's result may be ignored, or expire first.
         key = _part_key(chord, request.id)
@@ -256,17 +267,18 @@ class ResultBackend(KeyValueStoreBackend):
         The claim comes as late as possible, because the callback is lost if its claimant dies.
         """
         # Only the worker whose claim succeeds may send the callback, or report its failure.
-        claim = partial(chord.claim, uuid(), callback.id)
+        claim = partial(chord.claim, uuid())
+        callback.options.pop(RUN_OPTION, None)
         task_ids = None
         try:
             task_ids = self._retried(lambda: chord.task_ids(summary))
             values = self._retried(lambda: self._values(chord, task_ids, summary.has_shape))
-            if not self._retried(claim):
+            if not self._retried(lambda: claim(_identity(callback))):
                 return
             self._publish(callback.delay, values)
         except Exception as error:
             # Claiming again with the same token succeeds if this worker already holds the claim.
-            if not self._retried(claim):
+            if not self._retried(lambda: claim(None)):
                 return
             log.exception("The chord of the callback %s failed", callback.id)
             if not isinstance(error, ChordError):
@@ -382,7 +394,7 @@ def _paced(check_parents: Callable[[], object], deadline_s: float) -> Callable[[
 
 def _check_distinct(members: list[Any]) -> None:
     """Reject a repeated task ID, which would count as a redelivery and keep the chord waiting."""
-    counts = Counter(member.id for member in members if not isinstance(member, GroupResult))
+    counts = Counter(_task_ids(members))
     for task_id, count in counts.items():
         if count > 1:
             raise ChordError(
@@ -391,10 +403,29 @@ def _check_distinct(members: list[Any]) -> None:
             )
 
 
-def _is_redelivery() -> bool:
-    """Return whether this thread runs a task that the broker has marked as delivered before."""
-    delivery = current_task.request.delivery_info if current_task else None
-    return bool(delivery and delivery.get("redelivered"))
+def _task_ids(members: Iterable[Any]) -> Iterator[str]:
+    for member in members:
+        if isinstance(member, GroupResult):
+            yield from _task_ids(member.results)
+        else:
+            yield member.id
+
+
+def _options(signature: Any) -> dict[str, Any]:
+    """Return the options of a signature, which may still be the dict from a message, or None."""
+    return (signature or {}).get("options") or {}
+
+
+def _identity(callback: Any) -> str | None:
+    """Return the callback's ID, extended by the run of each enclosing chord that was sent again.
+
+    A new run of a chord waits for the chords in its header, so these must call back again too.
+    """
+    runs, outer = [], callback
+    while outer := _options(outer).get("chord"):
+        runs.append(_options(outer).get(RUN_OPTION, 0))
+    identity: str | None = callback.id
+    return f"{identity}/{runs}" if any(runs) else identity
 
 
 def _part_key(chord: ChordTracker, task_id: str) -> str:

@@ -15,12 +15,13 @@ Every value is thus bounded, and a task's cost grows only with the logarithm of 
 Each step is idempotent, so a retry or a redelivery resumes after a failure at any of them.
 
 Celery reuses the IDs of the group and its tasks if a frozen chord is sent again. Such a chord
-starts a new *run*, with keys of its own.
+starts a new *run*, with keys of its own. Tasks of earlier runs no longer count.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import TypeVar
 from zlib import crc32
@@ -76,7 +77,7 @@ class ChordSummary(msgspec.Struct):
     claim: str = ""
     """The token of the worker that sends the callback. Empty until the chord has finished."""
     callback_id: str | None = None
-    """The callback that the claim is for."""
+    """Identifies the callback of this run. None if the run has failed."""
 
     @property
     def is_complete(self) -> bool:
@@ -125,9 +126,10 @@ class ChordTracker:
         """Record the number of tasks in the chord's header."""
         self._change(lambda summary: msgspec.structs.replace(summary, size=size), self._ttl_s)
 
-    def expect_shape(self) -> None:
-        """Record that the order and nesting of the chord's header have been saved."""
-        self._change(lambda summary: msgspec.structs.replace(summary, has_shape=True), self._ttl_s)
+    def expect_shape(self, callback_id: str | None) -> None:
+        """Record the callback, and that the order and nesting of the header have been saved."""
+        started = partial(msgspec.structs.replace, has_shape=True, callback_id=callback_id)
+        self._change(started, self._ttl_s)
 
     def add(self, task_id: str) -> None:
         """Make the chord wait for one more task."""

@@ -146,13 +146,13 @@ def test_a_frozen_chord_that_is_sent_again_calls_back(app, node, sent, first_run
     ("end", "callback_id", "times"),
     [(finish, "callback", 1), (finish, "another", 2), (fail, "callback", 1)],
 )
-def test_a_redelivered_sender_repeats_only_a_failed_or_different_callback(
+def test_a_worker_repeats_only_a_failed_or_different_callback(
     app, sent, monkeypatch, end, callback_id, times
 ):
     start(app, 1)
     end(app, 0)
-    sender = SimpleNamespace(request=Context(delivery_info={"redelivered": True}))
-    monkeypatch.setattr("dynamo_py.celery.backend.current_task", sender)
+    app.AsyncResult("callback").forget()
+    monkeypatch.setattr(celery.Celery, "current_worker_task", "a task of a chain")
     start(app, 1, callback_id)
     finish(app, 0)
     assert sent == [[0]] * times
@@ -191,6 +191,53 @@ def test_a_refused_message_of_a_chord_is_retried_with_pauses(
         app.backend.mark_as_done("t", 1, request)
     assert ("".join(names), sum(pauses)) == (accepted, min(refusals, 3))
     assert app.AsyncResult("callback").failed() == ("a" not in accepted)
+
+
+@pytest.mark.parametrize("old_state", ["SUCCESS", "FAILURE"])
+@pytest.mark.parametrize("first_run", [[], [fail], [finish], [finish, finish]])
+def test_a_task_of_an_earlier_run_does_not_count(app, sent, first_run, old_state):
+    def send():
+        callback = app.signature("callback", task_id="callback")
+        app.backend.apply_chord(("g", []), callback)
+        app.backend.set_chord_size("g", 2)
+        return [Context(id=f"g-{n}", group="g", group_index=n, chord=callback) for n in (0, 1)]
+
+    old = send()
+    for position, end in enumerate(first_run):
+        end(app, position)
+    sent.clear()
+    new = send()
+    app.backend.on_chord_part_return(old[1], old_state, KeyError("old"))
+    for request in new:
+        app.backend.mark_as_done(request.id, "new", request)
+    assert sent == [["new", "new"]]
+
+
+def test_a_worker_repeats_a_chord_for_each_run_of_the_chord_around_it(app, sent, monkeypatch):
+    monkeypatch.setattr(celery.Celery, "current_worker_task", "a task of a chain")
+    for run in (0, 0, 1, 1):
+        outer = app.signature("outer", dynamo_chord_run=run)
+        callback = app.signature("callback", task_id="callback", chord=outer)
+        app.backend.apply_chord(("g", []), callback)
+        app.backend.set_chord_size("g", 1)
+        app.backend.mark_as_done("t", run, Context(id="t", group="g", chord=callback))
+    assert sent == [[0], [1]]
+
+
+def test_a_task_id_that_is_repeated_in_a_nested_group_is_rejected(app):
+    twin = app.AsyncResult("twin")
+    members = [twin, app.GroupResult("a", [app.GroupResult("b", [twin])])]
+    with pytest.raises(celery.exceptions.ChordError, match="have the ID twin"):
+        app.backend.apply_chord(("g", members), app.signature("callback"))
+
+
+def test_celery_decides_what_a_timeout_of_zero_means(app, monkeypatch):
+    def wait_for(backend, task_id, timeout, on_interval):
+        on_interval()
+        return {"status": "SUCCESS"}
+
+    monkeypatch.setattr("celery.backends.base.SyncBackendMixin.wait_for", wait_for)
+    assert app.backend.wait_for("t", timeout=0, on_interval=list) == {"status": "SUCCESS"}
 
 
 def test_a_header_that_repeats_a_task_id_is_rejected_instead_of_hanging(app):
