@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from dynamo_py.diagnosis.findings import Finding
 from dynamo_py.diagnosis.machines import Machines
+from dynamo_py.diagnosis.markup import escaped
 from dynamo_py.diagnosis.words import NAMED_MAX, counted, disks_of, listed, nodes_named
 from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.reasons.kinds import Kind
@@ -123,8 +124,8 @@ def condensed_findings(findings: Iterable[Finding], machines: Machines) -> list[
         nodes = tuple(node_culprits[each.culprit].name for each in group)
         return first._replace(
             culprit=node_culprits[first.culprit].describe(nodes),
-            evidence=f"on {nodes[0]}, for example: {first.evidence}",
-            remedy=f"{first.remedy}; do the same for {listed(nodes[1:])}",
+            evidence=f"on {escaped(nodes[0])}, for example: {first.evidence}",
+            remedy=f"{first.remedy}; do the same for {escaped(listed(nodes[1:]))}",
             nodes=nodes,
         )
 

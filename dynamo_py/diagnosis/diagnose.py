@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.markup import rendered
 from dynamo_py.diagnosis.rules import (
     clients,
     data,
@@ -53,7 +54,7 @@ def diagnose(found: Situation) -> list[Finding]:
     explained = {symptom: _explained_nodes(codes, findings) for symptom, codes in _CAUSES.items()}
     causes = [each for each in findings if not _is_explained(each, explained.get(each.code))]
     causes.sort(key=lambda each: each.rank)
-    return [_with_waiting_work(cause, found) for cause in causes]
+    return [rendered(_with_waiting_work(cause, found)) for cause in causes]
 
 
 def _with_waiting_work(cause: Finding, found: Situation) -> Finding:

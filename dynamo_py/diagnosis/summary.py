@@ -14,8 +14,9 @@ from enum import IntEnum
 from dynamo_py.diagnosis.condensing import condensed_findings, is_large
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.markup import escaped, rendered
 from dynamo_py.diagnosis.rules import security
-from dynamo_py.diagnosis.rules.outages import BRIEF_OUTAGE_MS, outage_ms
+from dynamo_py.diagnosis.rules.outages import BRIEF_OUTAGE_MS, duration, outage_ms
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import counted, nodes_named, share, size, span
 from dynamo_py.wire.client.cluster import NodeStatus, TransferFigures
@@ -45,11 +46,13 @@ class Summary:
     """The tasks for operators, with the most urgent first."""
     findings: list[Finding] = field(default_factory=list)
     """All findings, including those that need no action."""
+    problem: Finding | None = None
+    """The finding of the most urgent task, apart from nodes that are down."""
 
 
 def starting(name: str, reason: str, exposure: Concern | None = None) -> Summary:
     """Return the summary for a node that has no information about its cluster yet."""
-    findings = [security.exposure(nodes_named([name]), exposure)] if exposure else []
+    findings = [rendered(security.exposure(nodes_named([name]), exposure))] if exposure else []
     todo = [each.remedy for each in findings]
     return Summary(Tone.BUSY, reason or "this node is starting", todo, findings)
 
@@ -60,8 +63,11 @@ def summarize(found: Situation) -> Summary:
     tasks = [each for each in findings if _is_task(each, found)]
     if is_large(found.nodes):
         tasks = condensed_findings(tasks, found.machines)
-    text = ", ".join((_nodes(found), _replicas(found), _moving(found)))
-    return Summary(_tone(found, tasks), text, [each.remedy for each in tasks], findings)
+    text = escaped(", ".join((_nodes(found), _replicas(found), _moving(found))))
+    todo = [each.remedy for each in tasks]
+    # The sentence already describes an outage.
+    problem = next((each for each in tasks if each.code is not Code.NODE_DOWN), None)
+    return Summary(_tone(found, tasks), text, todo, findings, problem)
 
 
 def _tone(found: Situation, tasks: Sequence[Finding]) -> Tone:
@@ -99,9 +105,7 @@ def _nodes(found: Situation) -> str:
     up = len(nodes) - len(down)
     notes = []
     if down:
-        since_s = min(map(outage_ms, down)) / 1000
-        since = f" for {span(since_s)}" if since_s >= 1 else ""
-        notes.append(f"{_names(down, found)} down{since}")
+        notes.append(f"{_names(down, found)} down{duration(down)}")
     suspect = [node for node in nodes if node.state == "suspect" and not found.is_down(node)]
     for affected, condition in (
         (suspect, "just stopped responding"),

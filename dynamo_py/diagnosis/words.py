@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_py.observability.shell import command
+from dynamo_py.diagnosis.markup import command
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 NAMED_MAX = 3

@@ -102,7 +102,7 @@ def outage(*nodes, **fields):
 def test_a_recent_outage_hides_neither_the_duration_nor_the_remedy_of_a_long_outage():
     dead = member("dead", state="down", state_ms=180_000)
     found = outage(dead, member("restarting", state="down", state_ms=5000))
-    assert "for 5 s (dead for 3 min)" in found.evidence
+    assert "for at least 5 s (dead for 3 min)" in found.evidence
     assert "`dyn-cli cluster remove dead` if dead is permanently lost" in found.remedy
 
 
@@ -205,7 +205,7 @@ def test_only_a_steady_fall_of_the_free_space_is_a_trend(free, rate):
 
 @pytest.mark.parametrize("key", ["a b", "$(reboot)", "it's; rm x", "--force"])
 def test_a_key_cannot_change_the_command_of_a_remedy(key):
-    words = shlex.split(key_command("get", b"b\0" + key.encode()).strip("`"))
+    words = shlex.split(key_command("get", b"b\0" + key.encode())[1:-1])
     bucket = ["--bucket", "b"]
     assert words[2:] == ([*bucket, "--", key] if key.startswith("-") else [key, *bucket])
 

@@ -15,10 +15,10 @@ from typing import NamedTuple, TypeVar
 
 from dynamo_py.config import SIBLINGS_WARNING
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
+from dynamo_py.diagnosis.markup import command
 from dynamo_py.diagnosis.rules.data import GROUP_ADVICE
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import NAMED_MAX, client, key_command, share
-from dynamo_py.observability.shell import command
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
@@ -102,7 +102,7 @@ def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
                 f"{rate:,.0f} commits a second conflict on it, which is"
                 f" {share(round(rate), round(total))} of the commits on their nodes",
                 f"run fewer concurrent transactions on {shown_key(key)}, or spread it over several"
-                " keys; `dyn-cli top` shows the effect",
+                f" keys; {command('top')} shows the effect",
             )
 
 
@@ -202,5 +202,5 @@ def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
             warning_if(len(busy_ms) > 1),  # The only client slows no other client down.
             name,
             f"it has {in_flight:,.0f} requests in flight ({part} of all), mostly {kind}{where}",
-            f"make {name} send fewer {kind} concurrently; `dyn-cli top` shows the effect",
+            f"make {name} send fewer {kind} concurrently; {command('top')} shows the effect",
         )

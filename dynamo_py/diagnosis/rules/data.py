@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from dynamo_py.config import SIBLINGS_MAX, SIBLINGS_WARNING
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
+from dynamo_py.diagnosis.markup import code, command
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import (
     NAMED_MAX,
@@ -16,7 +17,6 @@ from dynamo_py.diagnosis.words import (
     size,
     span,
 )
-from dynamo_py.observability.shell import command
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.wire.client.activity import HeldLock, KeyFigure
 from dynamo_py.wire.locks import LOCK_PREFIX
@@ -71,7 +71,7 @@ def _siblings(found: Situation) -> Iterator[Finding]:
             f"key {shown_key(key)}" + (f", written by {writer}" if last else ""),
             f"it has {count} siblings, and puts are rejected beyond {SIBLINGS_MAX}",
             f"merge the siblings that {key_command('get', key)} shows, and make {writer} use"
-            " `update` or pass the context of a get",
+            f" {code('update')} or pass the context of a get",
         )
 
 
@@ -134,8 +134,8 @@ def _stuck_locks(found: Situation) -> Iterator[Finding]:
                 f"{lock.holder} has held it for {span(lock.age_ms / 1000)}, with"
                 f" {counted(lock.waiters, 'client')} waiting for up to"
                 f" {span(lock.longest_wait_ms / 1000)}",
-                f"check whether the holder of lock {name} hangs ({lock.holder}); after `kill PID`"
-                " on its host, the lease expires",
+                f"check whether the holder of lock {name} hangs ({lock.holder}); after"
+                f" {code('kill PID')} on its host, the lease expires",
             )
 
 
@@ -148,6 +148,6 @@ def _held_keys(found: Situation) -> Iterator[Finding]:
                 warning_if(age_ms >= STUCK_HOLD_MS),
                 f"key {shown_key(key)}",
                 f"a transaction has held it for {span(age_ms / 1000)}, so its gets and puts wait",
-                "repair the nodes that `dyn-cli cluster status` shows as down or full;"
+                f"repair the nodes that {command('cluster status')} shows as down or full;"
                 f" {shown_key(key)} is released once its transaction's keys accept writes",
             )

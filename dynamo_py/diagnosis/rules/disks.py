@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
+from dynamo_py.diagnosis.markup import code, command, with_commands
 from dynamo_py.diagnosis.shared_faults import Affected, NodeRule, by_machine
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import counted, disks_of, listed, share, size, span
-from dynamo_py.observability.shell import command
 from dynamo_py.storage.disk_health import HUNG_S
 from dynamo_py.wire.client.cluster import NodeStatus
 from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals
@@ -47,8 +47,8 @@ def _rule(symptoms: Callable[[NodeVitals, Affected, Situation], _Symptoms]) -> N
             damage=["the store is damaged"] if node.is_damaged else [],
         )
         vitals = found.vitals_of.get(node.name, from_status)
-        for code, severity, evidence, remedy in symptoms(vitals, subject, found):
-            yield Finding(code, severity, disks_of([subject.name]), evidence, remedy, (node.name,))
+        for kind, severity, evidence, remedy in symptoms(vitals, subject, found):
+            yield Finding(kind, severity, disks_of([subject.name]), evidence, remedy, (node.name,))
 
     return rule
 
@@ -59,16 +59,16 @@ def _damage(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptom
     if subject.nodes[1:]:
         scrub = f"{command('scrub', 'NODE')} for {listed(subject.nodes)}"
     if vitals.damage:
-        advice = f": {vitals.damage_advice}" if vitals.damage_advice else ""
+        advice = f": {with_commands(vitals.damage_advice)}" if vitals.damage_advice else ""
         remedy = f"run {scrub}, because data on {name} is damaged{advice}"
-        yield Code.DAMAGE, Severity.CRITICAL, "; ".join(vitals.damage), remedy
+        yield Code.DAMAGE, Severity.CRITICAL, with_commands("; ".join(vitals.damage)), remedy
     elif vitals.disk.failure:
         service = found.machines.services([vitals.node])
-        remedy = f"check the disk of {name} with `dmesg`, and then restart {service}"
-        yield Code.DISK_FAILED, Severity.CRITICAL, vitals.disk.failure, remedy
+        remedy = f"check the disk of {name} with {code('dmesg')}, and then restart {service}"
+        yield Code.DISK_FAILED, Severity.CRITICAL, with_commands(vitals.disk.failure), remedy
     elif vitals.damage_found:
         evidence = f"{vitals.node} has repaired {counted(vitals.damage_found, 'damaged part')}"
-        remedy = f"check the disk of {name} with `dmesg`, and run {scrub}"
+        remedy = f"check the disk of {name} with {code('dmesg')}, and run {scrub}"
         yield Code.DAMAGE_REPAIRED, Severity.NOTE, f"{evidence} since it started", remedy
 
 
@@ -83,7 +83,8 @@ def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms
             Code.HUNG_DISK,
             Severity.CRITICAL,
             f"a write has been waiting for the disk for {span(disk.wait_ms / 1000)}",
-            f"check the disk of {name} with `dmesg`, and stop no other node until it works again",
+            f"check the disk of {name} with {code('dmesg')}, and stop no other node until it"
+            " works again",
         )
     # A lagging event loop also makes commits slow, and then the disk is not at fault.
     elif commit_ms >= max(SLOW_COMMIT_MS, LAG_FACTOR * vitals.lag_ms):
@@ -91,7 +92,8 @@ def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms
             Code.SLOW_DISK,
             Severity.WARNING,
             f"a commit takes {commit_ms:,} ms",
-            f"look for other users of the disk of {name} with `iostat -x 1`, or use a faster disk",
+            f"look for other users of the disk of {name} with {code('iostat -x 1')}, or use a"
+            " faster disk",
         )
 
 
@@ -114,7 +116,7 @@ def _space(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms
     is_soon_full = left_s is not None and left_s < FULL_IN_S_MIN
     used_share_max = 0.5 if is_soon_full else USED_SHARE_MAX
     remedy = f"free up disk space on {name}"
-    how = "`dyn-cli bucket list --all` shows the buckets"
+    how = f"{command('bucket list --all')} shows the buckets"
     if disk.is_full:
         remedy = f"{remedy}, which can only accept deletes until then; {how}"
         yield Code.DISK_FULL, Severity.CRITICAL, "; ".join(facts), remedy

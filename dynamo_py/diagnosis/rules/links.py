@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
+from dynamo_py.diagnosis.markup import code, command
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import NAMED_MAX, listed, share, span
 
@@ -204,8 +205,8 @@ def _faults(found: Situation) -> dict[Pair, _Fault]:
 
 def _worst(faults: list[_Fault]) -> _Fault:
     """Return the worst of the faults that the two ends of a link report, with their evidence."""
-    code = min((each.code for each in faults), key=_WORST_FIRST.index)
-    return _Fault(code, ", and ".join(each.evidence for each in faults if each.code is code))
+    worst = min((each.code for each in faults), key=_WORST_FIRST.index)
+    return _Fault(worst, ", and ".join(each.evidence for each in faults if each.code is worst))
 
 
 def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]:
@@ -274,18 +275,24 @@ def _finding(culprit: str, faults: Mapping[Pair, _Fault], stranded: set[str]) ->
     """
     codes = {each.code for each in faults.values()}
     # The finding is named after the worst kind of fault.
-    code = min(codes, key=_WORST_FIRST.index)
-    if code is Code.BROKEN_LINK:
-        remedy = f"repair the {culprit}, and test the peer ports both ways with `nc -vz HOST PORT`"
+    worst = min(codes, key=_WORST_FIRST.index)
+    if worst is Code.BROKEN_LINK:
+        remedy = (
+            f"repair the {culprit}, and test the peer ports both ways with"
+            f" {code('nc -vz HOST PORT')}"
+        )
     else:
-        remedy = f"check the {culprit} for congestion and errors, with `mtr` and `ip -s link`"
+        remedy = (
+            f"check the {culprit} for congestion and errors, with {code('mtr')} and"
+            f" {code('ip -s link')}"
+        )
     evidence = [each.evidence for each in faults.values()]
     if len(evidence) > NAMED_MAX:
         evidence[NAMED_MAX:] = [f"{len(evidence)} links are affected"]
     nodes = tuple(sorted({name for pair in faults for name in pair}))
     if is_outage := Code.BROKEN_LINK in codes and stranded.issuperset(nodes):
         evidence.append("no node reaches a majority")
-    return Finding(code, critical_if(is_outage), culprit, "; ".join(evidence), remedy, nodes)
+    return Finding(worst, critical_if(is_outage), culprit, "; ".join(evidence), remedy, nodes)
 
 
 def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator[Finding]:
@@ -307,6 +314,6 @@ def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator
                 f"region {region.name}",
                 "; ".join([f"it may lack other regions' writes of the last {lag}", *causes[:1]]),
                 f"check the link to region {region.name}, which is {lag} behind;"
-                " `dyn-cli region list` shows its progress",
+                f" {command('region list')} shows its progress",
                 tuple(region.nodes),
             )

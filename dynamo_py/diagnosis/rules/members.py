@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dynamo_py.config import PARTITIONS_MAX
 from dynamo_py.diagnosis.condensing import LISTED_MAX
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
+from dynamo_py.diagnosis.markup import code, command, with_commands, without_code
 from dynamo_py.diagnosis.rules.outages import BRIEF_OUTAGE_MS
 from dynamo_py.diagnosis.shared_faults import Affected, by_machine
 from dynamo_py.diagnosis.situation import Situation
@@ -52,7 +53,7 @@ def _duplicate_names(found: Situation) -> Iterator[Finding]:
         if count > 1:
             ids = listed([node.id for node in found.nodes if node.name == name])
             evidence = f"the members {ids} have the same name"
-            remedy = f"run `dyn-cli cluster leave ID` for one of the nodes named {name}"
+            remedy = f"run {command('cluster leave ID')} for one of the nodes named {name}"
             culprit = nodes_named([name])
             yield Finding(Code.DUPLICATE_NAME, Severity.WARNING, culprit, evidence, remedy)
 
@@ -86,13 +87,14 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
         return
     next_power_of_two = 1 << (nodes * ADVISED_TOKENS - 1).bit_length()
     advised = min(PARTITIONS_MAX, next_power_of_two)
+    option = code(f"--partitions {advised:d}")
     effect = "some nodes store nothing" if partitions < nodes else "their loads can differ widely"
     yield Finding(
         Code.TOO_FEW_PARTITIONS,
         warning_if(partitions < nodes * TOKENS_MIN),
         "cluster",
         f"{nodes:,} nodes share only {counted(partitions, 'partition')}, so {effect}",
-        f"before you add nodes, move to a new cluster with `--partitions {advised:d}`:"
+        f"before you add nodes, move to a new cluster with {option}:"
         " restore a backup there, and then copy the later writes from the change feed;"
         f" allow {ADVISED_TOKENS} partitions for each node that the cluster will ever have",
     )
@@ -103,7 +105,7 @@ def _wrong_clock(node: NodeStatus, subject: Affected, found: Situation) -> Itera
         name, culprit = subject.name, subject.culprit
         skew = f"{span(abs(node.ahead_ms) / 1000)} {'ahead' if node.ahead_ms > 0 else 'behind'}"
         evidence = f"its clock is {skew}, compared with most other clocks"
-        remedy = f"correct the clock of {name}, which is {skew}: `timedatectl set-ntp true`"
+        remedy = f"correct the clock of {name}, which is {skew}: {code('timedatectl set-ntp true')}"
         yield Finding(Code.WRONG_CLOCK, Severity.WARNING, culprit, evidence, remedy)
 
 
@@ -124,7 +126,7 @@ def _not_serving(node: NodeStatus, subject: Affected, found: Situation) -> Itera
             Code.NOT_SERVING,
             warning_if(vitals.uptime_ms >= BRIEF_OUTAGE_MS),
             subject.culprit,
-            vitals.why_not_serving,
+            with_commands(vitals.why_not_serving),
             f"read the log of {subject.name}, which serves no requests",
             # A starting node waits for the other nodes. With no nodes listed here, an outage of
             # any node explains this finding, and hides it.
@@ -136,7 +138,9 @@ def _busy(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Fin
     if (vitals := found.vitals_of.get(node.name)) and vitals.lag_ms >= BUSY_LAG_MS:
         evidence = f"each step of a request waits {vitals.lag_ms:,} ms for the event loop"
         more = "machines" if subject.nodes[1:] else "nodes"
-        remedy = f"give {subject.name} more CPU time, or add {more}; `dyn-cli top` shows the load"
+        remedy = (
+            f"give {subject.name} more CPU time, or add {more}; {command('top')} shows the load"
+        )
         yield Finding(Code.NODE_BUSY, Severity.NOTE, subject.culprit, evidence, remedy)
 
 
@@ -157,7 +161,9 @@ def _file_limit(node: NodeStatus, subject: Affected, found: Situation) -> Iterat
     elif used <= FILES_SHARE_MAX * limit:
         return
     service = found.machines.services([node.name])
-    remedy = f"restart {service} with a higher `ulimit -n` (LimitNOFILE= of a systemd service)"
+    remedy = (
+        f"restart {service} with a higher {code('ulimit -n')} (LimitNOFILE= of a systemd service)"
+    )
     severity = critical_if(is_exhausted)
     yield Finding(Code.FILE_LIMIT, severity, subject.culprit, evidence, remedy, (node.name,))
 
@@ -175,13 +181,13 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
     if silent:
         culprit, evidence = machines.named(silent), "no measurements have arrived in time"
         names = machines.listed(silent)
-        remedy = f"run `dyn-cli doctor` again, and check the load and the log of {names}"
+        remedy = f"run {command('doctor')} again, and check the load and the log of {names}"
         # If no node has reported, and old releases do not explain that, nothing was examined.
         severity = warning_if(not found.vitals and not older)
         yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
     elif found.unanswered:
         evidence = f"no node has answered {listed(found.unanswered)} in time"
-        remedy = "run `dyn-cli doctor --timeout 60`, because findings may be missing"
+        remedy = f"run {command('doctor --timeout 60')}, because findings may be missing"
         yield Finding(Code.NOT_EXAMINED, Severity.NOTE, "cluster", evidence, remedy)
 
 
@@ -193,7 +199,7 @@ def _own_warnings(found: Situation) -> Iterator[Finding]:
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for warning in found.warnings:
         if warning.node in found.status_of and warning.node not in found.vitals_of:
-            nodes[warning.text].append(warning.node)
+            nodes[without_code(warning.text)].append(warning.node)
     for text, names in nodes.items():
         remedy = f"read the log of {found.machines.listed(names)}, and resolve the warning: {text}"
         culprit = found.machines.named(names)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
+from dynamo_py.diagnosis.markup import code, command, without_code
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import (
     listed,
@@ -15,7 +16,6 @@ from dynamo_py.diagnosis.words import (
     span,
     without_majority,
 )
-from dynamo_py.observability.shell import command
 from dynamo_py.wire.client.cluster import LostMajority, NodeStatus
 from dynamo_py.wire.client.regions import Region
 from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES, LEVEL_WITH_VITALS, is_release_known_to_lack
@@ -52,14 +52,15 @@ def _rejected_certificates(found: Situation) -> Iterator[Finding]:
             hosts = sorted({each.missing_host for each in rejected.values()})
             evidence += f", because it does not name the advertised address {listed(hosts)}"
             remedy = (
-                f"set `advertise` and `peer_advertise` of {owners} to a host name in the"
-                " certificate, or install a certificate from"
+                f"set {code('advertise')} and {code('peer_advertise')} of {owners} to a host"
+                " name in the certificate, or install a certificate from"
                 f" {command('security renew', 'DIR', host=hosts)}"
             )
             if older := _older_services(names, found):
                 remedy = f"upgrade {older}, which then advertises its certified name; or {remedy}"
         else:
-            remedy = f"make the other nodes trust {owners}; {rejected[names[0]].problem}"
+            problem = without_code(rejected[names[0]].problem)
+            remedy = f"make the other nodes trust {owners}; {problem}"
         nodes = [found.status_of[name] for name in names]
         is_outage = any(map(found.is_half_down, {node.region for node in nodes}))
         severity = critical_if(is_outage or bool(found.lost_majority(nodes)))
@@ -108,10 +109,19 @@ def outage_ms(node: NodeStatus) -> int:
     return max(0, node.state_ms) if node.state == "down" else 0
 
 
+def duration(down: Sequence[NodeStatus]) -> str:
+    """Say for how long all these nodes have been down, such as `` for at least 5 s``."""
+    shortest_s, longest_s = (pick(map(outage_ms, down)) / 1000 for pick in (min, max))
+    if shortest_s < 1:
+        return ""
+    bound = "" if span(shortest_s) == span(longest_s) else " at least"
+    return f" for{bound} {span(shortest_s)}"
+
+
 def _outage(down: Sequence[NodeStatus], found: Situation) -> str:
     """Say for how long the nodes have been silent, and name any that failed much earlier."""
     shortest_ms, longest_ms = min(map(outage_ms, down)), max(map(outage_ms, down))
-    since = f" for {span(shortest_ms / 1000)}" if shortest_ms >= 1000 else ""
+    since = duration(down)
     if longest_ms - shortest_ms >= BRIEF_OUTAGE_MS:
         first = max(down, key=outage_ms)
         machine = found.machines.of[first.name]
@@ -131,7 +141,7 @@ def _catching_up(lost: LostMajority, found: Situation) -> Finding:
     This is only a note, because other findings report a bootstrap that is stuck.
     """
     names = found.machines.listed(lost.out_of_sync)
-    remedy = f"wait for {names}; `dyn-cli cluster status` shows the progress"
+    remedy = f"wait for {names}; {command('cluster status')} shows the progress"
     culprit = found.machines.named(lost.out_of_sync)
     return Finding(Code.NO_MAJORITY, Severity.NOTE, culprit, _described(lost, found), remedy)
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.machines import MachineStatus
+from dynamo_py.diagnosis.markup import command
 from dynamo_py.diagnosis.rules.outages import removal_advice
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import counted, listed, span
@@ -78,7 +79,7 @@ def _staged_changes(found: Situation) -> Iterator[Finding]:
                 for (_, change), names in by_change.items()
             ]
         )
-        remedy = "commit or discard the planned membership change: `dyn-cli cluster plan`"
+        remedy = f"commit or discard the planned membership change: {command('cluster plan')}"
         # A committed join can wait for a dead member's data, whose removal then needs --force.
         if any(each.detail == "join" for each in staged):
             planned = {each.node for each in staged}
@@ -133,7 +134,8 @@ def _stuck_change(found: Situation) -> Iterator[Finding]:
             Severity.WARNING,
             found.machines.named(names or [worst.node]),
             f"{change} has made no progress on {worst.node} for {stalled}{reasons}",
-            f"run `dyn-cli cluster transfers` and `dyn-cli cluster status` to unblock {change}",
+            f"run {command('cluster transfers')} and {command('cluster status')} to unblock"
+            f" {change}",
         )
 
 
@@ -186,8 +188,8 @@ def _purge_backlog(found: Situation) -> Iterator[Finding]:
             found.machines.named([each.node for each in behind]),
             f"{worst.node} holds {counted(worst.purge_pending, 'deleted or expired key')}, and the"
             f" oldest should have been purged {span(worst.purge_overdue_s)} ago",
-            "run `dyn-cli cluster status` to see what purging waits for, or add nodes if it names"
-            " nothing",
+            f"run {command('cluster status')} to see what purging waits for, or add nodes if it"
+            " names nothing",
         )
 
 
@@ -201,7 +203,7 @@ def _differing_replicas(found: Situation) -> Iterator[Finding]:
             found.machines.named(sorted((worst.node, worst.peer))),
             f"their replicas of partition {worst.partition} last matched"
             f" {span(worst.age_ms / 1000)} ago: {worst.problem}",
-            "run `dyn-cli repair`, because some replicas keep differing",
+            f"run {command('repair')}, because some replicas keep differing",
         )
 
 
@@ -211,7 +213,7 @@ def _backups(found: Situation) -> Iterator[Finding]:
     limits_s = [each.backup_age_s_max for each in found.vitals if each.backup_age_s_max]
     if not limits_s:
         return  # No node expects backups.
-    remedy = "run `dyn-cli backup DIR --keep 7` regularly"
+    remedy = f"run {command('backup DIR --keep 7')} regularly"
     if not ages_s:
         evidence = "no complete backup has been recorded"
         yield Finding(Code.NO_BACKUP, Severity.NOTE, "cluster", evidence, remedy)

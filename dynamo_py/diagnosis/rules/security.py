@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.observability.shell import quoted
 from dynamo_py.wire.client.vitals import Concern, ExpiringCertificate
 from dynamo_py.wire.reasons import released
 
@@ -52,10 +53,14 @@ def _certificates(found: Situation) -> Iterator[Finding]:
         first = min(by_node.values(), key=lambda each: each.left_s)
         culprit = found.machines.named(list(by_node)) if is_of_node else f"user {subject}"
         concern = released.expiry_of(first)
+        # The advice quotes the subject for a shell, and must survive the escaping of backticks.
+        advice = concern.advice
+        if "`" in subject:
+            advice = advice.replace(quoted(subject), quoted(subject, also_escaped="`"))
         yield Finding(
             Code.CERTIFICATE_EXPIRING,
             critical_if(is_of_node and first.left_s < URGENT_S),
             culprit,
             concern.problem,
-            f"replace the expiring certificate of {culprit}: {concern.advice}",
+            f"replace the expiring certificate of {culprit}: {advice}",
         )

@@ -9,9 +9,10 @@ from functools import cache
 
 from dynamo_py.config import SETTINGS, variable_of
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
+from dynamo_py.diagnosis.markup import code, command, without_code
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import listed
-from dynamo_py.observability.shell import command, quoted
+from dynamo_py.observability.shell import quoted
 from dynamo_py.wire.reasons.sentences import warning_line
 
 _GUARANTEES = (
@@ -68,9 +69,8 @@ def _difference(name: str, by_node: Mapping[str, str], region: str, found: Situa
         remedy = f"run {change}, or change the other nodes too"
     else:
         services = machines.services(odd)
-        remedy = (
-            f"restart {services} with `{variable_of(name)}={quoted(usual)}`, or change the others"
-        )
+        assignment = code(f"{variable_of(name)}={quoted(usual, also_escaped='`')}")
+        remedy = f"restart {services} with {assignment}, or change the others"
     whole = {each for nodes in users.values() for each in machines.split(nodes).machines}
     places = {machines.of[n].label if machines.of[n] in whole else n: by_node[n] for n in odd}
     values = listed([f"{value} on {place}" for place, value in places.items()])
@@ -92,4 +92,4 @@ def _other_warnings(found: Situation) -> Iterator[Finding]:
     for text, names in nodes.items():
         culprit = found.machines.named(names) if names else "cluster"
         remedy = f"review the settings with {command('config get', *names[:1])}"
-        yield Finding(Code.CONFIGURATION, Severity.NOTE, culprit, text, remedy)
+        yield Finding(Code.CONFIGURATION, Severity.NOTE, culprit, without_code(text), remedy)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, TypeVar, cast
@@ -24,6 +25,7 @@ from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.resource import route
+from dynamo_py.observability.shell import command
 from dynamo_py.wire.client.activity import GetActivity
 from dynamo_py.wire.client.cluster import (
     GetRing,
@@ -57,6 +59,9 @@ _HEADLINES = {
     Tone.WARNING: "The cluster needs attention",
     Tone.DANGER: "The cluster needs attention now",
 }
+_CHECK_OUTAGE = "run `dyn-cli cluster status` to see which nodes are still down"
+_COMMAND_WITH_CLUSTER = re.compile(r"`dyn-cli (?!salvage|node |security (?:init|renew))")
+"""Matches the start of a command that connects to a cluster."""
 
 M = TypeVar("M", bound=Message)
 
@@ -74,7 +79,7 @@ class ClusterPage(ConsolePage):
         if not self.node.has_cluster:
             name = self.node.config.name
             summary = starting(name, self.node.why_not_serving(), self.node.exposure)
-            return {"name": name, **_summary(summary, "This node is not serving yet")}
+            return {"name": name, **_summary(summary, "This node is not serving yet", "")}
         situation = await self._situation(request)
         status, machines = situation.status, situation.machines
         left_bytes, left_s = left_to_move(situation)
@@ -84,7 +89,7 @@ class ClusterPage(ConsolePage):
             summary = replace(summary, findings=findings)
         return {
             "name": self.node.config.name,
-            **_summary(summary, headline(situation, summary.tone)),
+            **_summary(summary, headline(situation, summary.tone), self._address(situation)),
             "cluster": status.cluster,
             "release": status.release,
             "partitions": status.partitions,
@@ -122,6 +127,12 @@ class ClusterPage(ConsolePage):
         names = [node.name for node in ring.nodes]
         return json_response({"ring": f"{ring.digest:x}", "nodes": names, "owners": ring.owners})
 
+    def _address(self, situation: Situation) -> str:
+        """Return the client address of this node, or otherwise of a running node of its region."""
+        running = [n for n in situation.local if n.address and not situation.is_down(n)]
+        own = [node for node in running if node.name == self.node.config.name]
+        return next((node.address for node in own or running), "")
+
     async def _situation(self, request: HttpRequest) -> Situation:
         """Collect the reports that describe the cluster's state, without waiting for probes."""
         status = await self.ask_cached(request, GetStatus(), Status, age_s=STATUS_AGE_S)
@@ -157,19 +168,32 @@ def headline(situation: Situation, tone: Tone) -> str:
 def remedies(found: Summary) -> list[str]:
     """Return the summary's tasks, and first the remedy for an outage that is not yet a task."""
     outages = [each.remedy for each in found.findings if each.code is Code.NODE_DOWN]
-    return found.todo if set(outages) & set(found.todo) else [*outages, *found.todo]
+    tasks = found.todo if set(outages) & set(found.todo) else [*outages, *found.todo]
+    # Starting a node is not a command, and the other commands for an outage may have placeholders.
+    return [*tasks, _CHECK_OUTAGE] if outages else tasks
 
 
-def _summary(found: Summary, title: str) -> dict[str, Any]:
+def for_cluster_at(address: str, remedy: str) -> str:
+    """Add ``--node`` to a remedy's commands, which would otherwise reach the reader's default."""
+    start = command("", node=address or "HOST:PORT").removesuffix("`")
+    return _COMMAND_WITH_CLUSTER.sub(lambda _: f"{start} ", remedy)
+
+
+def _summary(found: Summary, title: str, address: str) -> dict[str, Any]:
+    findings = [
+        each._replace(remedy=for_cluster_at(address, each.remedy))
+        for each in found.findings[:ROWS_MAX]
+    ]
     return {
         "summary": {
             "tone": found.tone.name.lower(),
             "headline": title,
             "text": found.text,
             "todo": found.todo,
-            "remedies": remedies(found),
+            "problem": found.problem and found.problem.as_json(),
+            "remedies": [for_cluster_at(address, each) for each in remedies(found)],
         },
-        "findings": [each.as_json() for each in found.findings[:ROWS_MAX]],
+        "findings": [each.as_json() for each in findings],
     }
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo_py.diagnosis.summary import summarize
 from dynamo_py.http.console import history
-from dynamo_py.http.console.cluster import headline, remedies
+from dynamo_py.http.console.cluster import for_cluster_at, headline, remedies
 from dynamo_py.http.console.history import History, rates
 from dynamo_py.wire.client.activity import Activity, ErrorCount, NodeActivity
 from tests.diagnosis.test_machines import DOWN, UNEQUAL, members, situation
@@ -31,8 +31,20 @@ def test_the_headline_is_short(nodes, expected):
 
 @pytest.mark.parametrize("down_ms", [1000, 600_000])
 def test_an_outage_has_one_remedy_from_its_start(down_ms):
-    [remedy] = remedies(summarize(situation(five(**DOWN | {"state_ms": down_ms}))))
+    remedy, check = remedies(summarize(situation(five(**DOWN | {"state_ms": down_ms}))))
     assert "`dyn-cli cluster remove n3`" in remedy
+    assert "`dyn-cli cluster status`" in check
+
+
+@pytest.mark.parametrize(("address", "named"), [("h:1", "h:1"), ("", "HOST:PORT")])
+def test_a_command_that_connects_names_this_cluster(address, named):
+    remedy = "`dyn-cli {}get -- -k`, `dyn-cli security renew DIR`, `dmesg`"
+    assert for_cluster_at(address, remedy.format("")) == remedy.format(f"--node {named} ")
+
+
+def test_the_summary_names_a_problem_that_its_sentence_omits():
+    assert summarize(situation(five(ahead_ms=9000))).problem.code == "wrong_clock"
+    assert summarize(situation(five(**DOWN))).problem is None
 
 
 def report(*silent: str, **nodes: tuple[int, int]) -> Activity:

@@ -288,7 +288,7 @@ def test_the_charts_have_axes_and_show_gaps_and_missing_nodes(page):
         expect(rates.locator(".time-axis text").first).to_have_text(re.compile(r"^\d\d:\d\d$"))
         expect(rates.locator(".gets")).to_have_attribute("d", re.compile(r"^M[^M]*L[^M]*$"))
         expect(page.get_by_text("some nodes' figures are missing")).to_have_count(1)
-        latencies = page.get_by_role("img", name="Latency, p99 in the last 2 min")
+        latencies = page.get_by_role("img", name="Latency, p99 in the last 10 min")
         expect(latencies.locator(".value-axis text")).to_have_text(["0 ms", "1 s", "2 s"])
         expect(latencies.locator(".gets")).to_have_attribute("d", re.compile(r"^M[^L]*M[^L]*$"))
         expect(page.get_by_role("img", name="Errors per second")).to_contain_text("Measuring")
@@ -297,7 +297,7 @@ def test_the_charts_have_axes_and_show_gaps_and_missing_nodes(page):
 @pytest.mark.parametrize("has_clipboard_api", [True, False])
 def test_a_remedy_has_a_command_to_copy_and_no_backticks(page, has_clipboard_api):
     command = f"dyn-cli cluster remove '<b>{'n' * 60} {has_clipboard_api}'"
-    remedy = f"start it with `--stage`, or run `{command}` if it is lost"
+    remedy = f"start it with `--stage`, or run `{command}` or `dyn-cli cluster replace n3 NEW`"
     found = page.request.get("/console/data/cluster").json()
     found["summary"] |= {"headline": "n3 is down", "remedies": [remedy]}
     found["findings"] = [{"severity": "note", "culprit": "n", "evidence": "`a`", "remedy": remedy}]
@@ -308,6 +308,7 @@ def test_a_remedy_has_a_command_to_copy_and_no_backticks(page, has_clipboard_api
         open_view(page, "#/")
         expect(page.locator(".sentence")).to_have_text("n3 is down.")
         expect(page.locator("body")).not_to_contain_text("`")
+        expect(page.locator("#summary .template var")).to_have_text("\u2039NEW\u203a")
         assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
         if not has_clipboard_api:
             page.evaluate("() => { navigator.clipboard.writeText = () => Promise.reject(); }")

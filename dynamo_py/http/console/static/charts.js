@@ -8,11 +8,12 @@ const PERIODS = [[60, 20], [120, 60], [300, 120], [600, 180]];
 
 // Renders a chart. `lines` are the names of the lines, which are also their CSS classes. Each point
 // is [age in seconds, the value of each line or null, whether some nodes' figures are missing].
-export function chart(title, unit, lines, points, emptyText) {
+// `oldest` is the age that the chart must cover, so that neighbouring charts can share their period.
+export function chart(title, unit, lines, points, oldest, emptyText) {
   const values = points.flatMap(([, each]) => each).filter((value) => value !== null);
   const peak = Math.max(0, ...values);
   const top = roundedUp(peak);
-  const [period, tick] = PERIODS.find(([seconds]) => seconds >= (points[0]?.[0] ?? 0)) ?? PERIODS.at(-1);
+  const [period, tick] = PERIODS.find(([seconds]) => seconds >= oldest) ?? PERIODS.at(-1);
   const x = (age) => +(BOX.right - (age / period) * (BOX.right - BOX.left)).toFixed(1);
   const y = (value) => +(BOX.bottom - (value / top) * (BOX.bottom - BOX.top)).toFixed(1);
   const shading = shadingOf(points, x);

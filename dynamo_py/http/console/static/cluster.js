@@ -73,13 +73,13 @@ function overview(found) {
   return figures(
     figure("Nodes up", up, `of ${found.nodes.length}`, "normal: all", up < found.nodes.length && "warning"),
     figure("Matching replicas", number(equal), `of ${count(pairs, "pair")}`,
-      !pairs ? "each key has only one replica" : fresh ? `${number(fresh)} will be compared shortly` : `normal: all; compared in the last ${span(oldest)}`,
+      !pairs ? (found.copies > 1 ? "no two replicas can be compared now" : "each key has only one replica") : fresh ? `${number(fresh)} will be compared shortly` : !equal ? "normal: all" : `normal: all; compared in the last ${span(oldest)}`,
       equal < pairs && "busy"),
     figure("Writes awaiting handoff", number(found.hints_total), found.hints_total === 1 ? "hint" : "hints",
       "normal: 0 while all nodes are up", found.hints_total && "busy"),
     figure("Data left to move", size(found.left_bytes), null, "normal: 0 B unless nodes join or leave",
       found.left_bytes && "busy"),
-    figure("Stored", size(stored), null, `on all disks, ${count(found.copies, "replica")} of each key${found.regions?.length ? " in this region" : ""}`));
+    figure("Stored", size(stored), null, `on ${found.nodes.some((node) => node.bytes < 0) ? "the nodes that respond" : "all disks"}; normal: ${count(found.copies, "replica")} of each key${found.regions?.length ? " in this region" : ""}`));
 }
 
 const TONE_BY_STATE = { up: "up", suspect: "warning", drained: "warning", down: "danger" };
@@ -247,6 +247,6 @@ function work(found) {
   ];
 }
 
-const lines = (texts) => h("ul", null, texts.map((text) => h("li", null, advice(text))));
+const lines = (texts, render = prose) => h("ul", null, texts.map((text) => h("li", null, render(text))));
 
-const list = (title, texts) => texts.length > 0 && h("section", null, h("h2", null, title), lines(texts));
+const list = (title, texts) => texts.length > 0 && h("section", null, h("h2", null, title), lines(texts, name));

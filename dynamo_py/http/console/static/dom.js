@@ -81,12 +81,21 @@ const code = (text) => h("code", null, words(text));
 export const prose = (text, render = code) =>
   h("bdi", { class: "name" }, text.split(/`([^`]+)`/).map((part, i) => (i % 2 ? render(part) : words(part))));
 
-// Like `prose`, with a button that copies each command. Other code, such as an option, has none.
+// The words in a remedy's commands that the reader has to replace.
+const PLACEHOLDER = /(?<=[ =:])(NEW|NEW_DIR|DATA_DIR|DIR|NODE|MACHINE|ID|PID|KEY|SECONDS|HOST|PORT)(?=[ :/]|$)/;
+
+// Renders a finding's remedy, in which the node has escaped all names (see markup.py). A command that
+// is ready to run has a button that copies it. Other code, such as an option, has none.
 export const advice = (text) =>
-  prose(text, (part) => (/^[a-z][a-z-]* \S/.test(part)
-    ? h("span", { class: "command" }, code(part),
-      h("button", { type: "button", class: "small", "aria-label": `Copy ${part}`, onclick: (event) => copy(event.currentTarget, part) }, "Copy"))
-    : code(part)));
+  prose(text, (part) => (PLACEHOLDER.test(part) ? template(part) : /^[a-z][a-z-]* \S/.test(part) ? command(part) : code(part)));
+
+const command = (text) =>
+  h("span", { class: "command" }, code(text),
+    h("button", { type: "button", class: "small", "aria-label": `Copy ${text}`, onclick: (event) => copy(event.currentTarget, text) }, "Copy"));
+
+const template = (text) =>
+  h("code", { class: "template", title: "Replace the marked words before you run this command" },
+    text.split(PLACEHOLDER).map((part, i) => (i % 2 ? h("var", null, `‹${part}›`) : words(part))));
 
 async function copy(pressed, text) {
   getSelection().selectAllChildren(pressed.previousSibling);

@@ -50,9 +50,10 @@ function updateTitle() {
 }
 
 // Renders a short headline, the details, and below them what to do.
-const sentence = ({ tone, headline, text, remedies = [] }) =>
+const sentence = ({ tone, headline, text, problem, remedies = [] }) =>
   h("div", { class: `summary ${tone}` },
     h("p", { class: "sentence" }, name(headline), "."),
+    problem && h("p", { class: "detail" }, h("b", null, "Problem: ", name(problem.culprit)), " — ", prose(problem.evidence), "."),
     h("p", { class: "detail" }, prose(text), "."),
     remedies.map((each) => h("p", { class: "todo" }, h("b", null, "Remedy: "), advice(each), ".")));
 

@@ -1,6 +1,6 @@
 // The Members view: plan a membership change, review the plan, and then commit it.
 
-import { advice, button, confirmed, count, h, name, number, problem, show, size, table, showMessage } from "./dom.js";
+import { button, confirmed, count, h, name, number, problem, prose, show, size, table, showMessage } from "./dom.js";
 import { get, post } from "./node.js";
 
 const POLLS_PER_REFRESH = 5;
@@ -132,7 +132,7 @@ function planOf(plan, refresh) {
     h("h2", null, isPlanned ? "Planned, not started" : "In progress"),
     isPlanned && h("ul", null, plan.staged.map((change) => h("li", null, name(change)))),
     isPlanned && h("p", { class: plan.problem ? "verdict danger" : "verdict good" },
-      plan.problem ? ["This change is not safe right now: ", advice(plan.problem), "."] : "This change is safe right now: no key will lose an existing replica."),
+      plan.problem ? ["This change is not safe right now: ", prose(plan.problem), "."] : "This change is safe right now: no key will lose an existing replica."),
     h("p", null, `${sum}. `, plan.replicas > 1 && `Afterwards, ${number(plan.spread)} of ${count(plan.partitions, "partition")} will have their ${plan.replicas} replicas in different zones.`),
     isPlanned && h("div", { class: "acts" },
       button(`Commit and move ${size(plan.bytes)}`, () => act("commit", refresh), plan.problem ? "" : "primary"),

@@ -56,12 +56,14 @@ function overview({ all, errors }) {
     figure("Errors", number(failed), null, "since startup; normal: 0"));
 }
 
-const charts = ({ rates, latencies, errors }) =>
-  h("div", { class: "charts" },
-    chart("Requests per second", "/s", ["gets", "puts"], rates, "Measuring…"),
-    chart("Latency, p99", " ms", ["gets", "puts"], latencies, latencies.length > 1 ? "No requests" : "Measuring…"),
-    chart("Errors per second", "/s", ["errors"], errors, "Measuring…"),
+function charts({ rates, latencies, errors }) {
+  const oldest = Math.max(...[rates, latencies, errors].map((points) => points[0]?.[0] ?? 0));
+  return h("div", { class: "charts" },
+    chart("Requests per second", "/s", ["gets", "puts"], rates, oldest, "Measuring…"),
+    chart("Latency, p99", " ms", ["gets", "puts"], latencies, oldest, latencies.length > 1 ? "No requests" : "Measuring…"),
+    chart("Errors per second", "/s", ["errors"], errors, oldest, "Measuring…"),
     h("small", null, "Latencies and errors are recorded only while this view is open."));
+}
 
 // Shows a large cluster's busiest, slowest and silent nodes. `statsOf` returns a node's rates and latencies.
 function extremeNodes(nodes, statsOf, tableOf) {
