@@ -49,11 +49,12 @@ async def keeping_siblings_few(
             done = await put()
             break
         except TooManySiblings as error:
-            if error.outcome != "not_applied" or not await _has_made_room(key, codec):
-                raise
-            attempt_s = started_s - key.left_s()
-            if key.left_s() <= backoff.reserve_s(attempt_s):
-                raise
+            rejection = error
+        if rejection.outcome != "not_applied" or not await _has_made_room(key, codec):
+            raise rejection
+        attempt_s = started_s - key.left_s()
+        if key.left_s() <= backoff.reserve_s(attempt_s):
+            raise rejection
         if rejections > 1:  # More writers are waiting than the key has room for.
             await key.pause(backoff.pause_s_max(rejections, attempt_s, key.left_s()))
     if siblings(done) > SIBLINGS_UNMERGED_MAX:
