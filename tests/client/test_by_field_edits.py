@@ -269,9 +269,15 @@ async def test_a_field_that_a_codec_rounds_or_normalizes_keeps_its_stored_text(s
         title: str
         price: float
         mail: pydantic.constr(to_lower=True)
+        day: date = pydantic.Field(default_factory=lambda: date(2027, 1, 1))
+
+        @pydantic.field_validator("day", mode="before")
+        @classmethod
+        def without_time(cls, day):
+            return str(day)[:10]
 
     raw = sim.store.bucket("b", resolver="fields")
-    text = b'{"title":"%s","price":0.1000000000000000000001,"mail":"A@B"}'
+    text = b'{"title":"%s","price":0.1000000000000000000001,"mail":"A@B","day":"2027-01-01T17:30"}'
     await raw.overwrite("k", text % b"a")
     typed, plain = bucket_of(sim.store, Lossy), bucket_of(sim.store)
     await typed.update("k", lambda old: old.model_copy(update={"title": "b"}))
@@ -301,8 +307,7 @@ async def test_a_write_stores_the_value_that_it_was_given_after_a_merge(sim):
     form = await lines.overwrite("k", Line(price=1, count=1))
     await lines.put("k", Line(price=2, count=1, note="few"), context=form)
     await lines.put("k", Line(price=1, count=3), context=form)
-    await lines.update("k", lambda line: line)
-    assert (await stored(sim.store))["total"] == 6
+    assert (await lines.update("k", lambda line: line)).value.total == 6
     await lines.update("k", lambda line: Line(price=2, count=1, note=line.note))
     assert await stored(sim.store) == {"price": 2, "count": 1, "total": 2, "note": ""}
 

@@ -83,22 +83,6 @@ def origins_of(
     return {name: origin_of(name) for name in names}
 
 
-def is_derived(codec: Codec, data: bytes, digests: Digests, name: str) -> bool:
-    """Return whether code in the model computes a field from the others, like a total.
-
-    The instance is stored as ``data``, and has these ``digests``.
-    """
-    if codec.digests is None:
-        return False
-    try:
-        sample = codec.decode(_without(data, {name}))
-    except InvalidRequest:
-        return False
-    is_same = (codec.digests(sample) or {}).get(field_id(name)) == digests[field_id(name)]
-    attribute = _attributes_of(sample).get(name, name)
-    return is_same and _may_change_later(sample, attribute, json.loads(data)[name])
-
-
 def _without(data: bytes, names: set[str]) -> bytes:
     members = (members_of(data) or {}).items()
     return object_of({name: text for name, text in members if name not in names}, mark_of(data))

@@ -7,7 +7,7 @@ stored this view would change fields that its user has not touched. So each fiel
 | the writer's value, compared with the baseline | the write stores |
 |---|---|
 | differs | the writer's text, dated by this write |
-| is the same | the stored text, with its time, unless the model derives the field |
+| is the same | the stored text, with its time, unless it is a computed field |
 | was not shown, and is absent or a default | the stored text, with its time |
 | is a default that is not stored yet | the writer's text, with the time of the field's absence |
 
@@ -53,7 +53,7 @@ from dynamo_py.client.updates.by_field.reads import (
     in_own_form,
 )
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.client.values.defaults import Origin, is_derived, origins_of
+from dynamo_py.client.values.defaults import Origin, origins_of
 from dynamo_py.errors import ConditionFailed, UnreadableValue
 
 DEFAULT_CHECKS_MAX = 64
@@ -177,7 +177,7 @@ class Edit:
             elif not self._may_use_own_text(name, found):
                 copied[name] = found.members.get(name)
             elif is_update and found.as_stored.get(field) != self._digests[field]:
-                # An update returns the defaults that it stores, so they beat those of any form.
+                # An update returns the defaults that it stores, so they must beat a form's.
                 times[field] = later(0, stored.times.of(field))
         current = found.as_read
         try:
@@ -208,10 +208,9 @@ class Edit:
             return field in found.varying or found.as_read.get(field) == self._digests[field]
         if found.as_stored.get(field) == self._digests[field]:
             return True
-        if self._model.note_of(field) is None:
-            return is_derived(self._codec, self._data, self._digests, name)
-        is_recomputed = field in self._model.with_computed and field not in found.varying
-        return is_recomputed or bool(added_count(self._members[name], found.members[name]))
+        # Nested defaults may be added, but nothing may be altered.
+        is_nested = self._model.note_of(field) is not None
+        return is_nested and bool(added_count(self._members[name], found.members[name]))
 
     def _revealed(self, found: _Inspected, changed: set[bytes]) -> set[bytes]:
         """Return the unchanged fields whose stored text would read differently beside the changes.
@@ -384,7 +383,7 @@ def cannot_tell(reason: str) -> ConditionFailed:
 def replacement(codec: Codec, value: Any, data: bytes) -> FieldChange | None:
     """Describe a write that replaces the whole value, so that every field counts as changed.
 
-    Readers assume that of a value without a record of its changes, so no record is sent.
+    Readers treat a value without a record of its changes in that way, so no record is sent.
     """
     if (digests := digests_as_read(codec, value, data)) is None:
         return None

@@ -15,8 +15,6 @@ class ModelFields(NamedTuple):
 
     declared: frozenset[bytes]
     computed: frozenset[bytes]
-    with_computed: frozenset[bytes]
-    """The fields whose nested classes have computed fields."""
     is_open: bool
     """Whether an instance can also have fields of any other name."""
     nested: Mapping[bytes, bytes]
@@ -33,7 +31,7 @@ class ModelFields(NamedTuple):
 
 
 ENTRIES = b""
-_NO_MODEL = ModelFields(frozenset(), frozenset(), frozenset(), is_open=True, nested={})
+_NO_MODEL = ModelFields(frozenset(), frozenset(), is_open=True, nested={})
 
 
 def fields_of_model(model: object) -> ModelFields:
@@ -54,7 +52,6 @@ def _described(model: TypeShape) -> ModelFields:
     return ModelFields(
         frozenset(field_id(name) for f, _ in fields for name in (f.json_name, f.attribute)),
         frozenset(field_id(field.json_name) for field, _ in fields if field.is_computed),
-        frozenset(owner for owner, shape in inner if _has_computed(shape)),
         any(kind.is_open for kind in kinds),
         {
             owner: field_id("\0".join(["", owner.hex(), *sorted(found)]))
@@ -62,7 +59,3 @@ def _described(model: TypeShape) -> ModelFields:
             if found
         },
     )
-
-
-def _has_computed(shape: TypeShape) -> bool:
-    return any(field.is_computed for each in shape.all_shapes() for field, _ in each.fields)
