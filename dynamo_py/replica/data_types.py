@@ -95,6 +95,10 @@ def changed(
     if expires_ms == ENDS_EXPIRY:
         return ChangedValue(value, NEVER_EXPIRES)
     current_expires_ms = max((sibling.expires_ms for sibling in alive), default=0)
+    # Readers see no expiry time if any version lacks one, and a change without a TTL keeps that.
+    is_permanent = any(sibling.expires_ms == NEVER_EXPIRES for sibling in alive)
+    if is_permanent and (expires_if_new or not expires_ms):
+        return ChangedValue(value, NEVER_EXPIRES)
     is_in_window = current_expires_ms and data_type == COUNTER
     if not expires_ms or is_in_window or (expires_if_new and alive):
         expires_ms = current_expires_ms

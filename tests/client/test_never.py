@@ -19,6 +19,7 @@ from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.codec import encode_request
 from dynamo_py.wire.levels import LEVEL_WITH_ENDED_EXPIRY
+from simulated_regions import caught_up, in_regions
 
 HOLD_S = 300
 KINDS = ("", "sorted/", "strong/", "strong/sorted/")
@@ -331,3 +332,18 @@ def test_each_change_of_a_set_restarts_the_bucket_ttl(dynamo_store, ttl):
     tags.set_of("ann").add("new", ttl=ttl)
     tags.set_of("ann").add("old")
     assert tags.ttl("ann") == pytest.approx(HOLD_S, abs=60)
+
+
+@pytest.mark.slow
+@in_regions()
+async def test_a_concurrent_addition_does_not_end_a_permanent_counter(sim, eu, us):
+    await eu.admin.set_bucket("views", ttl=600)
+    await caught_up(sim)
+    counters = [store.bucket("views").counter("home") for store in (eu, us)]
+    sim.cut("us")
+    await counters[0].add(1000, ttl=NEVER)
+    await counters[1].add(1)
+    sim.heal()
+    await caught_up(sim)
+    assert await counters[0].add(1) == 1002
+    assert await eu.bucket("views").ttl("home") is None
