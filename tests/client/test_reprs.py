@@ -12,7 +12,6 @@ import pytest
 import trio
 
 import dynamo_py
-from api_reference import SECTIONS
 from dynamo_py import aio, sync
 from dynamo_py.sync import calls
 
@@ -56,6 +55,9 @@ def check_store(store, location: str) -> None:
 
 
 def test_no_public_class_has_the_default_repr():
+    pytest.importorskip("griffe")  # The reference needs it, and the client does not.
+    from api_reference import SECTIONS
+
     documented = [resolve_name(f"dynamo_py.{name}") for each in SECTIONS.values() for name in each]
     exported = [
         getattr(module, name) for module in (dynamo_py, sync, aio) for name in module.__all__
