@@ -81,6 +81,10 @@ def test_random_histories_agree_with_the_naive_model(first):
     assert first_violation(range(first, first + 10)) == ""
 
 
+def test_an_edit_does_not_tie_with_the_defaults_of_a_concurrent_update():
+    assert first_violation([7828, 92342]) == ""
+
+
 BUGS = {
     "no read": (edits.Edit, "needs_stored", False),
     "any read will do": (edits.FieldTimes, "descends", lambda *_: True),

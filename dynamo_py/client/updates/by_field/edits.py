@@ -176,7 +176,7 @@ class Edit:
                 copied[name] = found.members.get(name)
             elif not self._may_use_own_text(name, found):
                 copied[name] = found.members.get(name)
-            elif is_update and found.as_stored.get(field) != self._digests[field]:
+            elif is_update and name not in found.members:
                 # An update returns the defaults that it stores, so they must beat a form's.
                 times[field] = later(0, stored.times.of(field))
         current = found.as_read
