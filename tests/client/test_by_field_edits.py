@@ -28,7 +28,7 @@ from simulated_regions import eventually
 
 pydantic = pytest.importorskip("pydantic", minversion="2.12")  # For ``exclude_if``.
 
-from studies.field_histories.histories import History  # noqa: E402
+from studies.field_histories.histories import FieldHistory  # noqa: E402
 
 
 def on_one_node(test):
@@ -73,7 +73,7 @@ class NewInPydantic(pydantic.BaseModel):
 
 
 def first_violation(seeds):
-    return next(filter(None, (History(seed).run() for seed in seeds)), "")
+    return next(filter(None, (FieldHistory(seed).run() for seed in seeds)), "")
 
 
 @pytest.mark.parametrize("first", range(0, 100, 10))
@@ -86,7 +86,7 @@ def test_an_edit_does_not_tie_with_the_defaults_of_a_concurrent_update():
 
 
 BUGS = {
-    "no read": (edits.Edit, "needs_stored", False),
+    "no read": (edits.ValueEdit, "needs_stored", False),
     "any read will do": (edits.FieldTimes, "descends", lambda *_: True),
     "defaults are edits": (edits, "origins_of", lambda *_: {}),
 }
@@ -97,7 +97,7 @@ BUGS = {
 def test_the_naive_model_finds_a_planted_bug(bug):
     accepts_more = patch.object(puts, "_looks_newer", lambda *_: bug == "any read will do")
     with patch.object(*BUGS[bug]), accepts_more:
-        violations = (History(seed).run() for seed in range(500))
+        violations = (FieldHistory(seed).run() for seed in range(500))
         assert any(each and "rejected" not in each for each in violations)
 
 

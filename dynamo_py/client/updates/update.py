@@ -40,7 +40,7 @@ from dynamo_py.client.updates import backoff
 from dynamo_py.client.updates.by_field.edits import prepared_update, with_change
 from dynamo_py.client.updates.by_field.notes import noted
 from dynamo_py.client.updates.by_field.puts import after_defaults
-from dynamo_py.client.updates.by_field.reads import Version, digests_as_read, stored_version
+from dynamo_py.client.updates.by_field.reads import StoredVersion, digests_as_read, stored_version
 from dynamo_py.client.updates.deletes import confirm_deletion
 from dynamo_py.client.updates.expiry import (
     UNSPECIFIED,
@@ -129,7 +129,7 @@ class _ByField(NamedTuple):
     """The object that an update changes, in a bucket that merges by field."""
 
     baseline: Baseline
-    stored: Version | None
+    stored: StoredVersion | None
 
 
 class Update:
@@ -373,7 +373,7 @@ class Update:
             return (draft.data,)
         times = draft.change.result.times
         baseline = noted(Baseline(times, digests), codec, draft.data)
-        return _ByField(baseline, Version(draft.data, times, [draft.data]))
+        return _ByField(baseline, StoredVersion(draft.data, times, [draft.data]))
 
     def _decoded(self, data: bytes) -> Any:
         try:

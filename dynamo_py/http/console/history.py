@@ -1,8 +1,8 @@
 """The points of the console's charts of request rates, latencies and errors. No I/O.
 
 Each node remembers its request rates, but reports only its current latencies and its total number
-of errors. `History` therefore samples the reports that the console requests, and has no points for
-the times at which no console was open.
+of errors. `ChartHistory` therefore samples the reports that the console requests, and has no points
+for the times at which no console was open.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def rates(activity: Activity) -> list[Point]:
     ]
 
 
-class History:
+class ChartHistory:
     """The cluster's latencies and error rates during the last `KEPT_S` seconds."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from dynamo_py.client.activity import (
     took_us,
     with_transactions,
 )
-from dynamo_py.http.console.history import History, rates
+from dynamo_py.http.console.history import ChartHistory, rates
 from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.serving.descriptions import DOCUMENT
@@ -39,7 +39,7 @@ class RequestsPage(ConsolePage):
     def __init__(self, node: NodeApi, server: HttpServer) -> None:
         super().__init__(node, server)
         # All users share the history, because every user may see latencies and counts of errors.
-        self._history = History()
+        self._history = ChartHistory()
 
     @route("GET", "/console/data/requests", {200: DOCUMENT})
     async def console_requests(self, request: HttpRequest) -> HttpResponse:

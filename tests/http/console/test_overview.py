@@ -7,7 +7,7 @@ import pytest
 from dynamo_py.diagnosis.summary import summarize
 from dynamo_py.http.console import history
 from dynamo_py.http.console.cluster import for_cluster_at, headline, remedies
-from dynamo_py.http.console.history import History, rates
+from dynamo_py.http.console.history import ChartHistory, rates
 from dynamo_py.wire.client.activity import Activity, ErrorCount, NodeActivity
 from tests.diagnosis.test_machines import DOWN, UNEQUAL, members, situation
 from tests.diagnosis.test_summary import five, node
@@ -74,14 +74,14 @@ def report(*silent: str, **nodes: tuple[int, int]) -> Activity:
     ids=["steady", "silent", "fewer errors", "restarted", "returned", "all restarted"],
 )
 def test_the_error_rate_omits_counters_that_cannot_be_compared(second, rate, is_partial):
-    found = History()
+    found = ChartHistory()
     found.record(report(a=(100, 50), b=(100, 50)), 0)
     found.record(second, 5)
     assert found.errors(5) == [(5, [None], False), (0, [rate], is_partial)]
 
 
 def test_a_time_without_reports_is_a_gap():
-    found = History()
+    found = ChartHistory()
     for at_s in (0, 5, 100, 105):
         found.record(report(a=(at_s, 50)), at_s)
     assert [point.values[0] for point in found.errors(105)] == [None, 1, None, None, 1]
@@ -90,7 +90,7 @@ def test_a_time_without_reports_is_a_gap():
 
 
 def test_the_history_is_bounded_in_size_and_age():
-    found = History()
+    found = ChartHistory()
     for at_s in range(2000):
         found.record(report(a=(0, 1)), at_s)
     assert len(found.errors(2000)) == history.KEPT_S / history.SAMPLE_EVERY_S

@@ -6,7 +6,7 @@ import argparse
 import sys
 from collections import Counter
 
-from studies.field_histories.histories import History
+from studies.field_histories.histories import FieldHistory
 
 
 def main() -> int:
@@ -17,7 +17,7 @@ def main() -> int:
     options = parser.parse_args()
     steps: Counter[str] = Counter()
     for seed in range(options.first, options.first + options.count):
-        history = History(seed)
+        history = FieldHistory(seed)
         if violation := history.run():
             print(f"seed {seed}: {violation}", *history.log, sep="\n  ")
             return 1

@@ -15,9 +15,9 @@ from dynamo_py.causality.field_changes import split_context
 from dynamo_py.causality.field_merge import merged_by_field
 from dynamo_py.client.updates.by_field import merges
 from dynamo_py.errors import ConditionFailed, QuorumNotMet, UnreadableValue
-from studies.field_histories.naive import Edit, Write, allowed, visible_edits
-from studies.field_histories.replicas import Replica, result_of
-from studies.field_histories.writers import DEFAULTS, GENERATED, LOSSY, WRITERS, Writer
+from studies.field_histories.naive import NaiveEdit, NaiveWrite, allowed, visible_edits
+from studies.field_histories.replicas import OneKey, result_of
+from studies.field_histories.writers import DEFAULTS, GENERATED, LOSSY, WRITERS, Editor
 
 STEPS = 16
 KEY = "k"
@@ -30,31 +30,31 @@ class ViolationError(Exception):
     """The store and the model disagree."""
 
 
-class Form(NamedTuple):
+class OpenForm(NamedTuple):
     """A version that a user has opened."""
 
-    reader: Writer
+    reader: Editor
     document: Document
     context: bytes
-    known: frozenset[Write]
-    edits: frozenset[Edit]
+    known: frozenset[NaiveWrite]
+    edits: frozenset[NaiveEdit]
     has_one_model: bool = True
     """Whether all saves of this form are known to have used the model that has opened it."""
 
 
-class History:
+class FieldHistory:
     """The writers, replicas and model of one seed."""
 
     def __init__(self, seed: int) -> None:
         self._random = random = Random(seed)
         self._now_ms = 10**12
         skews_ms = [random.choice((0, 0, -3, 40)) for _ in range(random.choice((1, 2, 2, 3)))]
-        self._replicas = [Replica(random, partial(self._wall_ms, each)) for each in skews_ms]
-        self._known: dict[Replica, frozenset[Write]] = dict.fromkeys(self._replicas, frozenset())
+        self._replicas = [OneKey(random, partial(self._wall_ms, each)) for each in skews_ms]
+        self._known = dict.fromkeys(self._replicas, frozenset[NaiveWrite]())
         self._writers = random.sample(WRITERS, random.randint(2, 4))
         self._has_deletes = random.random() < 0.3
-        self._forms: list[Form] = []
-        self._edits: set[Edit] = set()
+        self._forms: list[OpenForm] = []
+        self._edits: set[NaiveEdit] = set()
         self._zips = set(DEFAULTS["zip"])
         self.log: list[str] = []
         self.steps: Counter[str] = Counter()
@@ -80,7 +80,7 @@ class History:
             return str(error)
         return ""
 
-    def _step(self, step: Callable[[Replica, Writer], None]) -> None:
+    def _step(self, step: Callable[[OneKey, Editor], None]) -> None:
         self._now_ms += self._random.choice((0, 1, 10))
         replica, writer = self._random.choice(self._replicas), self._random.choice(self._writers)
         self.log.append(f"replica {self._replicas.index(replica)}, {writer.name}:")
@@ -96,16 +96,17 @@ class History:
 
     # --- steps ------------------------------------------------------------------------------------
 
-    def _open(self, replica: Replica, reader: Writer) -> None:
+    def _open(self, replica: OneKey, reader: Editor) -> None:
         found = result_of(replica.bucket(reader.codec).get(KEY))
         document = reader.document_of(found.one()) if found else {}
         context = found.context.to_bytes()
         if found and self._random.random() < 0.1:  # As if the header had no room for the hashes.
             context, _ = split_context(context)
-        self._forms.append(Form(reader, document, context, self._known[replica], self._at(replica)))
+        known, edits = self._known[replica], self._at(replica)
+        self._forms.append(OpenForm(reader, document, context, known, edits))
         self._note("reads", f"form {len(self._forms) - 1}: {document}")
 
-    def _save(self, replica: Replica, writer: Writer) -> None:
+    def _save(self, replica: OneKey, writer: Editor) -> None:
         if not self._forms:
             return self._open(replica, writer)
         form = self._random.choice(self._forms)
@@ -144,10 +145,10 @@ class History:
         assert write.edits is not None, "a put is no delete"
         known = form.known | {write}
         context = done.context.to_bytes()
-        self._forms.append(Form(writer, document, context, known, write.edits, has_one_model))
+        self._forms.append(OpenForm(writer, document, context, known, write.edits, has_one_model))
         return None
 
-    def _update(self, replica: Replica, writer: Writer) -> None:
+    def _update(self, replica: OneKey, writer: Editor) -> None:
         edited: Document = {}
         shown: Document = {}
 
@@ -167,9 +168,9 @@ class History:
         write = self._written(replica, known, edits, edited)
         assert write.edits is not None, "this update is no delete"
         context = done.context.to_bytes()
-        self._forms.append(Form(writer, document, context, known | {write}, write.edits))
+        self._forms.append(OpenForm(writer, document, context, known | {write}, write.edits))
 
-    def _overwrite(self, replica: Replica, _writer: Writer) -> None:
+    def _overwrite(self, replica: OneKey, _writer: Editor) -> None:
         writer = self._random.choice([each for each in WRITERS if "address" in each.editable])
         self.log[-1] += f" instead {writer.name}"
         value = writer.value_of(self._edited({}, writer)[0])
@@ -178,24 +179,24 @@ class History:
         self._note("overwrites", document)
         self._written(replica, self._known[replica], frozenset(), dict.fromkeys(FIELDS) | document)
 
-    def _delete(self, replica: Replica, writer: Writer) -> None:
+    def _delete(self, replica: OneKey, writer: Editor) -> None:
         if self._forms:
             form = self._random.choice(self._forms)
             result_of(replica.bucket(writer.codec).delete(KEY, context=form.context))
             self._note("deletes", f"of form {self._forms.index(form)}")
             replica.timestamps.clear()
-            self._known[replica] |= form.known | {Write(form.known, None)}
+            self._known[replica] |= form.known | {NaiveWrite(form.known, None)}
 
-    def _receive(self, replica: Replica, _writer: Writer) -> None:
+    def _receive(self, replica: OneKey, _writer: Editor) -> None:
         other = self._random.choice(self._replicas)
         self._merge(other, replica)
         self._note("exchanges", f"from {self._replicas.index(other)}")
 
-    def _merge(self, source: Replica, target: Replica) -> None:
+    def _merge(self, source: OneKey, target: OneKey) -> None:
         target.record = target.record.merge(source.record)
         self._known[target] |= self._known[source]
 
-    def _edited(self, shown: Document, writer: Writer) -> tuple[Document, Document]:
+    def _edited(self, shown: Document, writer: Editor) -> tuple[Document, Document]:
         """Return the form that a user submits, and the fields that the user has changed."""
         random, edited = self._random, Document()
         names = {*random.sample(writer.editable, 1), *random.choices(writer.editable, k=1)}
@@ -214,35 +215,36 @@ class History:
 
     # --- the model --------------------------------------------------------------------------------
 
-    def _at(self, replica: Replica) -> frozenset[Edit]:
+    def _at(self, replica: OneKey) -> frozenset[NaiveEdit]:
         """Return the edits that a read of ``replica`` sees. A missing value has lost all fields."""
         edits = visible_edits(self._known[replica])
         if edits is None:
-            edits = frozenset(Edit(replica.record.timestamp() + 1, name, None) for name in FIELDS)
+            time = replica.record.timestamp() + 1
+            edits = frozenset(NaiveEdit(time, name, None) for name in FIELDS)
             self._edits |= edits
         return edits
 
     def _written(
         self,
-        replica: Replica,
-        known: frozenset[Write],
-        earlier: frozenset[Edit],
+        replica: OneKey,
+        known: frozenset[NaiveWrite],
+        earlier: frozenset[NaiveEdit],
         edited: Document,
-    ) -> Write:
+    ) -> NaiveWrite:
         """Tell the model of a write whose user has ``edited`` the ``shown`` object."""
         timestamp, *merged = replica.timestamps
         replica.timestamps.clear()
         time = max([timestamp, *(each.time + 1 for each in earlier)])
-        own = {Edit(time, name, _content(each)) for name, each in edited.items()}
+        own = {NaiveEdit(time, name, _content(each)) for name, each in edited.items()}
         self._edits |= own
-        write = Write(known, earlier | own)
+        write = NaiveWrite(known, earlier | own)
         self._known[replica] |= known | {write}
         if merged:  # The put has also stored the merge, which is a write without edits.
             self._note("stored merges")
-            self._known[replica] |= {Write(self._known[replica], self._at(replica))}
+            self._known[replica] |= {NaiveWrite(self._known[replica], self._at(replica))}
         return write
 
-    def _compare(self, replica: Replica) -> None:
+    def _compare(self, replica: OneKey) -> None:
         stored, edits = _stored(replica), visible_edits(self._known[replica])
         if stored is None or edits is None:
             if (stored is None) != (edits is None):
@@ -261,7 +263,7 @@ class History:
             raise ViolationError(f"{stored} has an invented value")
 
     def _check_untouched(
-        self, before: Document | None, replica: Replica, edited: Document, *, is_current: bool
+        self, before: Document | None, replica: OneKey, edited: Document, *, is_current: bool
     ) -> None:
         """Check that a write has changed no stored content but its edits, not even a default."""
         # Either of two edits with the same time may win, and a write may decide that anew.
@@ -277,7 +279,7 @@ class History:
                 raise ViolationError(f"{path} was not edited, but is {now.get(path)!r}")
 
 
-def _stored(replica: Replica) -> Document | None:
+def _stored(replica: OneKey) -> Document | None:
     """Return the merged object as a reader without a model sees it."""
     return _merged(replica.record)
 

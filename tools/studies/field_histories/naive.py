@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 
-class Edit(NamedTuple):
+class NaiveEdit(NamedTuple):
     """A change of one field. The content is None for a removal."""
 
     time: int
@@ -20,23 +20,25 @@ class Edit(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Write:
+class NaiveWrite:
     """A put or a delete that a replica has acknowledged."""
 
-    seen: frozenset[Write]
+    seen: frozenset[NaiveWrite]
     """All writes that its writer knew of."""
-    edits: frozenset[Edit] | None
+    edits: frozenset[NaiveEdit] | None
     """Its own edits and those of the version that it is based on, or None for a delete."""
 
 
-def visible_edits(known: Iterable[Write]) -> frozenset[Edit] | None:
+def visible_edits(known: Iterable[NaiveWrite]) -> frozenset[NaiveEdit] | None:
     """Return the edits that a reader sees who knows these writes, or None if there is no value."""
     deleted = {each for write in known if write.edits is None for each in write.seen}
     alive = [each.edits for each in known if each.edits is not None and each not in deleted]
     return frozenset().union(*alive) if alive else None
 
 
-def allowed(field: str, required: Iterable[Edit], possible: Iterable[Edit]) -> set[str | None]:
+def allowed(
+    field: str, required: Iterable[NaiveEdit], possible: Iterable[NaiveEdit]
+) -> set[str | None]:
     """Return the contents that ``field`` may have after the ``required`` edits.
 
     A write that keeps unknown fields copies edits that its writer has not seen. These can outlive a

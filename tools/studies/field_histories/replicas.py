@@ -28,7 +28,7 @@ from dynamo_py.wire.messages import Message
 T = TypeVar("T")
 
 
-class Replica:
+class OneKey:
     """Stores one record with the nodes' own code, and stands in for a client's `Requests`."""
 
     ring_digest = 0
@@ -93,7 +93,7 @@ class Replica:
 
 
 def result_of(call: Coroutine[Any, Any, T]) -> T:
-    """Run a call of a bucket on a `Replica`, which never has to wait."""
+    """Run a call of a bucket on a `OneKey`, which never has to wait."""
     try:
         call.send(None)
     except StopIteration as done:

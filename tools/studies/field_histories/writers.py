@@ -70,7 +70,7 @@ class _Lossy(pydantic.BaseModel):
         return state if state == "open" else "other"
 
 
-class Writer(NamedTuple):
+class Editor(NamedTuple):
     """One release of the application."""
 
     name: str
@@ -89,14 +89,14 @@ class Writer(NamedTuple):
 
 
 _ALL = ("title", "address", "state", "due", "token", "dueDate", "extra")
-LOSSY = Writer("lossy", model_codec(_Lossy), ("title",))
+LOSSY = Editor("lossy", model_codec(_Lossy), ("title",))
 """A model that alters a stored value. It would also alter the forms of the other writers."""
 WRITERS = (
-    Writer("flat", model_codec(_Flat), ("title",)),
-    Writer("old", model_codec(_Old), ("title", "address", "state")),
-    Writer("new", model_codec(_New), ("title", "address", "state", "due", "token")),
-    Writer("aliased", model_codec(_Aliased), ("title", "token", "dueDate"), ("dueDate",)),
-    Writer("json", codec_named("json"), _ALL, _ALL[2:]),
-    Writer("raw", RAW, _ALL, _ALL[2:]),
+    Editor("flat", model_codec(_Flat), ("title",)),
+    Editor("old", model_codec(_Old), ("title", "address", "state")),
+    Editor("new", model_codec(_New), ("title", "address", "state", "due", "token")),
+    Editor("aliased", model_codec(_Aliased), ("title", "token", "dueDate"), ("dueDate",)),
+    Editor("json", codec_named("json"), _ALL, _ALL[2:]),
+    Editor("raw", RAW, _ALL, _ALL[2:]),
     LOSSY,
 )

@@ -47,7 +47,7 @@ from dynamo_py.client.updates.by_field.notes import (
     noted,
 )
 from dynamo_py.client.updates.by_field.reads import (
-    Version,
+    StoredVersion,
     digests_as_read,
     digests_of_stored,
     in_own_form,
@@ -76,7 +76,7 @@ class _Inspected(NamedTuple):
     """The fields that read differently every time, because they have a generated default."""
 
 
-def _inspected(stored: Version, codec: Codec) -> _Inspected:
+def _inspected(stored: StoredVersion, codec: Codec) -> _Inspected:
     """Raises `UnreadableValue` if the codec rejects ``stored``."""
     data = stored.data
     as_read = digests_as_read(codec, codec.decode(data), data) or {}
@@ -86,7 +86,7 @@ def _inspected(stored: Version, codec: Codec) -> _Inspected:
     return _Inspected(members, mark_of(data), stored.times, as_stored, as_read, varying)
 
 
-class Edit:
+class ValueEdit:
     """The difference between the object that a writer has read and the object that it writes."""
 
     def __init__(
@@ -155,7 +155,7 @@ class Edit:
         """Return the write that takes nothing from the store. `needs_stored` must be False."""
         return self._recorded(self._before.times, self._changed, self._data, {})
 
-    def applied_to(self, stored: Version, *, is_update: bool = False) -> Prepared:
+    def applied_to(self, stored: StoredVersion, *, is_update: bool = False) -> Prepared:
         """Return the write that keeps the ``stored`` text of every field that has not changed.
 
         The times of ``stored`` must descend from those of the baseline. Raises `ConditionFailed` if
@@ -285,7 +285,7 @@ class Edit:
         )
 
     def _with_copies(
-        self, stored: Version, copied: Mapping[str, bytes | None], current: Digests
+        self, stored: StoredVersion, copied: Mapping[str, bytes | None], current: Digests
     ) -> bytes:
         """Return the writer's data with the ``copied`` fields, or without those that are None.
 
@@ -301,7 +301,7 @@ class Edit:
         return data
 
     def _in_one_form(
-        self, stored: Version, copied: Members, current: Digests
+        self, stored: StoredVersion, copied: Members, current: Digests
     ) -> tuple[Members, bytes]:
         """Return a model's fields with the ``copied`` ones, and the mark of their common form."""
         codec = self._codec
@@ -356,15 +356,15 @@ class Edit:
         return data, change._replace(result=result)
 
 
-def edit_of(codec: Codec, before: Baseline, value: Any, data: bytes) -> Edit | None:
+def edit_of(codec: Codec, before: Baseline, value: Any, data: bytes) -> ValueEdit | None:
     """Compare ``value``, encoded as ``data``, with a baseline. Return None if it is no object."""
     if members_of(data) is None or (digests := digests_as_read(codec, value, data)) is None:
         return None
-    return Edit(codec, before, value, data, digests)
+    return ValueEdit(codec, before, value, data, digests)
 
 
 def prepared_update(
-    codec: Codec, before: Baseline, stored: Version | None, value: Any, data: bytes
+    codec: Codec, before: Baseline, stored: StoredVersion | None, value: Any, data: bytes
 ) -> Prepared:
     """Prepare the write of an update that has read ``stored``, whose baseline is ``before``."""
     edit = edit_of(codec, before, value, data)

@@ -24,9 +24,9 @@ from dynamo_py.causality.field_changes import (
 from dynamo_py.causality.field_merge import members_of
 from dynamo_py.causality.field_times import all_changed_at
 from dynamo_py.client.updates.by_field.access import KeyAccess
-from dynamo_py.client.updates.by_field.edits import READ_AGAIN, Edit, edit_of
+from dynamo_py.client.updates.by_field.edits import READ_AGAIN, ValueEdit, edit_of
 from dynamo_py.client.updates.by_field.reads import (
-    Version,
+    StoredVersion,
     digests_of_stored,
     record_in,
     recovered_baseline,
@@ -118,7 +118,7 @@ async def _baseline_of_creation(key: KeyAccess) -> Baseline:
 
 
 def _prepared(
-    edit: Edit, before: Baseline, context: bytes, reply: wire.Fetched | None, codec: Codec
+    edit: ValueEdit, before: Baseline, context: bytes, reply: wire.Fetched | None, codec: Codec
 ) -> PreparedPut:
     """Apply ``edit`` to the version in ``reply``, or to nothing if it can do without."""
     stored = None if reply is None else _covering_version(reply, before, context, codec)
@@ -140,7 +140,7 @@ def _prepared(
 
 def _covering_version(
     reply: wire.Fetched, before: Baseline, context: bytes, codec: Codec
-) -> Version | None:
+) -> StoredVersion | None:
     """Return the version in ``reply`` if it is at least as new as ``context``."""
     stored = stored_version(reply, codec)
     if stored is None or not stored.times.descends(before.times):
@@ -149,7 +149,7 @@ def _covering_version(
     return stored if covers_vector or _looks_newer(stored, before, codec) else None
 
 
-def _looks_newer(stored: Version, before: Baseline, codec: Codec) -> bool:
+def _looks_newer(stored: StoredVersion, before: Baseline, codec: Codec) -> bool:
     """Judge by the contents, because a record forgets the oldest actors of its version vector."""
     current = digests_of_stored(codec, stored.data) or {}
     unchanged = (each for each in before.digests if stored.times.of(each) == before.times.of(each))

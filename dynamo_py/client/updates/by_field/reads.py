@@ -42,7 +42,7 @@ from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.wire.client import values as wire
 
 
-class Version(NamedTuple):
+class StoredVersion(NamedTuple):
     """The merged object that is stored under a key."""
 
     data: bytes
@@ -75,7 +75,7 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
     return replace(found, context=Context(with_baseline(found.context.data, baseline)))
 
 
-def stored_version(reply: wire.Fetched, codec: Codec) -> Version | None:
+def stored_version(reply: wire.Fetched, codec: Codec) -> StoredVersion | None:
     """Return the merge of the key's JSON objects, or None if it has none or they do not merge."""
     objects = objects_among(live_values(record_in(reply), reply.now_ms))
     merged, data = _merged(objects, codec)
@@ -84,7 +84,7 @@ def stored_version(reply: wire.Fetched, codec: Codec) -> Version | None:
     members = members_of(data) or {}
     times = times_of(merged[0], map(field_id, members))
     if _have_one_form(objects):
-        return Version(data, times, [data])
+        return StoredVersion(data, times, [data])
     # The newest source of an unknown field supplies it, so leave it only where it has won.
     unknown = fields_of_model(codec.model).unknown_among(set(map(field_id, members)))
     sources = []
@@ -96,7 +96,7 @@ def stored_version(reply: wire.Fetched, codec: Codec) -> Version | None:
             if name in members and (field_id(name) not in unknown or members[name] == text)
         }
         sources.append(object_of(winners, mark_of(each.value or b"")))
-    return Version(data, times, sources)
+    return StoredVersion(data, times, sources)
 
 
 def _merged(values: Sequence[Sibling], codec: Codec) -> tuple[tuple[Sibling, ...], bytes]:
