@@ -15,7 +15,13 @@ from dynamo_py.causality.field_changes import split_context
 from dynamo_py.causality.field_merge import merged_by_field
 from dynamo_py.client.updates.by_field import merges
 from dynamo_py.errors import ConditionFailed, QuorumNotMet, UnreadableValue
-from studies.field_histories.naive import NaiveEdit, NaiveWrite, allowed, visible_edits
+from studies.field_histories.naive import (
+    NaiveEdit,
+    NaiveWrite,
+    allowed,
+    has_removal_one_tick_before,
+    visible_edits,
+)
 from studies.field_histories.replicas import OneKey, result_of
 from studies.field_histories.writers import DEFAULTS, GENERATED, LOSSY, WRITERS, Editor
 
@@ -257,7 +263,8 @@ class FieldHistory:
         for name in FIELDS:
             content = _content(stored.get(name))
             contents = allowed(name, edits, edits if is_exact else self._edits)
-            if content not in contents and not (None in contents and _is_default(name, content)):
+            may_be_absent = None in contents or has_removal_one_tick_before(name, edits)
+            if content not in contents and not (may_be_absent and _is_default(name, content)):
                 raise ViolationError(f"{name} is {content!r}, but should be one of {contents}")
         if stored.keys() - FIELDS or stored.get("address", {}).get("zip", "") not in self._zips:
             raise ViolationError(f"{stored} has an invented value")

@@ -46,3 +46,9 @@ def allowed(
     """
     time = max(each.time for each in required if each.field == field)
     return {each.content for each in possible if each.field == field and each.time >= time}
+
+
+def has_removal_one_tick_before(field: str, edits: frozenset[NaiveEdit]) -> bool:
+    """Return whether the field's latest edit ties with a default that follows a removal."""
+    time = max(each.time for each in edits if each.field == field)
+    return NaiveEdit(time - 1, field, None) in edits
