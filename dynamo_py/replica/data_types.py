@@ -92,17 +92,24 @@ def changed(
             f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"
             f" {len(value)}: spread it over several keys"
         )
+    current_ms = [sibling.expires_ms for sibling in alive]
+    return ChangedValue(
+        value, _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
+    )
+
+
+def _expiry_after(
+    current_ms: list[int], data_type: str, expires_ms: int, *, expires_if_new: bool
+) -> int:
+    """Return the expiry time after a change. ``current_ms`` has one for each live version."""
     if expires_ms == ENDS_EXPIRY:
-        return ChangedValue(value, NEVER_EXPIRES)
-    current_expires_ms = max((sibling.expires_ms for sibling in alive), default=0)
-    # Readers see no expiry time if any version lacks one, and a change without a TTL keeps that.
-    is_permanent = any(sibling.expires_ms == NEVER_EXPIRES for sibling in alive)
-    if is_permanent and (expires_if_new or not expires_ms):
-        return ChangedValue(value, NEVER_EXPIRES)
-    is_in_window = current_expires_ms and data_type == COUNTER
-    if not expires_ms or is_in_window or (expires_if_new and alive):
-        expires_ms = current_expires_ms
-    return ChangedValue(value, expires_ms)
+        return NEVER_EXPIRES
+    latest_ms = max(current_ms, default=NEVER_EXPIRES)
+    if not expires_ms or (expires_if_new and current_ms):
+        # Readers see no expiry time if any version lacks one, so the change keeps it that way.
+        return NEVER_EXPIRES if NEVER_EXPIRES in current_ms else latest_ms
+    is_in_window = latest_ms and data_type == COUNTER
+    return latest_ms if is_in_window else expires_ms
 
 
 def kept(held: Record, now_ms: int) -> Sibling:
