@@ -254,7 +254,7 @@ def test_a_slow_request_over_http_is_explained(nodes, caplog, capsys, monkeypatc
     nodes.start("n1")
     put = {"method": "PUT", "data": b"apples", "headers": {"Content-Type": "text/plain"}}
     assert nodes.status_of("/buckets/default/keys/alice", "n1", **put) == 204
-    assert "slow request" in caplog.text
+    wait_for(lambda: "slow request" in caplog.text)  # The node logs after it has responded.
     for command in commands_for("slow request"):
         assert run([word.replace("KEY", "alice") for word in command]) == 0
     assert "slow request for this key" in capsys.readouterr().out
