@@ -149,7 +149,7 @@ def test_a_cluster_serves_again_once_enough_nodes_are_started(pair, capsys, capl
     pair.stop("n1")
     assert run(["set", "k", "v"]) == 4
     assert pair.status_of("/buckets/default/keys/k", "n2") == 503
-    assert "request failed" in caplog.text
+    wait_for(lambda: "request failed" in caplog.text)
     capsys.readouterr()
     for command in commands_for("QuorumNotMet"):
         assert run(command) == 0
@@ -206,7 +206,7 @@ def test_a_node_with_a_damaged_store_is_filled_by_the_others(pair, tmp_path, cap
         for command in commands_for("damaged store set aside"):
             assert run(command) == 0
         assert has_all(node, "n2")
-    assert "damaged store set aside" in caplog.text
+    wait_for(lambda: "damaged store set aside" in caplog.text)
     for kept in store.parent.glob("store.sqlite3.damaged-*"):
         kept.unlink()
     pair.stop("n2")
@@ -226,7 +226,7 @@ def test_nodes_of_two_authorities_connect_once_each_knows_both(
     nodes.start("n1", **fields["n1"])
     joining = in_background(nodes.start, "n2", seeds=nodes.seed("n1"), **fields["n2"])
     wait_for(lambda: "no secure connection" in caplog.text)
-    assert "from an authority that is unknown here" in caplog.text
+    wait_for(lambda: "from an authority that is unknown here" in caplog.text)
     for name in authorities:
         known = b"".join(each.certificate for each in authorities.values())
         (tmp_path / f"files-{name}" / "ca.crt").write_bytes(known)
@@ -243,7 +243,7 @@ def test_what_a_damaged_commit_log_has_lost_comes_from_the_others(pair, tmp_path
             content[at : at + 2] = b"??"
             log.write_bytes(content)
     node = pair.start("n2")
-    assert "commit log damaged" in caplog.text
+    wait_for(lambda: "commit log damaged" in caplog.text)
     assert run(["cluster", "wait", "--for", "sync"]) == 0
     wait_for(lambda: has_all(node, "n2"))
 
