@@ -428,6 +428,14 @@ class CursorExpired(WrongState):
     """
 
 
+class SnapshotLost(WrongState):
+    """The nodes can no longer show the state of a snapshot.
+
+    The results that you have read so far were correct. To get the rest, take a new snapshot and
+    read everything again.
+    """
+
+
 class NodeRemoved(WrongState):
     """This node has left its cluster or was removed from it, and cannot return.
 

@@ -26,6 +26,7 @@ from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, lowest
 from dynamo_py.wire.client.cuts import (
     OUTSIDE_HOME,
     PREFIXES_MAX,
+    OpenSnapshot,
     ReleaseCut,
     RenewCut,
     TakeCut,
@@ -62,9 +63,13 @@ class CutCoordinator:
         self._random = random
         self.handlers: dict[type[Message], Callable[..., Awaitable[Message]]] = {
             TakeCut: self._take,
+            OpenSnapshot: self._open,
             RenewCut: self._keep,
             ReleaseCut: self._keep,
         }
+
+    async def _open(self, asked: OpenSnapshot, user: str) -> TakenCut:
+        return await self._take(TakeCut(asked.prefixes), user)
 
     async def _take(self, asked: TakeCut, user: str) -> TakenCut:
         """Run the three rounds, and return the new cut. Snapshots that are not needed are freed."""

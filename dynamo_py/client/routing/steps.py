@@ -12,10 +12,10 @@ from typing import Any, cast
 
 from dynamo_py.client.routing.requests import Requests
 from dynamo_py.errors import DynamoError, after_earlier_step
-from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
+from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, RenewCut, TakeCut
 from dynamo_py.wire.messages import Message, changes_state
 
-_ABOUT_CUTS = (TakeCut, RenewCut, ReleaseCut)
+_ABOUT_CUTS = (TakeCut, OpenSnapshot, RenewCut, ReleaseCut)
 """A cut only serves the reads of its call, so it is not a change that the caller has asked for."""
 
 

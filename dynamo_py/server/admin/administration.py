@@ -33,7 +33,7 @@ from dynamo_py.wire.client.cluster import (
     RingNode,
     Status,
 )
-from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
+from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, RenewCut, TakeCut
 from dynamo_py.wire.client.members import CheckDrain, DrainNode
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.users import ChangeGrant
@@ -116,8 +116,8 @@ class Administration:
                 # up.
                 return await handler(message, within, deadline - self._monotonic())
             return await handler(message, within)
-        if isinstance(message, TakeCut | RenewCut | ReleaseCut):
-            # A cut is a consistent snapshot for a backup. Its handlers need to know the user.
+        if isinstance(message, TakeCut | OpenSnapshot | RenewCut | ReleaseCut):
+            # A cut belongs to a user, and counts towards that user's quota.
             return await handler(message, user or "")
         return await handler(message)
 

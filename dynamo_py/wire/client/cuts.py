@@ -54,6 +54,20 @@ class TakeCut(Request[TakenCut], frozen=True):
     the request then fails with `WrongState`."""
 
 
+@request(254, changes_state=True, needs=read_of("prefixes"), since=5)
+class OpenSnapshot(Request[TakenCut], frozen=True):
+    """Like `TakeCut`, but for a program that needs one exact state.
+
+    A `Scan` with the returned id may read any range repeatedly, and fails with ``SnapshotLost``
+    instead of returning current records. Concurrent requests to one node share a cut, but each gets
+    its own id to renew and release. The request fails with ``WrongState`` if it covers strong keys
+    outside their home region.
+    """
+
+    prefixes: tuple[bytes, ...]
+    """Between 1 and 1,024 prefixes of the routing keys that the snapshot covers."""
+
+
 @request(167, changes_state=True, needs=ANY_USER, since=3)
 class RenewCut(Request[Done], frozen=True):
     """Keep a cut for one minute from now.
