@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from copy import copy
-from typing import Protocol
 
 from dynamo_py.causality.intents import CommitMark
 from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
@@ -61,16 +60,6 @@ READER_AHEAD_MS_MAX = 60_000
 """Maximum lead of a read-only commit's write id over this node's clock."""
 
 
-class CommitAdmission(Protocol):
-    """The part of `dynamo_py.cuts.commit_gate.CommitGate` that commits use."""
-
-    async def enter(self, deadline: float) -> None:
-        """Wait until a commit may start."""
-
-    def leave(self) -> None:
-        """Record that the commit has ended."""
-
-
 class CommitCoordinator:
     """Coordinates the commits that reach one node."""
 
@@ -82,7 +71,6 @@ class CommitCoordinator:
         floor: RetryFloor,
         *,
         single_node: SingleNodeCommits,
-        gate: CommitAdmission,
         on_released: Callable[[bytes, CommitMark], None],
         allow_transactions: Callable[[], Awaitable[None]],
     ) -> None:
@@ -93,7 +81,6 @@ class CommitCoordinator:
         self._replica = replica
         self._floor = floor
         self._single_node = single_node
-        self._gate = gate
         self._on_released = on_released
         self._allow_transactions = allow_transactions
         self._running: Counter[bytes] = Counter()
@@ -135,7 +122,6 @@ class CommitCoordinator:
             self._check_id_of_reader(commit)
             if await self._passes_without_holds(commit, deadline):
                 return Done()
-        # A cut has all of a batch or none of it, so a batch need not pass the gate.
         elif not commit.attempt and await self._single_node.commit(plan, deadline):
             return Done()
         if not commit.attempt and view.is_primary(partition, view.me):
@@ -143,8 +129,6 @@ class CommitCoordinator:
             record = self._replica.record_or_none(partition, plan.decision.key)
             if foreseen := foreseen_conflict(commit, record):
                 raise copy(foreseen)
-        # New commits wait briefly while a backup's cut is being taken.
-        await self._gate.enter(deadline)
         self._running[commit.write_id] += 1
         try:
             await self._run(commit, plan, deadline)
@@ -152,7 +136,6 @@ class CommitCoordinator:
             self._running[commit.write_id] -= 1
             if not self._running[commit.write_id]:
                 del self._running[commit.write_id]
-            self._gate.leave()
         return Done()
 
     async def _passes_without_holds(self, commit: Commit, deadline: float) -> bool:
