@@ -33,6 +33,7 @@ from dynamo_py.errors import (
     ProtocolError,
     QuorumNotMet,
     SiblingsFound,
+    SnapshotLost,
     SomeFailed,
     StorageError,
     SyncFailed,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.parts.part import BucketPart
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
+    from dynamo_py.client.snapshots.views import Snapshot, SnapshotBucket
     from dynamo_py.client.transactions import Transaction
     from dynamo_py.client.values.codecs import ValueCodec
     from dynamo_py.client.values.markers import DELETE, NEVER, UNCHANGED, Deletion, Never, Unchanged
@@ -72,6 +74,8 @@ _MODULES = {
     "Bucket": "client.bucket",
     "Store": "client.bucket",
     "Transaction": "client.transactions",
+    "Snapshot": "client.snapshots.views",
+    "SnapshotBucket": "client.snapshots.views",
     "Change": "client.changes.changes",
     "BucketPart": "client.parts.part",
     "connect": "client.connecting",
@@ -138,6 +142,9 @@ __all__ = [
     "ReplicasPlan",
     "Sibling",
     "SiblingsFound",
+    "Snapshot",
+    "SnapshotBucket",
+    "SnapshotLost",
     "SomeFailed",
     "StorageError",
     "Store",

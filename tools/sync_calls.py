@@ -33,6 +33,7 @@ SOURCES = {
     "dynamo_py/client/data_types.py": ("Counter", "SetOf", "MapOf", "MapChange"),
     "dynamo_py/client/low_level.py": ("LowLevelClient",),
     "dynamo_py/client/transactions.py": ("Transaction",),
+    "dynamo_py/client/snapshots/views.py": ("Snapshot", "SnapshotBucket"),
     "dynamo_py/client/bucket.py": ("Bucket", "Store"),
 }
 """The classes to wrap, by the file that defines them."""
@@ -191,7 +192,10 @@ def _method(
 def _passed(arguments: ast.arguments) -> str:
     """Return the argument list with which a wrapper calls the async method."""
     positional = [_original(argument) for argument in arguments.args if argument.arg != "self"]
-    rest = [f"*{arguments.vararg.arg}"] if arguments.vararg is not None else []
+    rest = []
+    if (many := arguments.vararg) is not None:
+        is_plain = _original(many) == many.arg
+        rest = [f"*{many.arg}" if is_plain else f"*map(original, {many.arg})"]
     by_name = [f"{argument.arg}={_original(argument)}" for argument in arguments.kwonlyargs]
     return ", ".join(positional + rest + by_name)
 

@@ -34,6 +34,7 @@ with postponing_collections():
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
     from dynamo_py.client.scans.scanned import Scanned
+    from dynamo_py.client.snapshots.views import Snapshot, SnapshotBucket
     from dynamo_py.client.transactions import Transaction
     from dynamo_py.client.urls import ClusterUrl, chosen_store
     from dynamo_py.client.values.codecs import ValueCodec
@@ -55,6 +56,7 @@ from dynamo_py.errors import (
     ProtocolError,
     QuorumNotMet,
     SiblingsFound,
+    SnapshotLost,
     SomeFailed,
     StorageError,
     SyncFailed,
@@ -108,6 +110,9 @@ __all__ = [
     "Scanned",
     "Sibling",
     "SiblingsFound",
+    "Snapshot",
+    "SnapshotBucket",
+    "SnapshotLost",
     "SomeFailed",
     "StorageError",
     "Store",

@@ -25,12 +25,17 @@ from dynamo_py.client.data_types import MapOf as AsyncMapOf
 from dynamo_py.client.data_types import SetOf as AsyncSetOf
 from dynamo_py.client.foreign_names import (
     BUCKET_SUGGESTIONS,
+    NOT_IN_SNAPSHOTS,
     SCANNING,
+    SNAPSHOT_READING,
+    SNAPSHOT_SUGGESTIONS,
     STORE_SUGGESTIONS,
     TRANSACTION_SUGGESTIONS,
+    VIEW_SUGGESTIONS,
     WRITING,
     answers,
     refuses_block,
+    refuses_calls,
     suggests_keywords,
 )
 from dynamo_py.client.locks import Lease as AsyncLease
@@ -45,6 +50,8 @@ from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.scanned import Scanned as AsyncScanned
 from dynamo_py.client.scans.scanned import has_ready_item, ready_item
 from dynamo_py.client.scans.whole_buckets import BucketSizes
+from dynamo_py.client.snapshots.views import Snapshot as AsyncSnapshot
+from dynamo_py.client.snapshots.views import SnapshotBucket as AsyncSnapshotBucket
 from dynamo_py.client.transactions import D, K
 from dynamo_py.client.transactions import Transaction as AsyncTransaction
 from dynamo_py.client.users import WHOLE_BUCKET, User
@@ -1011,6 +1018,173 @@ class Transaction:
         return self._calls.delete(original(bucket), key)
 
 
+@answers(SNAPSHOT_SUGGESTIONS)
+class Snapshot:
+    """One consistent state of some buckets, which lasts for one block. See `Store.snapshot`."""
+
+    def __init__(self, calls: AsyncSnapshot, runner: Runner) -> None:
+        self._calls = calls
+        self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
+
+    def __enter__(self) -> Snapshot:
+        """Take the snapshot."""
+        return Snapshot(self._runner.run(self._calls.__aenter__()), self._runner)
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        """Release the snapshot."""
+        return self._runner.run(self._calls.__aexit__(kind, error, traceback))
+
+    @overload
+    def bucket(self, bucket: Bucket[V]) -> SnapshotBucket[V]: ...
+    @overload
+    def bucket(self, bucket: str) -> SnapshotBucket: ...
+    def bucket(self, bucket: Bucket | str) -> SnapshotBucket:
+        """Return a read-only view of ``bucket``, with the same model, codec and resolver.
+
+        A name stands for the bucket of that name that you passed to `Store.snapshot`. Raises
+        `InvalidRequest` if the snapshot does not cover the bucket.
+        """
+        call: Callable[..., Any] = self._calls.bucket
+        return SnapshotBucket(call(original(bucket)), self._runner)
+
+
+@answers(VIEW_SUGGESTIONS)
+@refuses_calls(NOT_IN_SNAPSHOTS)
+class SnapshotBucket(Generic[V]):
+    """A bucket as it was when a snapshot was taken. You get it from `Snapshot.bucket`.
+
+    A read raises `SnapshotLost` if the nodes no longer have that state, or if the snapshot's block
+    has ended. It never returns current data instead. The other calls of a `Bucket`, such as
+    ``find`` and all writes, raise `InvalidRequest`.
+    """
+
+    def __init__(self, calls: AsyncSnapshotBucket[V], runner: Runner) -> None:
+        self._calls = calls
+        self._runner = runner
+
+    def __repr__(self) -> str:
+        return repr(self._calls)
+
+    @property
+    def name(self) -> str:
+        """The bucket's name."""
+        return self._calls.name
+
+    @suggests_keywords(SNAPSHOT_READING)
+    def get(self, key: Key, *, timeout: float = TIMEOUT_S) -> Fetched[V]:
+        """Read a key, like `Bucket.get`. You cannot choose a quorum or a node."""
+        return self._runner.run(self._calls.get(key, timeout=timeout))
+
+    @suggests_keywords(SNAPSHOT_READING)
+    def get_many(
+        self, keys: Iterable[Key] | Scanned, *, timeout: float | None = None
+    ) -> dict[Key, Fetched[V] | DynamoError]:
+        """Map each key to its `Fetched` or to its error, like `Bucket.get_many`.
+
+        `SnapshotLost` is raised instead of returned, because it concerns all keys.
+        """
+        return self._runner.run(self._calls.get_many(original(keys), timeout=timeout))
+
+    @overload
+    def scan(
+        self: SnapshotBucket[Untyped],
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool = False,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: Literal[False] = False,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[str | Any]: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: Literal[True],
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Fetched[V]]: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Key | Fetched[V]]: ...
+    @suggests_keywords(SCANNING)
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool = False,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned:
+        """Iterate over the keys that start with ``prefix``, like `Bucket.scan`.
+
+        Finish the iteration inside the snapshot's block. A ``cursor`` is valid only in the snapshot
+        that it came from.
+        """
+        call: Callable[..., Any] = self._calls.scan
+        return Scanned(
+            call(
+                prefix,
+                start=start,
+                stop=stop,
+                reverse=reverse,
+                limit=limit,
+                values=values,
+                cursor=cursor,
+                timeout=timeout,
+            ),
+            self._runner,
+        )
+
+    def count(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Return the number of keys that `scan` would return, like `Bucket.count`."""
+        return self._runner.run(self._calls.count(prefix, start=start, stop=stop, timeout=timeout))
+
+
 @answers(STORE_SUGGESTIONS)
 class Store:
     """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys.
@@ -1110,6 +1284,21 @@ class Store:
         """
         return self._runner.run(
             self._calls.transaction(as_async(function, Transaction, self._runner), timeout=timeout)
+        )
+
+    def snapshot(self, *buckets: Bucket | str, timeout: float = TIMEOUT_S) -> Snapshot:
+        """Read one consistent state: ``with store.snapshot(orders, seats) as snap:``.
+
+        Pass the buckets that you will read, or their names, and read them with `Snapshot.bucket`.
+        The snapshot has every write that was acknowledged before the block, and either all writes
+        of a transaction or none. It holds no keys, so writers continue during the block.
+
+        ``timeout`` limits the time for taking the snapshot, not the block. Entering the block
+        raises `Overloaded` if the quota for snapshots stays used up, and `QuorumNotMet` if too few
+        replicas are up and in sync. A read raises `SnapshotLost` if the state is gone.
+        """
+        return Snapshot(
+            self._calls.snapshot(*map(original, buckets), timeout=timeout), self._runner
         )
 
     def lock(
@@ -1453,7 +1642,8 @@ class Bucket(Generic[V]):
         ``reverse=True``.
 
         The scan sees every write that was acknowledged before the call, unless its ``degraded``
-        attribute is true. It may or may not see concurrent writes.
+        attribute is true. It may or may not see concurrent writes. To read one consistent state,
+        use `Store.snapshot`.
         """
         call: Callable[..., Any] = self._calls.scan
         return Scanned(

@@ -156,17 +156,23 @@ def _abridged(key: bytes) -> bytes:
 # --- cursors --------------------------------------------------------------------------------------
 
 
-def cursor_after(requests: RequestSender, asked: ScanRange, last: bytes) -> str:
+def cursor_after(
+    requests: RequestSender, asked: ScanRange, last: bytes, snapshot_id: bytes = b""
+) -> str:
     """Return a cursor that resumes a scan after the routing key ``last``, or at its start if empty.
 
     The cursor is URL-safe. It stays valid even if that key is deleted or the cluster's nodes
-    change.
+    change. With a ``snapshot_id``, it is valid only in that snapshot, so that a resumed scan cannot
+    mix two states.
     """
-    packed = _encode((crc32(_encode(asked)), requests.partitions, last[len(asked.bucket) :]))
+    digest = crc32(_encode(asked) + snapshot_id)
+    packed = _encode((digest, requests.partitions, last[len(asked.bucket) :]))
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
-def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple[int, bytes]:
+def read_cursor(
+    requests: RequestSender, asked: ScanRange, cursor: str, snapshot_id: bytes = b""
+) -> tuple[int, bytes]:
     """Return the position at which a scan resumes: a partition, and the last routing key returned.
 
     An empty key stands for the start of the partition. Raises `InvalidRequest` if ``cursor`` does
@@ -175,11 +181,11 @@ def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple
     found = _decoded(cursor)
     if len(found) == 2:  # A cursor from before release 0.3.
         partition, start = found
-        if asked.reverse or (start and not start.startswith(asked.prefix)):
+        if snapshot_id or asked.reverse or (start and not start.startswith(asked.prefix)):
             raise _of_another_scan()
         return partition, start
     digest, partitions, key = found
-    if digest != crc32(_encode(asked)):
+    if digest != crc32(_encode(asked) + snapshot_id):
         raise _of_another_scan()
     if not key:
         return 0, b""  # The scan has not returned any key yet.
@@ -207,5 +213,5 @@ def _decoded(cursor: str) -> tuple[int, bytes] | tuple[int, int, bytes]:
 def _of_another_scan() -> InvalidRequest:
     return InvalidRequest(
         "a cursor of another scan: pass it with the same bucket, prefix, start, stop and reverse,"
-        " or begin without one"
+        " and in the same snapshot if any, or begin without one"
     )

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Generic, cast
 
 import msgspec
 
 from dynamo_py.client.foreign_names import needs_async
+from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.printable import excerpt
@@ -167,3 +168,27 @@ async def keys_left(scan: Scanned, timeout_s: float | None) -> list[str | bytes]
     while await scan._fill():
         keys.append(key_of(scan._take()))
     return keys
+
+
+async def distinct_keys(
+    keys: Iterable[str | bytes] | Scanned, timeout_s: float | None
+) -> list[str | bytes]:
+    """Return ``keys`` without duplicates. ``timeout_s`` limits the time for finishing a scan.
+
+    Raises `InvalidRequest` if ``keys`` is a single key, or anything else but an iterable of keys.
+    """
+    if isinstance(keys, Scanned):
+        return await keys_left(keys, timeout_s)
+    if isinstance(keys, str | bytes):
+        raise InvalidRequest(f"keys: several keys, as in [{excerpt(keys)}], not one")
+    if not isinstance(keys, Iterable):
+        raise InvalidRequest(f"keys: a list of str or bytes, or a scan, not {excerpt(keys)}")
+    distinct: dict[str | bytes, None] = {}
+    for each in cast(Iterable[str | bytes | Fetched], keys):
+        # A scan with values returns `Fetched` results.
+        key = each.key if isinstance(each, Fetched) else each
+        try:
+            distinct[key] = None
+        except TypeError:
+            raise InvalidRequest(f"keys: each is str or bytes, not {type(key).__name__}") from None
+    return list(distinct)

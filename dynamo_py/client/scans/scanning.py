@@ -64,21 +64,24 @@ class BucketScan(Scanned):
         cursor: str | None = None,
         timeout_s: float | None = None,
         is_last_write_wins: bool = False,
+        snapshot_id: bytes = b"",
     ) -> None:
         """If ``show`` is given, whole records are read, and it converts each to the item to return.
 
         ``is_last_write_wins`` applies that rule even if the bucket's properties do not.
+        ``snapshot_id`` ties the cursors to the snapshot that ``requests`` reads, if any.
         """
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._range, self._prefix = asked, asked.prefix
         self._is_last_write_wins = is_last_write_wins
+        self._snapshot_id = snapshot_id
         # One key beyond the limit shows whether the cursor leads to further keys.
         self._page_keys = min(PAGE_KEYS, PAGE_KEYS_FIRST if limit is None else limit + 1)
         self._partition, self._start = 0, b""
         """The partition and key at which the next page starts."""
         self._partitions_end = requests.partitions
         if cursor is not None:
-            self._partition, self._start = read_cursor(requests, asked, cursor)
+            self._partition, self._start = read_cursor(requests, asked, cursor, snapshot_id)
             self._last = self._start[len(asked.bucket) :]
         if asked.is_in_group:
             self._partition = requests.partition_of(asked.prefix)
@@ -104,7 +107,8 @@ class BucketScan(Scanned):
         return self._partition >= self._partitions_end
 
     def _cursor_after(self, last: bytes) -> str:
-        return cursor_after(self._requests, self._range, last and self._range.bucket + last)
+        key = last and self._range.bucket + last
+        return cursor_after(self._requests, self._range, key, self._snapshot_id)
 
     async def _fetch_next(self) -> None:
         """Move the next pages to the buffer, fetching them first unless they were prefetched."""
