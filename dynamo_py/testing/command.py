@@ -256,7 +256,7 @@ def totals_of(results: Sequence[RunResult], *, wall_s: float) -> dict[str, float
     """Return the combined stats of ``results``, which together took ``wall_s`` of real time."""
     reports = [result.report for result in results if result.report is not None]
     outcomes = ("acknowledged", "unknown", "not_applied", "degraded")
-    strong = ("strong_calls", "strong_unknown")
+    strong = ("strong_calls", "strong_unknown", "snapshots", "snapshots_failed")
     names = ("operations", *outcomes, *strong, "machine_faults", "virtual_s")
     sums = {name: sum(getattr(report, name) for report in reports) for name in names}
     cpu_s = sum(result.cpu_s for result in results)

@@ -1,5 +1,5 @@
 """The conditions of a standard run, which its seed selects before the cluster starts: permanent
-latencies, zones and a scenario.
+latencies, zones, delayed steps and a scenario.
 
 A run with every condition would be slow, and one condition would hide the effects of another. So
 each seed selects only a few (Groce et al. 2012, "Swarm testing"). A condition that ``faults`` names
@@ -21,6 +21,8 @@ FAR = "far"
 """The condition in which one node, or every node, has a permanently high latency to the others."""
 ZONES = "zones"
 """The condition in which the nodes are in two zones."""
+STEPS = "steps"
+"""The condition that uses `dynamo_py.testing.step_delays`."""
 
 DISTANCES_S = (0.01, 0.04, 0.04, 0.06, 0.075)
 """The possible one-way latencies, for round trips of up to 150 ms. Gossip expects a round trip to
@@ -28,6 +30,7 @@ be shorter than its ``ack_timeout_s`` of 200 ms, and would keep suspecting a mor
 FAR_SHARE = 0.2
 FAR_SHARE_IF_NEEDED = 0.9
 ZONES_SHARE = 0.2
+STEPS_SHARE = 0.8
 SCENARIO_SHARE = 0.7
 """The share of eligible runs that play a scenario."""
 DRILLED_S_MIN = 20.0
@@ -66,6 +69,7 @@ class Conditions:
     distance: Distance | None
     zones: tuple[str, ...]
     drills: tuple[str, ...] = ()
+    delays_steps: bool = False
 
     @property
     def is_large(self) -> bool:
@@ -112,7 +116,8 @@ def draw_conditions(
     drills = tuple(name for name in DRILLS if name in names and may_drill)
     if drills:
         zones = THREE_ZONES
-    return Conditions(nodes, duration_s, scenario, distance, zones, drills)
+    delays_steps = is_in_force(STEPS, STEPS_SHARE)
+    return Conditions(nodes, duration_s, scenario, distance, zones, drills, delays_steps)
 
 
 def _draw_distance(generator: random.Random, nodes: int) -> Distance:

@@ -35,15 +35,22 @@ class _Active(NamedTuple):
 class FaultSchedule:
     """Starts and ends random faults of the given ``kinds`` while `run` is running.
 
-    ``note`` is called with a description whenever a fault starts or ends.
+    ``note`` is called with a description whenever a fault starts or ends. With a ``pace`` of 2,
+    faults start twice as often, and last about half as long.
     """
 
     def __init__(
-        self, injector: FaultInjector, kinds: Sequence[str], *, note: Callable[[str], None]
+        self,
+        injector: FaultInjector,
+        kinds: Sequence[str],
+        *,
+        note: Callable[[str], None],
+        pace: float = 1.0,
     ) -> None:
         self._injector = injector
         self._kinds = list(kinds)
         self._note = note
+        self._pace = pace
         self._active: list[_Active] = []
 
     async def run(self, duration_s: float) -> None:
@@ -63,14 +70,14 @@ class FaultSchedule:
     async def _start_and_end_faults(self, end_s: float) -> None:
         """Until ``end_s``, start faults at random intervals, and end each when it is due."""
         generator = self._injector.random
-        next_s = trio.current_time() + generator.expovariate(1 / INTERVAL_S)
+        next_s = trio.current_time() + generator.expovariate(self._pace / INTERVAL_S)
         while (now := trio.current_time()) < end_s:
             for active in [each for each in self._active if each.until_s <= now]:
                 self._end(active)
             if now >= next_s:
-                lasts_s = DURATION_MIN_S + generator.expovariate(1 / DURATION_S)
+                lasts_s = DURATION_MIN_S + generator.expovariate(self._pace / DURATION_S)
                 self._start(now, min(end_s, now + lasts_s))
-                next_s = now + generator.expovariate(1 / INTERVAL_S)
+                next_s = now + generator.expovariate(self._pace / INTERVAL_S)
             ends = [each.until_s for each in self._active]
             await trio.sleep_until(min(end_s, next_s, *ends))
 

@@ -51,6 +51,8 @@ class Report:
     - ``strong_calls`` counts the operations on strong buckets and locks, and ``strong_unknown``
       counts those whose outcome was unknown.
     - ``machine_faults`` counts the faults of whole machines that have taken effect.
+    - ``snapshots`` counts the snapshots in which every read succeeded, and ``snapshots_failed``
+      counts those that were refused or lost.
     """
 
     run: StandardRun
@@ -67,6 +69,8 @@ class Report:
     strong_calls: int = 0
     strong_unknown: int = 0
     machine_faults: int = 0
+    snapshots: int = 0
+    snapshots_failed: int = 0
 
 
 @dataclass(frozen=True, slots=True)

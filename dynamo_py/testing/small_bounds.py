@@ -72,6 +72,8 @@ SMALL_CACHE = {
 """The overrides with which a node caches only five records, and soon stops prefetching."""
 SAVED_TREES = {"replica.trees.saved_trees": {"SAVED_KEYS_MIN": 1}}
 """Makes nodes save the Merkle trees of tiny replicas, as they do for large replicas."""
+MANY_CUTS = {"cuts.gate": {"USER_SHARE": 0.5, "NODE_SHARE": 0.5}}
+"""Raises the quota of pauses, which a few delayed cuts would otherwise use up."""
 _IMPORTED = {
     "LARGE_VALUE_BYTES",
     "BATCH_BYTES_MAX",

@@ -20,7 +20,7 @@ survive.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeAlias
@@ -42,7 +42,7 @@ from dynamo_py.testing.checkers.cluster import (
     check_zones,
 )
 from dynamo_py.testing.checkers.purging import check_purging
-from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
+from dynamo_py.testing.conditions import FAR, STEPS, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import COPY, CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
@@ -74,7 +74,8 @@ from dynamo_py.testing.region_loss import RegionLoss
 from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
-from dynamo_py.testing.small_bounds import SAVED_TREES, SMALL_CACHE, small_bounds
+from dynamo_py.testing.small_bounds import MANY_CUTS, SAVED_TREES, SMALL_CACHE, small_bounds
+from dynamo_py.testing.step_delays import delayed_steps
 from dynamo_py.testing.topology import (
     FIXED,
     MACHINES,
@@ -96,6 +97,7 @@ from dynamo_py.testing.workloads import (
     transactions_mix,
 )
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload
+from dynamo_py.testing.workloads.list_append import ListAppends
 
 Monitor: TypeAlias = OwnershipMonitor | DurabilityMonitor | ReadMonitor | ReserveMonitor
 
@@ -110,6 +112,8 @@ HEALED_S = 30.0
 AFTER_LOSS_S = 3.0
 """Duration of each period of requests that follows the removal of a lost region."""
 POLL_S = 0.5
+UNHURRIED_S_MIN = 6.0
+"""A shorter run of only transactions gets as many faults as a run of this duration."""
 PURGED_AFTER_S = 30.0
 """A large cluster that has run the standard workloads for this long must have purged keys."""
 SHOWN_MAX = 5
@@ -124,8 +128,9 @@ detected (docs/design/recovery.md)."""
 
 REPLICAS = 3
 PARTITIONS = 32
-REGION_PARTITIONS = 8
-"""The number of partitions in a run with regions. It is lower to make up for the extra nodes."""
+FEW_PARTITIONS = 8
+"""The number of partitions in a run with regions, or with only transactions. It is lower to make up
+for the extra nodes, or for the many scans."""
 CUTS_SHARE = 0.25
 """The number of cuts for each other fault, if a run with regions uses a preset."""
 EVERYWHERE_SHARE = 0.15
@@ -151,7 +156,7 @@ TLS = "tls"
 SMALL = "small"
 """A condition rather than a fault: runs that name it use `dynamo_py.testing.small_bounds`."""
 
-FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS, *DRILLS, *MACHINE_KINDS)
+FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, STEPS, FAR, ZONES, *SCENARIOS, *DRILLS, *MACHINE_KINDS)
 """All names that `StandardRun.faults` may list."""
 MACHINE_SCENARIOS = [name for name, scenario in SCENARIOS.items() if scenario.needs_machines]
 NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, READS, *PAGE_FAULTS, *MACHINE_SCENARIOS)
@@ -186,21 +191,25 @@ def run_standard(run: StandardRun) -> Report:
     if topology.machines:
         has_data_types = True  # Earlier releases count processes instead of machines.
         nodes = sum(topology.machines.values())
-        conditions = Conditions(
-            nodes, conditions.duration_s, conditions.scenario, None, topology.zones
+        conditions = replace(
+            conditions, nodes=nodes, distance=None, zones=topology.zones, drills=()
         )
         kinds = [kind for kind in kinds if kind not in NOT_WITH_MACHINES]
     # The fault `OLDER` runs a node as an earlier release, which lacks the features that these runs
     # use.
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
-    sim = _simulation(run.seed, kinds, conditions, topology)
+    sim = _simulation(run, kinds, conditions, topology)
     mix = _workloads(run, topology, has_data_types=has_data_types, is_mix=is_mix)
+    if is_mix and not any(isinstance(each, ListAppends) for _, each in mix):
+        conditions = replace(conditions, delays_steps=False)  # The run has no transactions.
     with (
         # Override some size limits, so that a run with few keys still reaches the code for large
         # data.
         small_bounds() if SMALL in kinds else small_bounds(SAVED_TREES),
         small_bounds(SMALL_CACHE if READS in kinds else {}),
+        small_bounds(MANY_CUTS if conditions.delays_steps else {}),
+        delayed_steps(sim) if conditions.delays_steps else nullcontext(),
     ):
         return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions, topology).run_all())
 
@@ -282,15 +291,16 @@ def _topology(
 
 
 def _simulation(
-    seed: int, kinds: Sequence[str], conditions: Conditions, topology: Topology
+    run: StandardRun, kinds: Sequence[str], conditions: Conditions, topology: Topology
 ) -> Simulation:
     """Return a simulation that is configured for the run's faults, conditions and topology."""
-    founding = Streams(seed).named(FOUNDING)
+    founding = Streams(run.seed).named(FOUNDING)
     share = REGION_ELECTED_SHARE if topology.regions else ELECTED_SHARE
     # In an elected cluster, the nodes choose their founder while they crash. This always happens if
     # `FOUNDING` is the only fault, and otherwise only sometimes.
     is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < share)
-    partitions = REGION_PARTITIONS if topology.regions else PARTITIONS
+    needs_few = topology.regions or (run.workloads == "transactions" and not conditions.scenario)
+    partitions = FEW_PARTITIONS if needs_few else PARTITIONS
     if topology.machines:
         # Partitions cost CPU time, so one token for each node must do. A scenario gets more,
         # so that joining nodes have tokens to take.
@@ -302,7 +312,7 @@ def _simulation(
         # (``is_formed``).
         is_elected = list(kinds) == [FOUNDING]
     sim = Simulation(
-        seed=seed,
+        seed=run.seed,
         nodes=conditions.nodes,
         replicas=REPLICAS,
         partitions=partitions,
@@ -420,6 +430,8 @@ class _Execution:
             self._record_event(f"founding: started by one same line, with {crashes} crashes")
         if self.conditions.distance is not None:
             self._record_event(str(self.conditions.distance))
+        if self.conditions.delays_steps:
+            self._record_event("steps: single steps of commits and cuts are delayed")
         if self.conditions.zones:
             self._record_event(f"zones: {' '.join(self.conditions.zones)}")
         if self.topology.regions or self.topology.machines:
@@ -615,7 +627,10 @@ class _Execution:
         """Return the run's fault schedule and its topology operator, each only if it is needed."""
         found: list[FaultSchedule | TopologyOperator] = []
         if kinds := [kind for kind in self.kinds if kind in KINDS]:
-            found.append(FaultSchedule(injector, kinds, note=self._record_event))
+            pace = 1.0
+            if self.run.workloads == "transactions":
+                pace = max(pace, UNHURRIED_S_MIN / self.conditions.duration_s)
+            found.append(FaultSchedule(injector, kinds, note=self._record_event, pace=pace))
         if self.topology.is_changing:
             found.append(TopologyOperator(self.topology, injector, self._record_event))
         return found
@@ -790,4 +805,6 @@ class _Execution:
             strong_calls=sum(each.operations for each in strong),
             strong_unknown=sum(each.unknown for each in strong),
             machine_faults=self.machine_faults,
+            snapshots=sum(each.snapshots for each in done),
+            snapshots_failed=sum(each.snapshots_failed for each in done),
         )

@@ -7,6 +7,7 @@ import logging
 import pytest
 
 from dynamo_py.net.links.link import LinkCore
+from dynamo_py.testing.conditions import STEPS
 from dynamo_py.testing.faults import SKEW
 from dynamo_py.testing.large_clusters import DRILLS
 from dynamo_py.testing.logs import LOGGERS, silence_logs
@@ -14,9 +15,10 @@ from dynamo_py.testing.machine_faults import MACHINE_KINDS
 from dynamo_py.testing.report import StandardRun, replay_command
 from dynamo_py.testing.scenarios import SCENARIOS
 from dynamo_py.testing.standard import FAULT_KINDS, MACHINE_SCENARIOS, SMALL, TLS, run_standard
+from dynamo_py.testing.step_delays import StepDelays
 from dynamo_py.wire.frames import Frame
 
-WITH_OWN_TESTS = {*SCENARIOS, *DRILLS, *MACHINE_KINDS}
+WITH_OWN_TESTS = {STEPS, *SCENARIOS, *DRILLS, *MACHINE_KINDS}
 ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, *WITH_OWN_TESTS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 TRANSIENT = {
@@ -113,6 +115,22 @@ def test_extended_sessions_break_no_promise(seed):
 @pytest.mark.parametrize("topology", ["replicas", "regions"])
 def test_transactions_break_no_promise(topology):
     assert faults_of(StandardRun(2, duration_s=10.0, workloads="transactions", topology=topology))
+
+
+@pytest.mark.slow
+def test_delayed_steps_break_no_promise_and_let_snapshots_succeed(monkeypatch):
+    kinds, delay_s = set(), StepDelays._delay_s
+
+    def recorded(delays, kind):
+        kinds.add(kind)
+        return delay_s(delays, kind)
+
+    monkeypatch.setattr(StepDelays, "_delay_s", recorded)
+    report = run_standard(StandardRun(1, 3.0, nodes=3, faults=STEPS, workloads="transactions"))
+    assert report.violations == ()
+    assert report.snapshots > 2 * report.snapshots_failed
+    # A step that took another path through the node would escape its delays.
+    assert kinds >= {"hold", "decide", "apply", "drop", "forget", "TakeSnapshot", "ConfirmSnapshot"}
 
 
 @pytest.mark.long

@@ -31,7 +31,7 @@ _Dependency = tuple[int, int, str]
 
 @dataclass(slots=True)
 class ListCall:
-    """One attempt of a transaction, or a plain get or put."""
+    """One attempt of a transaction, a snapshot, or a plain get or put."""
 
     client: str
     began_s: float

@@ -1,8 +1,8 @@
 """A workload of transfers between accounts, whose balances must always add up to zero.
 
 An account may be overdrawn, and an empty account is deleted. Keys therefore keep disappearing and
-returning, which the lists of `list_append` never do. Read-only transactions, consistent cuts and
-the final gets check the total.
+returning, which the lists of `list_append` never do. Read-only transactions, snapshots, the cuts
+of backups and the final gets check the total.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.checkers.feeds import values_at
 from dynamo_py.testing.workloads.keys import numbered
 from dynamo_py.testing.workloads.list_append import CALL_S, CALLS_MAX
+from dynamo_py.testing.workloads.snapshot_reads import SnapshotReads
 from dynamo_py.testing.workloads.workload import Client, FinalReader, Workload
 from dynamo_py.wire.client.buckets import STRONG
 from dynamo_py.wire.keys import SEPARATOR
@@ -38,7 +39,7 @@ class BankTransfers(Workload):
 
     def __init__(self, name: str = f"{STRONG}bank") -> None:
         super().__init__(name)
-        self._wrong_totals: list[str] = []
+        self._wrong_reads: list[str] = []
 
     async def step(self, client: Client) -> None:
         """Make a few overlapping calls."""
@@ -47,9 +48,11 @@ class BankTransfers(Workload):
     async def _call(self, client: Client) -> None:
         """Make one random call after a short delay, and count its outcome."""
         weights = {self._transfer: 12, self._audit: 4, self._rewrite: 2, self._audit_cut: 1}
+        weights[self._audit_snapshot] = 5
         (action,) = client.random.choices(list(weights), list(weights.values()))
         await trio.sleep(client.random.uniform(0, CALL_S))
-        await self.settle(action(client), ignore)
+        is_snapshot = action == self._audit_snapshot
+        await self.settle(action(client), self.statistics.count_snapshot if is_snapshot else ignore)
 
     async def _transfer(self, client: Client) -> None:
         """Move money between two accounts in a transaction. An empty account is deleted."""
@@ -85,6 +88,20 @@ class BankTransfers(Workload):
         balances = await client.store.transaction(audit, timeout=client.timeout_s)
         self._check_total(f"a transaction of {client.name} at {client.now():.3f} s", balances)
 
+    async def _audit_snapshot(self, client: Client) -> None:
+        bucket = client.store.bucket(self.name, codec="json")
+        async with client.store.snapshot(bucket, timeout=client.timeout_s) as snapshot:
+            reader = f"a snapshot of {client.name} at {client.now():.3f} s"
+            reads = SnapshotReads[int](client, snapshot.bucket(bucket), ACCOUNTS)
+            try:
+                await reads.read(ACCOUNTS)
+            finally:
+                self._wrong_reads += [
+                    f"{self.name}: {line}, in {reader}" for line in reads.contradictions()
+                ]
+                if reads.seen.keys() >= set(ACCOUNTS):
+                    self._check_total(reader, [each or 0 for each in reads.seen.values()])
+
     async def _audit_cut(self, client: Client) -> None:
         """Read all accounts from a consistent cut, as a backup does, and check their total.
 
@@ -117,7 +134,7 @@ class BankTransfers(Workload):
 
     def _check_total(self, reader: str, balances: list[int]) -> None:
         if total := sum(balances):
-            self._wrong_totals.append(f"{self.name}: total {total}, not 0, in {reader}: {balances}")
+            self._wrong_reads.append(f"{self.name}: total {total}, not 0, in {reader}: {balances}")
 
     async def read_final(self, read: FinalReader) -> None:
         """Read all balances."""
@@ -125,5 +142,5 @@ class BankTransfers(Workload):
         self._check_total("the final gets", balances)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Return the first wrong total, because a half-applied transfer spoils all later ones."""
-        return self._wrong_totals[:1] if is_lossless else []
+        """Return the first wrong read, because a half-applied transfer spoils all later ones."""
+        return self._wrong_reads[:1] if is_lossless else []

@@ -1,6 +1,10 @@
 """A workload in which transactions, gets and puts read lists and append unique elements to them.
 
-The history must be strictly serializable (`dynamo_py.testing.checkers.serializability`).
+The history must be strictly serializable (`dynamo_py.testing.checkers.serializability`). A snapshot
+counts as a read-only transaction that ends as soon as the snapshot is open.
+
+The lists are in two buckets, so that a snapshot of one bucket meets transactions that are decided
+in the other.
 """
 
 from __future__ import annotations
@@ -22,9 +26,20 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.checkers.serializability import ListCall, check_serializable
 from dynamo_py.testing.history import Outcome
+from dynamo_py.testing.workloads.snapshot_reads import SnapshotReads
 from dynamo_py.testing.workloads.workload import Client, FinalReader, Workload
 from dynamo_py.wire.client.buckets import STRONG
 
+WEIGHTS = {
+    "transaction": 5,
+    "shared reads": 2,
+    "read-only": 1,
+    "slow read-only": 1,
+    "snapshot": 3,
+    "get": 3,
+    "put": 1,
+}
+"""The relative frequency of each kind of call."""
 ACTIVE_KEYS = 4
 STEPS_PER_KEY = 8
 """Number of steps after which a new key replaces the oldest, so that calls meet missing keys."""
@@ -35,6 +50,10 @@ CALL_S = 0.015
 CANCELLED_SHARE = 0.05
 SETTLED_SHARE = 0.5
 """The share of unknown outcomes that the client settles with a get. The nodes finish the rest."""
+GAP_S = 1e-6
+"""The pause between successive gets. The checker treats calls that touch in time as concurrent."""
+THINK_S = 0.15
+"""Maximum pause at the end of a slow read-only transaction's function."""
 
 
 class ListAppends(Workload):
@@ -46,6 +65,9 @@ class ListAppends(Workload):
         self._final: dict[str, list[int]] | None = None
         self._elements = count(1)
         self._steps = 0
+        self._bucket_names: dict[str, str] = {}
+        """The bucket of each key that has been active."""
+        self._contradictions: list[str] = []
 
     async def step(self, client: Client) -> None:
         """Make a few overlapping calls."""
@@ -55,44 +77,82 @@ class ListAppends(Workload):
     async def _call(self, client: Client) -> None:
         """Make one random call on a few of the current keys, after a short delay."""
         random = client.random
-        # The window of active keys moves on as the steps are counted. A key may be drawn twice.
-        first = self._steps // STEPS_PER_KEY
-        keys = [f"list-{first + random.randrange(ACTIVE_KEYS)}" for _ in range(ACTIVE_KEYS)]
-        keys = keys[: random.randint(2, ACTIVE_KEYS)]
+        active = self._active_keys()
+        keys = random.choices(active, k=random.randint(2, ACTIVE_KEYS))  # A key may be drawn twice.
         await trio.sleep(random.uniform(0, CALL_S))
-        weights = {"transaction": 5, "read-only": 2, "get": 2, "put": 1}
-        (action,) = random.choices(list(weights), list(weights.values()))
+        (action,) = random.choices(list(WEIGHTS), list(WEIGHTS.values()))
         match action:
             case "transaction":
                 # Append to about two thirds of the keys, and only read the others.
                 await self._transact(client, [(key, random.random() < 2 / 3) for key in keys])
+            case "shared reads":
+                # Two such calls share some reads, and each reads the other's write (write skew).
+                await self._transact(client, [(key, key == keys[0]) for key in active])
             case "read-only":
                 await self._transact(client, [(key, False) for key in keys])
+            case "slow read-only":
+                # Several keys change in each attempt, so the client falls back to a snapshot.
+                plan = [(key, False) for key in active]
+                await self._transact(client, plan, think_s=random.uniform(0, THINK_S))
+            case "snapshot":
+                await self.settle(self._read_snapshot(client, keys), self.statistics.count_snapshot)
             case "get":
                 for key in keys:
                     await self._get(client, key)
+                    await trio.sleep(GAP_S)
             case "put":
                 await self._put(client, keys[0])
 
-    async def _transact(self, client: Client, plan: list[tuple[str, bool]]) -> None:
+    def _active_keys(self) -> list[str]:
+        """Return the keys that calls use now. This window moves on as the steps are counted."""
+        first = self._steps // STEPS_PER_KEY
+        active = {
+            f"list-{number}": self.name if number % 3 else f"{self.name} 2"
+            for number in range(first, first + ACTIVE_KEYS)
+        }
+        self._bucket_names |= active
+        return list(active)
+
+    async def _read_snapshot(self, client: Client, keys: list[str]) -> None:
+        """Open a snapshot of the buckets of ``keys``, and read their active keys."""
+        buckets = {self._bucket_names[key]: self._bucket(client, key) for key in keys}
+        call = self._begin(client)
+        async with client.store.snapshot(*buckets.values(), timeout=client.timeout_s) as snapshot:
+            _end(client, [call], Outcome.ACKNOWLEDGED)
+            active = self._active_keys()
+            for name, bucket in buckets.items():
+                known = [key for key, its_name in self._bucket_names.items() if its_name == name]
+                reads = SnapshotReads(client, snapshot.bucket(bucket), known)
+                try:
+                    await reads.read([key for key in known if key in active])
+                finally:
+                    call.reads += [(key, seen or []) for key, seen in reads.seen.items()]
+                    self._contradictions += [f"{line}: {call}" for line in reads.contradictions()]
+
+    async def _transact(
+        self, client: Client, plan: list[tuple[str, bool]], *, think_s: float = 0.0
+    ) -> None:
         """Read each key of ``plan``, and append to the keys that are paired with True.
 
         Each attempt of the transaction is recorded as a separate call. Some transactions are
         cancelled at a random moment. If the outcome is unknown, the client sometimes finds it out
         with a get.
         """
-        bucket = self._bucket(client)
-        random = client.random
+        random, began_s = client.random, client.now()
         attempts: list[ListCall] = []
 
         async def attempt(transaction: Transaction) -> None:
             call = self._begin(client)
+            call.began_s = began_s  # An attempt may get values that were read before it started.
             attempts.append(call)
             for key, appends in plan:
+                bucket = self._bucket(client, key)
                 seen = await transaction.read(bucket, key, default=list[int]())
                 call.reads.append((key, seen))
                 if appends:
                     transaction.write(bucket, key, self._appended(call, key, seen))
+            if think_s:
+                await trio.sleep(think_s)
 
         is_cancelled = random.random() < CANCELLED_SHARE
         with trio.move_on_after(random.uniform(0, CALL_S) if is_cancelled else math.inf):
@@ -125,7 +185,7 @@ class ListAppends(Workload):
         seen = found.one() or []
         call.reads.append((key, seen))
         value = self._appended(call, key, seen)
-        put = self._bucket(client).put(key, value, context=found, timeout=client.timeout_s)
+        put = self._bucket(client, key).put(key, value, context=found, timeout=client.timeout_s)
         await self.settle(put, partial(_end, client, [call]))
 
     async def _get(self, client: Client, key: str) -> Fetched[list[int]] | None:
@@ -133,14 +193,14 @@ class ListAppends(Workload):
         call = self._begin(client)
         found = None
         with suppress(DynamoError):
-            found = await self._bucket(client).get(key, timeout=client.timeout_s)
+            found = await self._bucket(client, key).get(key, timeout=client.timeout_s)
             call.reads.append((key, found.one() or []))
             _end(client, [call], Outcome.ACKNOWLEDGED)
         self.statistics.count(call.outcome)
         return found
 
-    def _bucket(self, client: Client) -> Bucket[list[int]]:
-        return client.store.bucket(self.name, codec="json")
+    def _bucket(self, client: Client, key: str) -> Bucket[list[int]]:
+        return client.store.bucket(self._bucket_names[key], codec="json")
 
     def _begin(self, client: Client) -> ListCall:
         """Record the start of a call, which counts as not applied until `_end` sets its outcome."""
@@ -153,15 +213,18 @@ class ListAppends(Workload):
         return [*seen, element]
 
     async def read_final(self, read: FinalReader) -> None:
-        """Read each list that a call has used."""
-        keys = sorted({key for call in self._calls for key, _ in call.reads})
-        self._final = {key: json.loads((await read(self.name, key)).one(b"[]")) for key in keys}
+        """Read each list that has been active."""
+        self._final = {
+            key: json.loads((await read(name, key)).one(b"[]"))
+            for key, name in self._bucket_names.items()
+        }
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
         """Return the violations of strict serializability, unless the run may have lost writes."""
         if not is_lossless or self._final is None:
             return []
-        return [f"{self.name}: {line}" for line in check_serializable(self._calls, self._final)]
+        lines = [*self._contradictions, *check_serializable(self._calls, self._final)]
+        return [f"{self.name}: {line}" for line in lines]
 
 
 def _end(client: Client, attempts: list[ListCall], outcome: Outcome) -> None:

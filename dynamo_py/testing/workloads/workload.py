@@ -56,6 +56,10 @@ class Statistics:
     """Writes that were rejected, and gets that failed."""
     degraded: int = 0
     """Acknowledged operations with weaker guarantees (`Stored.degraded`, `Fetched.degraded`)."""
+    snapshots: int = 0
+    """Snapshots in which every read succeeded."""
+    snapshots_failed: int = 0
+    """Snapshots that were refused or lost."""
 
     @property
     def operations(self) -> int:
@@ -72,6 +76,13 @@ class Statistics:
         setattr(self, name, getattr(self, name) + operations)
         if degraded and outcome is Outcome.ACKNOWLEDGED:
             self.degraded += operations
+
+    def count_snapshot(self, outcome: Outcome) -> None:
+        """Count a snapshot, in addition to its `count` as an operation."""
+        if outcome is Outcome.ACKNOWLEDGED:
+            self.snapshots += 1
+        else:
+            self.snapshots_failed += 1
 
 
 class Workload:
