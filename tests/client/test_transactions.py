@@ -6,6 +6,7 @@ import asyncio
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 
@@ -17,6 +18,7 @@ from dynamo_py import DELETE, aio, sync
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.transactions import Workspace
 from dynamo_py.client.updates.backoff import commit_reserve_s, transaction_pause_s_max
+from dynamo_py.client.updates.time_budget import CommitTimes
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -124,7 +126,7 @@ def test_an_exception_is_raised_only_for_values_that_existed_together(transact, 
     def fail(tx):
         first = tx.read(bucket, "a")
         if first == 1:
-            bucket.overwrite_many({"a": 2, "b": 2})
+            Context().run(bucket.overwrite_many, {"a": 2, "b": 2})  # Like an unrelated task.
         tx.read_many(bucket, map(str, range(missing)))
         tx.write(bucket, "c", 1)
         raise ConditionFailed(f"saw {first} and {tx.read(bucket, 'b')}")
@@ -238,19 +240,36 @@ def test_an_async_store_rejects_a_block_and_a_plain_function():
     simulated(main)
 
 
-def test_a_nested_transaction_is_independent_and_conflicts_until_the_timeout():
+@pytest.mark.parametrize("stall_s", [2.6, 4.4, 4.85])
+def test_a_transaction_outlasts_a_stall_or_blames_its_reads(stall_s):
     async def main(sim, bucket):
-        async def outer(tx):
-            tx.write(bucket, "c", await tx.read(bucket, "a", 0))
-            await sim.store.transaction(partial(transfer, bucket))
+        async def resume():
+            await trio.sleep(stall_s)
+            for node in sim.nodes:
+                sim.resume(node)
 
-        with pytest.raises(DeadlineExceeded, match="'a' in 'strong/a'") as raised:
-            await sim.store.transaction(outer, timeout=0.6)
-        assert raised.value.outcome == "not_applied"
-        assert (await bucket.get("b")).one() > 1
-        assert not (await bucket.get("c")).exists
+        await sim.store.transaction(partial(transfer, bucket))
+        for node in sim.nodes:
+            sim.pause(node)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(resume)
+            if stall_s < 4.5:
+                assert await sim.store.transaction(partial(transfer, bucket)) == 2
+                return
+            with pytest.raises(DeadlineExceeded, match="slow reads") as raised:
+                await sim.store.transaction(partial(transfer, bucket))
+            assert raised.value.outcome == "not_applied"
 
     simulated(main)
+
+
+def test_one_stall_and_old_commits_do_not_predict_a_slow_commit():
+    commits = CommitTimes()
+    commits.add(0, 2, 2)
+    commits.add(0, 2, 2)
+    assert min(commits.recent_s(2)) == 0
+    commits.add(2, 4, 2)
+    assert (min(commits.recent_s(4)), min(commits.recent_s(60))) == (2, 0)
 
 
 @pytest.mark.parametrize(("delay_s", "left_s"), [(0, 0.003), (0.1, 0.4)])
@@ -263,7 +282,7 @@ def test_a_commit_that_the_timeout_would_cut_off_is_not_started(delay_s, left_s)
         for link in ((1, 2), (1, 3), (2, 3)):
             sim.slow(link, delay_s=delay_s)
         ends_s = sim.now + 3
-        with pytest.raises(DeadlineExceeded, match="too little time") as raised:
+        with pytest.raises(DeadlineExceeded, match=r"too little time.*function took") as raised:
             await sim.store.transaction(slow, timeout=3)
         assert raised.value.outcome == "not_applied"
         assert await sim.store.transaction(partial(transfer, bucket)) == 1

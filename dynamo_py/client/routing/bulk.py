@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import decode_context, encode_context
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
+from dynamo_py.client.routing.side_writes import side_write
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.values import VALUES_MAX, NewValue, OverwriteMany, Put, Stored, repeated
@@ -73,7 +74,8 @@ async def overwrite_in_bulk(
                     NewValue(write.key, write.value, lanes.next_id(lane, is_change=False))
                     for write, lane in entered
                 ]
-                found = await _send(requests, values, ttl_ms, left())
+                with side_write(requests.writes.destination, [write.key for write in batch]):
+                    found = await _send(requests, values, ttl_ms, left())
                 for write, outcome in zip(batch, found, strict=True):
                     if outcome is not None:
                         outcomes[write.number] = outcome

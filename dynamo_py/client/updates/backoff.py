@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from dynamo_py.client.routing.requests import ATTEMPT_S_MIN, ATTEMPT_SHARE
+from dynamo_py.client.routing.requests import ATTEMPT_S_MIN, ATTEMPT_SHARE, COMMIT_FACTOR
 
 PAUSE_S_MIN = 0.004
 PAUSE_S_MAX = 0.5
@@ -61,7 +61,9 @@ def reserve_s(attempt_s: float) -> float:
     return min(max(2 * attempt_s, PAUSE_S_MIN), RESERVE_S_MAX)
 
 
-def write_reserve_s(last_writes_s: tuple[float, float], timeout_s: float) -> float:
+def write_reserve_s(
+    last_writes_s: tuple[float, float], timeout_s: float, attempt_share: float = ATTEMPT_SHARE
+) -> float:
     """Return the time that must remain to start a write, given how long the last two writes took.
 
     Two slow writes in a row indicate a slow network. A call that has more than half of its
@@ -69,7 +71,7 @@ def write_reserve_s(last_writes_s: tuple[float, float], timeout_s: float) -> flo
     """
     needed_s = WRITE_MARGIN * min(last_writes_s)
     if needed_s > ATTEMPT_S_MIN:  # One attempt gets only a share of the remaining time.
-        needed_s /= ATTEMPT_SHARE
+        needed_s /= attempt_share
     return min(needed_s, timeout_s / 2)
 
 
@@ -80,5 +82,9 @@ def commit_reserve_s(last_commits_s: tuple[float, float], read_s: float, timeout
     rests on the read, and is at least `RESERVE_S_MAX`.
     """
     # `write_reserve_s` multiplies by `WRITE_MARGIN`, so the last term yields `RESERVE_S_MAX`.
-    commit_s = max(min(last_commits_s), READS_PER_COMMIT * read_s, RESERVE_S_MAX / WRITE_MARGIN)
-    return write_reserve_s((commit_s, commit_s), timeout_s)
+    guessed_s = max(READS_PER_COMMIT * read_s, RESERVE_S_MAX / WRITE_MARGIN)
+    # A commit's attempt gets a larger share than a put's. The guess keeps that as a further margin.
+    return max(
+        write_reserve_s(last_commits_s, timeout_s, COMMIT_FACTOR * ATTEMPT_SHARE),
+        write_reserve_s((guessed_s, guessed_s), timeout_s),
+    )

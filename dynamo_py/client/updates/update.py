@@ -35,6 +35,7 @@ from dynamo_py.client.results import (
     updated,
 )
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
+from dynamo_py.client.routing.side_writes import Watch, note_side_write, watches
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
 from dynamo_py.client.updates.by_field.edits import prepared_update, with_change
@@ -167,6 +168,9 @@ class Update:
         """The read whose value the function has left `UNCHANGED`."""
         self._context_read: bytes | None = None
         """The context of this update's latest read."""
+        self._changed_by_function: set[bytes] = set()
+        """Holds the key once the function has changed it with a separate call. A function may do
+        that in one run, for example to create the key, but a retry must not repeat it."""
 
     async def run(self, *, merges_siblings: bool) -> Updated:
         """Apply the change exactly once, and return the result of the write with the new value."""
@@ -196,6 +200,9 @@ class Update:
         except BaseException:
             ticket.queue.leave(ticket)
             raise
+        finally:
+            if watches.get():
+                self._report_side_write()
         if self._kept is not None:  # The function has returned `UNCHANGED`.
             return nothing_deleted(self._kept)
         if unwritten is not None:  # The function has deleted a key that has no value.
@@ -216,6 +223,14 @@ class Update:
         except DynamoError as error:
             # The update itself was written, even though merging the siblings failed.
             raise with_final_outcome(error, has_earlier_attempt=True) from None
+
+    def _report_side_write(self) -> None:
+        """Report this update to enclosing functions, because another task may have sent it."""
+        result = self._ticket.result
+        is_rejected = isinstance(result, DynamoError) and result.outcome == "not_applied"
+        is_sent = result is not None or self._ticket.queue.round.sent_s is not None
+        if self._ticket.has_changed and is_sent and not is_rejected:
+            note_side_write(self._requests.writes.destination, (self._target.routing_key,))
 
     def _result(self) -> Stored:
         """Return the result of the round's write, or raise the write's or the function's error."""
@@ -309,6 +324,16 @@ class Update:
         message = wire.Get(self._target.routing_key, wire.Quorum(), requests.ring_digest, None)
         return expected(wire.Fetched, await requests.ask(message, timeout_s=self._left()), message)
 
+    def _call(self, value: Any) -> Any:
+        """Run the user's function once, and return its result."""
+        watch = Watch(self._requests.writes.destination, forbidden=self._changed_by_function)
+        watch.read.add(self._target.routing_key)
+        try:
+            with watch:
+                return _checked(self._change(value))
+        finally:
+            self._changed_by_function |= watch.changed
+
     def _change_stored(self, found: Fetched, read: wire.Fetched) -> Draft | None:
         """Apply the user's function to the stored value, and return the draft to write.
 
@@ -318,7 +343,7 @@ class Update:
         _refuse_data_type(found)
         if self._target.is_strong and len(found.siblings) > 1 and not found.are_equal:
             raise strong.siblings_from_before(found.key, len(found.siblings))
-        value = _checked(self._change(resolved(found, self._resolve)))
+        value = self._call(resolved(found, self._resolve))
         if value is UNCHANGED:
             # Decode the value again, because the function may have modified its argument.
             self._kept = self._target.fetched(self._target.key, read)
@@ -351,7 +376,7 @@ class Update:
             # Decoding gives the function its own copy of the value, exactly as a read would.
             before = None if draft.data is None else self._decoded(draft.data)
             origin = self._origin_in(draft, before)
-            value = _checked(self._change(before))
+            value = self._call(before)
             if value is UNCHANGED:
                 self._field_change = draft.change
                 self._value = None if draft.data is None else self._decoded(draft.data)

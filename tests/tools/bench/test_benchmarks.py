@@ -19,6 +19,7 @@ TINY_RUNS = {
     "bench.clients": (f"--part=get --client=trio {ONE_TURN}", ["trio", "1.000"]),
     "bench.encryption": (SMALL_LOAD, ["put: ", "get: "]),
     "bench.joins": ("--part=spread --records=100 --seconds=0.1", ["n2 received"]),
+    "bench.read_only_transactions": ("--turns=1 --seconds=0.1", ["sums of 12 accounts"]),
     "bench.scans": (
         "--records=40 --turns=1",
         ["find 20 among 40", "40 values by scan", "the newest 20", "40 puts"],
