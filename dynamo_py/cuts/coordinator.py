@@ -1,9 +1,9 @@
-"""Takes a cut of this node's region for a client, in three rounds:
+"""Takes a cut of this node's region for a client, in these steps:
 
     probe      Find the nodes that answer, so that a frozen node does not prolong the pause.
-               They finish their running transactions first, and delay new ones.
     take       Each of these nodes takes a snapshot, and starts to delay its replies.
     confirm    The nodes that have answered send their replies again. Their snapshots form the cut.
+    settle     Resolve the strong keys that were being written (`dynamo_py.cuts.settling`).
 
 No reply reveals a state after any of the snapshots until all of them have been taken. So a write
 that depends on such a state starts too late to be in the cut.
@@ -11,18 +11,37 @@ that depends on such a state starts too late to be in the cut.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from random import Random
+from typing import NamedTuple
+
+import trio
+from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.raw_records import covers_strong_keys
-from dynamo_py.coordinator.replicas.cuts import GUARDED, NONCE_BYTES, CutId
+from dynamo_py.coordinator.replicas.cuts import (
+    EXACT,
+    GUARDED,
+    NONCE_BYTES,
+    CutId,
+    SnapshotHandle,
+    decode_handle,
+    shortfalls_of,
+)
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.errors import InvalidRequest, Overloaded, QuorumNotMet, WrongState
+from dynamo_py.coordinator.strong_expiry import GetAll
+from dynamo_py.cuts.gate import PauseAccount, ReplyGate
+from dynamo_py.cuts.settling import CutSettlement
+from dynamo_py.cuts.sharing import SnapshotQueue
+from dynamo_py.errors import DeadlineExceeded, InvalidRequest, Overloaded, QuorumNotMet, WrongState
 from dynamo_py.feed.rounds import ROUND_SHARE, Rounds
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.environment import Clock
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, lowest_of
+from dynamo_py.wire.client.buckets import STRONG_KEYS, is_strong
 from dynamo_py.wire.client.cuts import (
     OUTSIDE_HOME,
     PREFIXES_MAX,
@@ -32,7 +51,7 @@ from dynamo_py.wire.client.cuts import (
     TakeCut,
     TakenCut,
 )
-from dynamo_py.wire.levels import LEVEL_WITH_CUTS
+from dynamo_py.wire.levels import LEVEL_WITH_CUTS, LEVEL_WITH_SNAPSHOTS
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.snapshots import (
     ConfirmSnapshot,
@@ -44,6 +63,28 @@ from dynamo_py.wire.peer.snapshots import (
 
 ROUND_S = 0.45
 """Timeout for a round. It is below `PAUSE_S_MAX`, so that a confirmation still arrives in time."""
+SETTLING_ROUND_S = 2.0
+"""Timeout for a round after the pause."""
+OPENING_SHARE = 0.9
+"""The share of its time for which a snapshot waits, so that its error still reaches the client."""
+CLOCK_LAG_MS_MAX = 1000
+"""Maximum time by which a node's slow clock may move the time of a snapshot back."""
+
+_Replies = dict[bytes, SnapshotStatus]
+
+
+class _CutOrder(NamedTuple):
+    """The parameters of one cut."""
+
+    user: str
+    holders: tuple[tuple[bytes, ...], ...]
+    """The prefixes that each reader needs."""
+    is_exact: bool
+    may_split_transactions: bool = False
+
+    @property
+    def prefixes(self) -> set[bytes]:
+        return set(chain.from_iterable(self.holders))
 
 
 class CutCoordinator:
@@ -53,84 +94,197 @@ class CutCoordinator:
         self,
         peers: PeerAsking,
         view: Callable[[], ClusterView],
+        gate: ReplyGate,
         *,
-        wall_ms: Callable[[], int],
+        get_all: GetAll,
+        clock: Clock,
         random: Random,
     ) -> None:
         self._peers = peers
         self._view = view
-        self._wall_ms = wall_ms
+        self._gate = gate
+        self._get_all = get_all
+        self._clock = clock
         self._random = random
+        self._queue = SnapshotQueue(self)
         self.handlers: dict[type[Message], Callable[..., Awaitable[Message]]] = {
-            TakeCut: self._take,
+            TakeCut: self._take_for_backup,
             OpenSnapshot: self._open,
             RenewCut: self._keep,
             ReleaseCut: self._keep,
         }
 
-    async def _open(self, asked: OpenSnapshot, user: str) -> TakenCut:
-        return await self._take(TakeCut(asked.prefixes), user)
-
-    async def _take(self, asked: TakeCut, user: str) -> TakenCut:
-        """Run the three rounds, and return the new cut. Snapshots that are not needed are freed."""
-        if not 0 < len(asked.prefixes) <= PREFIXES_MAX:
-            raise InvalidRequest(f"a cut covers 1 to {PREFIXES_MAX} buckets or prefixes")
+    async def _take_for_backup(self, asked: TakeCut, user: str) -> TakenCut:
+        _check_prefixes(asked.prefixes)
         view = self._view()
-        view.check_open()
         view.require_support(LEVEL_WITH_CUTS, "consistent cuts", if_unknown="allow")
-        has_strong_keys = any(map(covers_strong_keys, asked.prefixes))
-        # A *guarded* cut contains each transaction completely or not at all. Only the home region
-        # of strong buckets can ensure that.
-        is_guarded = has_strong_keys and view.regions.deciding == view.region
-        is_outside_home = has_strong_keys and not is_guarded
-        ready = await self._ask(view, view.local_nodes, ProbeSnapshot(user, is_guarded))
-        _check_majorities(view, ready)
-        # The latest time in any node's change log. Each node promises to log later changes after
-        # it.
-        log_time = max(status.log_time for status in ready.values())
-        time_ms = self._wall_ms()
-        # The prefix tells the cut's readers that it is guarded.
-        nonce = (GUARDED if is_guarded else b"") + self._random.randbytes(NONCE_BYTES)
-        cut = CutId(nonce[:NONCE_BYTES], time_ms, log_time).encoded()
+        order = _CutOrder(user, (asked.prefixes,), False, asked.may_split_transactions)
+        taken, _ = await self._take(view, order)
+        return taken
+
+    async def _open(self, asked: OpenSnapshot, user: str, left_s: float) -> TakenCut:
+        _check_prefixes(asked.prefixes)
+        view = self._view()
+        view.require_support(LEVEL_WITH_SNAPSHOTS, "snapshots", if_unknown="allow")
+        # Check this before the queue too, so that the error does not hit the other sharers.
+        if _is_outside_home(view, asked.prefixes):
+            raise WrongState(OUTSIDE_HOME, outcome="not_applied")
+        waiting_s = OPENING_SHARE * max(0.0, left_s)
+        if self.quota_wait_s(user) <= waiting_s:
+            with trio.move_on_after(waiting_s):
+                return await self._queue.open(user, asked.prefixes)
+        if self.quota_wait_s(user):
+            text = "too many snapshots have been taken recently; try again later"
+            raise Overloaded(text, outcome="not_applied")
+        raise DeadlineExceeded("timed out while the snapshot was taken", outcome="not_applied")
+
+    def quota_wait_s(self, user: str) -> float:
+        """See `SharedCuts.quota_wait_s`."""
+        return round(self._gate.quota_wait_s(PauseAccount(user, is_exact=True)), 3)
+
+    async def take_shared(self, user: str, holders: Sequence[tuple[bytes, ...]]) -> list[TakenCut]:
+        """See `SharedCuts.take_shared`."""
+        view = self._view()
+        taken, counted = await self._take(view, _CutOrder(user, tuple(holders), is_exact=True))
+        primaries = view.ring.replicas_in_force
+        shortfalls = shortfalls_of(counted.values(), primaries, view.ring.partitions)
+        return [
+            replace(taken, cut=SnapshotHandle(taken.cut, holder, primaries, shortfalls).encoded())
+            for holder in range(len(holders))
+        ]
+
+    def abandon(self, user: str, taken: TakenCut) -> None:
+        """See `SharedCuts.abandon`."""
+        view = self._view()
+        self._tell(view, view.local_nodes, _keep_request(taken.cut, user, keeps=False))
+
+    async def _take(self, view: ClusterView, order: _CutOrder) -> tuple[TakenCut, dict[bytes, int]]:
+        """Return a new cut, and a bitmap of the partitions that each node contributes."""
+        view.check_open()
+        is_outside_home = _is_outside_home(view, order.prefixes)
+        if is_outside_home and order.is_exact:
+            raise WrongState(OUTSIDE_HOME, outcome="not_applied")
+        cut, ready = await self._probe(view, order)
+        take = _take_request(cut, order, can_settle=all(at.can_settle for at in ready.values()))
         # The nodes that have to discard their snapshots: all of them, unless the cut succeeds.
         unused = set(ready)
         try:
-            taken = await self._ask(view, ready, TakeSnapshot(cut, user, asked.prefixes))
-            _check_majorities(view, taken, may_be_held=is_guarded)
+            taken = await self._ask(view, ready, take)
+            _check_majorities(view, taken, may_be_held=cut.guards_transactions and not take.holders)
             has_transactions = any(each.has_transactions for each in taken.values())
-            if is_outside_home and has_transactions and not asked.may_split_transactions:
+            if is_outside_home and has_transactions and not order.may_split_transactions:
                 # A client of release 0.4 then takes a backup that does not call itself a cut.
                 raise WrongState(OUTSIDE_HOME, outcome="not_applied")
             # A late node must not be confirmed, because its snapshot may follow the pause.
-            confirmed = await self._ask(view, taken, ConfirmSnapshot(cut))
+            confirmed = await self._ask(view, taken, ConfirmSnapshot(take.cut))
             _check_majorities(view, confirmed)
-            unused -= taken.keys()
+            kept = await self._settle(view, cut, order, confirmed) if take.holders else taken
+            unused -= kept.keys()
         finally:
-            discard = KeepSnapshot(cut, user, keeps=False)
-            for node in sorted(unused):
-                self._peers.ask(view, node, discard, wait_s=ROUND_S, on_reply=ignore)
-        return TakenCut(cut, time_ms, is_outside_home, has_transactions)
+            self._tell(view, unused, KeepSnapshot(take.cut, order.user, keeps=False))
+        reply = TakenCut(take.cut, cut.time_ms, is_outside_home, has_transactions)
+        return reply, _counted(view, kept)
+
+    async def _probe(self, view: ClusterView, order: _CutOrder) -> tuple[CutId, _Replies]:
+        """Return the id of the new cut, and the nodes that will take part."""
+        # A *guarded* cut contains each transaction completely or not at all. Only the home region
+        # of strong buckets can ensure that.
+        has_strong_keys = any(map(covers_strong_keys, order.prefixes))
+        is_guarded = has_strong_keys and not _is_outside_home(view, order.prefixes)
+        start, end = GUARDED if is_guarded else b"", EXACT if order.is_exact else b""
+        nonce = (start + self._random.randbytes(NONCE_BYTES))[: NONCE_BYTES - len(end)] + end
+        probe = ProbeSnapshot(order.user, is_guarded, nonce if order.is_exact else b"")
+        ready = await self._ask(view, view.local_nodes, probe)
+        if order.is_exact:
+            ready = {node: status for node, status in ready.items() if status.can_settle}
+        _check_majorities(view, ready)
+        time_ms = self._clock.wall_ms()
+        if order.is_exact:  # A value counts as expired only if it has expired on all nodes.
+            time_ms = max(time_ms - CLOCK_LAG_MS_MAX, min(at.now_ms for at in ready.values()))
+        # The latest time in any node's change log. Each node promises to log later changes after
+        # it.
+        return CutId(nonce, time_ms, max(status.log_time for status in ready.values())), ready
+
+    async def _settle(
+        self, view: ClusterView, cut: CutId, order: _CutOrder, confirmed: _Replies
+    ) -> _Replies:
+        """Make the confirmed snapshots readable, and return their nodes' last replies."""
+        # A backup also reads the snapshots that lack hinted writes, for their other records.
+        placed = {node: view.placement.bitmaps.get(node, 0) for node in confirmed}
+        kept = _counted(view, confirmed) if order.is_exact else placed
+        rounds = self._rounds(view, confirmed, SETTLING_ROUND_S)
+        settlement = CutSettlement(cut, kept, rounds, self._get_all, self._clock.monotonic)
+        settled = await settlement.settle(
+            {at for its in confirmed.values() for at in its.unsettled}
+        )
+        _check_majorities(view, settled)
+        # The readers of an ordinary bucket must know exactly how many snapshots there are.
+        has_ordinary_keys = not all(map(is_strong, order.prefixes))
+        if order.is_exact and has_ordinary_keys and len(settled) < len(confirmed):
+            text = "a node has stopped answering while the snapshot was taken; try again"
+            raise QuorumNotMet(text, required=len(confirmed), outcome="not_applied")
+        return settled
 
     async def _keep(self, asked: RenewCut | ReleaseCut, user: str) -> Done:
         """Renew or release a cut on all nodes of the region. A majority has to answer."""
-        view, keeps = self._view(), isinstance(asked, RenewCut)
-        answered = await self._ask(view, view.local_nodes, KeepSnapshot(asked.cut, user, keeps))
+        view = self._view()
+        keep = _keep_request(asked.cut, user, keeps=isinstance(asked, RenewCut))
+        answered = await self._ask(view, view.local_nodes, keep)
         if not view.units.is_majority(answered):
             text = "this node cannot reach a majority of the members: ask another one"
             raise QuorumNotMet(text, required=majority(view.units.total))
         return Done()
 
-    async def _ask(
-        self, view: ClusterView, nodes: Iterable[bytes], message: Message
-    ) -> dict[bytes, SnapshotStatus]:
+    async def _ask(self, view: ClusterView, nodes: Iterable[bytes], message: Message) -> _Replies:
         """Send ``message`` to ``nodes`` in one round, and return the replies that arrive in
         time."""
-        # A round takes `ROUND_SHARE` of the remaining time, so this makes its timeout `ROUND_S`.
-        rounds = Rounds(self._peers, view, lambda: ROUND_S / ROUND_SHARE)
         requests = dict.fromkeys(nodes, message)
+        return await self._rounds(view, requests, ROUND_S).ask(requests, SnapshotStatus)
+
+    def _rounds(self, view: ClusterView, nodes: Iterable[bytes], round_s: float) -> Rounds:
+        # A round takes `ROUND_SHARE` of the remaining time, so this makes its timeout `round_s`.
+        rounds = Rounds(self._peers, view, lambda: round_s / ROUND_SHARE)
         # The nodes that are not asked, such as those that missed an earlier round, count as silent.
-        rounds.silent |= view.local_nodes.keys() - requests.keys()
-        return await rounds.ask(requests, SnapshotStatus)
+        rounds.silent |= view.local_nodes.keys() - nodes
+        return rounds
+
+    def _tell(self, view: ClusterView, nodes: Iterable[bytes], keep: KeepSnapshot) -> None:
+        for node in sorted(nodes):
+            self._peers.ask(view, node, keep, wait_s=ROUND_S, on_reply=ignore)
+
+
+def _check_prefixes(prefixes: tuple[bytes, ...]) -> None:
+    if not 0 < len(prefixes) <= PREFIXES_MAX:
+        raise InvalidRequest(f"a cut covers 1 to {PREFIXES_MAX} buckets or prefixes")
+
+
+def _is_outside_home(view: ClusterView, prefixes: Iterable[bytes]) -> bool:
+    return view.regions.deciding != view.region and any(map(covers_strong_keys, prefixes))
+
+
+def _take_request(cut: CutId, order: _CutOrder, *, can_settle: bool) -> TakeSnapshot:
+    prefixes = order.prefixes
+    if not (can_settle and (cut.guards_transactions or order.is_exact)):
+        return TakeSnapshot(cut.encoded(), order.user, tuple(sorted(prefixes)))
+    if cut.guards_transactions:  # Until the cut is settled, any strong key may be needed as anchor.
+        prefixes = {STRONG_KEYS, *(each for each in prefixes if not is_strong(each))}
+    return TakeSnapshot(cut.encoded(), order.user, tuple(sorted(prefixes)), order.holders)
+
+
+def _keep_request(cut: bytes, user: str, *, keeps: bool) -> KeepSnapshot:
+    if handle := decode_handle(cut):
+        return KeepSnapshot(handle.cut, user, keeps, handle.holder)
+    return KeepSnapshot(cut, user, keeps)
+
+
+def _counted(view: ClusterView, replies: Mapping[bytes, SnapshotStatus]) -> dict[bytes, int]:
+    """Return, for each node, a bitmap of the partitions that it can contribute to the cut."""
+    counted = {}
+    for node, reply in replies.items():
+        # A node sends a list while any member runs an older release, and otherwise a bitmap.
+        reported = bitmap_of(reply.partitions) | decode_bitmap(reply.bitmap)
+        counted[node] = reported & view.placement.bitmaps.get(node, 0)
+    return counted
 
 
 def _check_majorities(
@@ -143,12 +297,7 @@ def _check_majorities(
     for reply in replies.values():
         if reply.refusal:
             raise Overloaded(f"{reply.refusal}; try again later", outcome="not_applied")
-    # For each node, a bitmap of the partitions that it can contribute to the cut.
-    counted = {}
-    for node, reply in replies.items():
-        # A node sends a list while any member runs an older release, and otherwise a bitmap.
-        reported = bitmap_of(reply.partitions) | decode_bitmap(reply.bitmap)
-        counted[node] = reported & view.placement.bitmaps.get(node, 0)
+    counted = _counted(view, replies)
     enough = in_at_least(majority(view.ring.replicas_in_force), counted.values())
     if lacking := bitmap_of(range(view.ring.partitions)) & ~enough:
         # The error describes only the first partition that lacks a majority.

@@ -303,7 +303,7 @@ class LogRequests:
             if partition in snapshots:
                 snapshot = snapshots[partition]
                 # An intent may be older than the sweep, and must still be noticed.
-                keys = [*snapshot.proposals, *(snapshot.held or ())]
+                keys = [*snapshot.proposals, *(snapshot.held or ()), *snapshot.installed]
             else:
                 keys = [key for key, _ in self._proposals.among(within, partition)]
             undecided += [(partition, key) for key in keys if key in within]

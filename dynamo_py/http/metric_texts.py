@@ -55,7 +55,7 @@ METRIC_TEXTS = {
     "change_readers_waiting": "Readers of a change feed that wait at this node for a change.",
     "cut_bytes": "Size of the replaced versions that are kept for consistent cuts, in bytes.",
     "cut_pause_seconds_total": "Time for which replies were delayed to take consistent cuts.",
-    "cuts_held": "Consistent cuts that this node holds for backups.",
+    "cuts_held": "Consistent cuts that this node holds for backups and snapshots.",
     "cuts_lost_total": "Consistent cuts that this node discarded before they were released.",
     "last_backup_timestamp_seconds": "End of the last complete backup that this node knows, or 0.",
     "peer_packet_loss_ratio": "Share of the last minute's packets that the worst link has lost.",

@@ -57,7 +57,7 @@ class ReplicaService:
             local.gate,
             member.view,
             timers=local.timers,
-            monotonic=local.clock.monotonic,
+            clock=local.clock,
         )
         self.requests = ReplicaRequests(
             copies.replica,

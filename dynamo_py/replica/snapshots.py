@@ -8,8 +8,10 @@ Snapshots exist only in memory. See docs/design/cuts.md.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.changes import RecordChange
@@ -19,7 +21,8 @@ from dynamo_py.storage.overlay import Newer, cut, overlaid
 from dynamo_py.wire.bitmaps import bitmap_of
 
 BYTES_MAX = 64 * 1024 * 1024
-"""Maximum size of all snapshots on a node. Beyond it, the largest snapshot is discarded."""
+"""Maximum size of a node's snapshots for backups, and separately of those for programs. Beyond it,
+the user who needs the most loses their largest snapshot."""
 ENTRY_BYTES = 150
 """The size that is counted for each before-image in addition to its key and record."""
 FREED_RANGES_MAX = 64
@@ -43,6 +46,8 @@ class PartitionSnapshot:
         """The proposed record of each strong key that had a pending proposal."""
         self.held: Sequence[bytes] | None = ()
         """The keys whose regular record had a transaction's pending write, or None if unknown."""
+        self.installed: list[bytes] = []
+        """The keys that have got their record from `install`. The change log may not list them."""
         self.primaries = primaries
         """The number of primaries that the partition had."""
         self._images: dict[bytes, bytes | None] = {}
@@ -60,6 +65,27 @@ class PartitionSnapshot:
         added = _size_of(key, before)
         self.size_bytes += added
         return added
+
+    def install(self, key: bytes, record: bytes) -> None:
+        """Set the record that a key has in the cut."""
+        if key in self._images:
+            self.size_bytes += len(record) - len(self._images[key] or b"")
+            self._images[key] = record
+        else:
+            self.keep(key, record)
+        self.installed.append(key)
+
+    def restrict(self, prefixes: tuple[bytes, ...]) -> None:
+        """Drop all proposals, and the before-images of the keys without any of ``prefixes``."""
+        self.proposals = {}
+        self._sorted_keys = [key for key in self._sorted_keys if key.startswith(prefixes)]
+        self._images = {key: self._images[key] for key in self._sorted_keys}
+        self.size_bytes = sum(_size_of(*each) for each in self._images.items())
+
+    @property
+    def changed(self) -> Sequence[bytes]:
+        """The keys that have a before-image."""
+        return self._sorted_keys
 
     def free(self, keys: KeyRange) -> int:
         """Stop keeping before-images for ``keys``, and return the number of freed bytes."""
@@ -122,11 +148,19 @@ class CutSnapshot:
         partitions: dict[int, PartitionSnapshot],
         *,
         is_complete: bool,
+        is_exact: bool,
+        holders: Sequence[tuple[bytes, ...]],
     ) -> None:
+        """With ``holders``, the snapshot cannot be read before `settle`."""
         self.user = user
+        self.is_exact = is_exact
+        """Whether the snapshot serves programs, which may read a key repeatedly."""
+        self.holders = dict(enumerate(holders))
+        """The prefixes of each reader that has not finished yet."""
+        self.awaits_settling = bool(holders)
         self.prefixes = prefixes
         self.partitions = partitions
-        """The snapshot of each replica. After `add_settled`, `part` creates it on first use."""
+        """The snapshot of each replica. After `add_idle`, `part` creates it on first use."""
         self.bitmap = bitmap_of(partitions)
         """The partitions that have a snapshot."""
         self.unsettled = bitmap_of(
@@ -134,7 +168,7 @@ class CutSnapshot:
             for at, each in partitions.items()
             if each.proposals or each.held or each.held is None
         )
-        """The partitions that had proposals, or may have had held keys."""
+        """The partitions that had proposals or installed records, or may have had held keys."""
         self._new_part: Callable[[int], PartitionSnapshot] = partitions.__getitem__
         self.primaries_max = max((each.primaries for each in partitions.values()), default=0)
         self.is_complete = is_complete
@@ -145,7 +179,7 @@ class CutSnapshot:
         self.expires_s = 0.0
         """The monotonic time at which the lease of a confirmed snapshot ends."""
 
-    def add_settled(self, replica: Replica, partitions: int, primaries: int) -> None:
+    def add_idle(self, replica: Replica, partitions: int, primaries: int) -> None:
         """Include a bitmap of partitions that have neither proposals nor held keys."""
         self.bitmap |= partitions
         self.primaries_max = max(self.primaries_max, primaries)
@@ -157,9 +191,37 @@ class CutSnapshot:
             self.partitions[partition] = self._new_part(partition)
         return self.partitions.get(partition)
 
+    def serves(self, prefix: bytes) -> bool:
+        """Return whether the keys with ``prefix`` can be read."""
+        return self.is_confirmed and not self.awaits_settling and prefix.startswith(self.prefixes)
+
+    @property
+    def wanted(self) -> tuple[bytes, ...]:
+        """The prefixes that the remaining holders need."""
+        return tuple(sorted(set(chain.from_iterable(self.holders.values()))))
+
+    def settle(self, partitions: int) -> None:
+        """Make a bitmap of partitions readable, after all their records have been installed."""
+        self.bitmap &= partitions
+        self.partitions = {at: its for at, its in self.partitions.items() if partitions >> at & 1}
+        self.awaits_settling = False
+        self._restrict()
+
+    def release(self, holder: int) -> None:
+        """Stop keeping the records that only this reader needs."""
+        self.holders.pop(holder, None)
+        if self.holders and not self.awaits_settling and self.wanted != self.prefixes:
+            self._restrict()
+
+    def _restrict(self) -> None:
+        self.prefixes = self.wanted
+        for part in self.partitions.values():
+            part.restrict(self.prefixes)
+        self.size_bytes = sum(each.size_bytes for each in self.partitions.values())
+
     def mark_read(self, partition: int, keys: KeyRange) -> None:
         """Record that the reader has received these keys, and will not ask for them again."""
-        if self.size_bytes >= FREES_FROM_BYTES:
+        if self.size_bytes >= FREES_FROM_BYTES and not self.is_exact:
             self.size_bytes -= self.partitions[partition].free(keys)
 
 
@@ -184,7 +246,7 @@ class Snapshots:
         of them is too small for the cut.
         """
         snapshot = self.by_cut.get(cut_id)
-        if not (snapshot and snapshot.is_confirmed and prefix.startswith(snapshot.prefixes)):
+        if not (snapshot and snapshot.serves(prefix)):
             return None
         part = snapshot.part(partition)
         return part if part and part.primaries <= primaries else None
@@ -196,7 +258,7 @@ class Snapshots:
         `CutSnapshot.unsettled`.
         """
         snapshot = self.by_cut.get(cut_id)
-        if not (snapshot and snapshot.is_confirmed and prefix.startswith(snapshot.prefixes)):
+        if not (snapshot and snapshot.serves(prefix)):
             return 0, 0
         # As in `readable`, the number of primaries must not have fallen since the cut.
         does_count = snapshot.is_complete and snapshot.primaries_max <= primaries
@@ -207,15 +269,29 @@ class Snapshots:
         """Keep the before-images of records that have been written, trimmed or removed."""
         for snapshot in self.by_cut.values():
             for change in changes:
-                part = snapshot.part(change.partition)
-                if part is not None and change.key.startswith(snapshot.prefixes):
+                is_covered = change.key.startswith(snapshot.prefixes)
+                if is_covered and (part := snapshot.part(change.partition)) is not None:
                     snapshot.size_bytes += part.keep(change.key, change.before)
         self._enforce_bound()
 
+    def install(self, snapshot: CutSnapshot, records: Sequence[tuple[int, bytes, bytes]]) -> None:
+        """Set the records that some keys have in a cut. Each item is (partition, key, record)."""
+        for partition, key, record in records:
+            if part := snapshot.part(partition):
+                part.install(key, record)
+                snapshot.unsettled |= 1 << partition
+        snapshot.size_bytes = sum(each.size_bytes for each in snapshot.partitions.values())
+        self._enforce_bound()
+
+    def of_kind(self, *, is_exact: bool) -> dict[bytes, CutSnapshot]:
+        """Return the snapshots for programs, or those for backups. Each kind has its own limits."""
+        return {cut_id: its for cut_id, its in self.by_cut.items() if its.is_exact == is_exact}
+
     def _enforce_bound(self) -> None:
-        while self._size_bytes > BYTES_MAX:
-            largest = max(self.by_cut, key=lambda cut_id: self.by_cut[cut_id].size_bytes)
-            self.lose(largest, f"the replaced versions exceed {BYTES_MAX} bytes")
+        if self._size_bytes > BYTES_MAX:
+            for is_exact in (False, True):
+                while cut_id := _first_to_discard(self.of_kind(is_exact=is_exact)):
+                    self.lose(cut_id, f"the replaced versions exceed {BYTES_MAX} bytes")
 
     def lose_partition(self, partition: int) -> None:
         """Remove a partition from all snapshots, because its replica is damaged or has moved."""
@@ -248,11 +324,24 @@ class Snapshots:
         }
 
     def _check(self) -> None:
-        assert self._size_bytes <= BYTES_MAX
+        for is_exact in (False, True):
+            assert (
+                sum(at.size_bytes for at in self.of_kind(is_exact=is_exact).values()) <= BYTES_MAX
+            )
         for snapshot in self.by_cut.values():
             assert snapshot.size_bytes == sum(at.size_bytes for at in snapshot.partitions.values())
             for part in snapshot.partitions.values():
                 part._check()
+
+
+def _first_to_discard(snapshots: Mapping[bytes, CutSnapshot]) -> bytes | None:
+    """Return the largest cut of the user who needs the most memory, or None if all cuts fit."""
+    by_user: Counter[str] = Counter()
+    for each in snapshots.values():
+        by_user[each.user] += each.size_bytes
+    if by_user.total() <= BYTES_MAX:
+        return None
+    return max(snapshots, key=lambda at: (by_user[snapshots[at].user], snapshots[at].size_bytes))
 
 
 def _size_of(key: bytes, record: bytes | None) -> int:

@@ -346,7 +346,7 @@ async def test_a_proposal_that_only_a_minority_has_accepted_is_not_in_the_cut(si
     record = node.replica.get(node.view.partition_of(key), key)
     node.proposals.adopt(node.view.partition_of(other), 0, [(other, record)], lambda error: None)
     async with cut_of(sim) as cut:
-        assert metric(sim, "cut_bytes") > 0
+        assert node.proposals.undecided()
         assert await scan(sim, cut.id) == (await sweep(sim, cut.id))[:2] == ({"k": 1}, True)
 
 

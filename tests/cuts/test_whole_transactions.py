@@ -19,8 +19,7 @@ from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.coordinator.scan import ScanCoordinator
-from dynamo_py.cuts import requests
-from dynamo_py.cuts.commit_gate import ADVANCE_S, CLOSED_S_MAX, CLOSED_SHARE
+from dynamo_py.cuts import coordinator, requests
 from dynamo_py.errors import DynamoError, QuorumNotMet, WrongState
 from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.strong.proposals import Proposals
@@ -44,6 +43,15 @@ def place(tmp_path, monkeypatch):
     return Folder(tmp_path / "backup")
 
 
+@pytest.fixture
+def unsettled(monkeypatch):
+    """Take cuts as beside a node of release 0.5, which cannot resolve intents."""
+    request = coordinator._take_request
+    monkeypatch.setattr(
+        coordinator, "_take_request", lambda *given, can_settle: request(*given, can_settle=False)
+    )
+
+
 async def restored(sim, place):
     await restore(place, sim.store, Scope((BANK,)), replaces=True)
     return await balances(sim)
@@ -64,7 +72,7 @@ def bank_of(sim):
 @pytest.mark.slow
 @pytest.mark.parametrize("intent", ["record", "not indexed"])
 @pytest.mark.parametrize("scope", [Scope(), Scope((BANK,), "k")], ids=["all", "no anchor"])
-def test_readers_of_a_cut_notice_a_held_key(place, monkeypatch, intent, scope):
+def test_readers_of_a_cut_notice_a_held_key(place, monkeypatch, unsettled, intent, scope):
     async def main(sim):
         values = {"anchor": 1, "k1": 1, "k2": 1}
         async with half_applied(sim.store, bank_of(sim), values):
@@ -81,7 +89,7 @@ def test_readers_of_a_cut_notice_a_held_key(place, monkeypatch, intent, scope):
     Simulation(nodes=3, partitions=4).run(main)
 
 
-def test_an_intent_counts_while_it_is_only_a_proposal(monkeypatch):
+def test_an_intent_counts_while_it_is_only_a_proposal(monkeypatch, unsettled):
     async def main(sim):
         ask = partial(sim.store.low_level.requests.ask, timeout_s=5)
         position = (await ask(ReadChanges(b"", FeedPosition(), skips_existing=True))).next
@@ -100,7 +108,7 @@ def test_an_intent_counts_while_it_is_only_a_proposal(monkeypatch):
     Simulation(nodes=3, partitions=4).run(main)
 
 
-def test_a_backup_waits_for_a_held_key_only_within_its_scope(place):
+def test_a_backup_waits_for_a_held_key_only_within_its_scope(place, unsettled):
     async def main(sim):
         values = {"a": 1, "b": 1}
         async with trio.open_nursery() as nursery, half_applied(sim.store, bank_of(sim), values):
@@ -110,6 +118,26 @@ def test_a_backup_waits_for_a_held_key_only_within_its_scope(place):
             await trio.sleep(2)
         assert read_chain(place.child("all")).last.manifest.whole_transactions
         assert await restored(sim, place.child("all")) == values
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["decide", "apply"])
+@pytest.mark.parametrize("take", [back_up, add_increment])
+@pytest.mark.parametrize("scope", [Scope(), Scope((BANK,), "k")], ids=["all", "no anchor"])
+def test_a_backup_resolves_the_intents_of_a_stalled_commit(place, step, take, scope):
+    async def main(sim):
+        old, new = {"anchor": 0, "k1": 0}, {"anchor": 1, "k1": 1, "k2": 1}
+        await write_all(sim.store, bank_of(sim), old)
+        if take is add_increment:
+            await back_up(place, sim.store, scope)
+        async with half_applied(sim.store, bank_of(sim), new, before=step):
+            assert (await take(place, sim.store, scope)).whole_transactions
+        await delete_bank(sim)
+        await restore(place, sim.store)
+        saved = new if step == "apply" else old
+        assert await balances(sim) == {k: v for k, v in saved.items() if k.startswith(scope.prefix)}
 
     Simulation(nodes=3, partitions=4).run(main)
 
@@ -181,17 +209,6 @@ def test_every_state_of_a_chain_has_the_total_of_a_busy_bank(place, monkeypatch,
 
     monkeypatch.setattr(backups, "WAIT_S", 1.0)
     Simulation(nodes=nodes, partitions=4).run(main)
-
-
-@in_regions({"eu": 1}, replicas=1)
-async def test_abandoned_probes_delay_commits_only_for_their_share(sim, eu):
-    gate, began_s = sim.nodes[1]._gate.commits, sim.now
-    for _ in range(100):
-        gate.close(lambda: None)
-        await gate.enter(float("inf"))
-        gate.leave()
-        gate._check()
-    assert CLOSED_S_MAX < sim.now - began_s < 1.5 * ADVANCE_S * CLOSED_SHARE
 
 
 @in_regions({"eu": 1, "us": 1}, replicas=1)
@@ -306,7 +323,7 @@ def test_a_restore_knows_when_it_may_split_a_transaction(place):
 
 
 def test_a_restore_into_a_new_cluster_knows_that_a_backup_without_a_cut_is_a_risk(
-    place, monkeypatch
+    place, monkeypatch, unsettled
 ):
     async def source(sim):
         async with half_applied(sim.store, bank_of(sim), {"a": 1, "b": 1}):

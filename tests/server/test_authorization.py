@@ -69,7 +69,7 @@ from dynamo_py.wire.client.cluster import (
     GetTransfers,
     Ring,
 )
-from dynamo_py.wire.client.cuts import ReleaseCut, RenewCut, TakeCut
+from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, RenewCut, TakeCut
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import (
@@ -135,6 +135,7 @@ REQUESTS: dict[str, list[Message]] = {
         FollowChanges(CARTS, FeedPosition(), 0),
         ConfirmEverywhere(KEY, is_key=True),
         TakeCut((CARTS,)),
+        OpenSnapshot((CARTS,)),
         Find(CARTS, "city", b"", b""),
     ],
     "write on the keys": [

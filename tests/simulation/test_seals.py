@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dynamo_py import ConditionFailed
+from dynamo_py.errors import QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
 from dynamo_py.strong.coordinator import SETTLE_S, StrongCoordinator
@@ -197,11 +198,8 @@ def test_a_cut_does_not_show_a_void_proposal(monkeypatch, is_adopted):
         else:
             sim.crash(third)
             await trio.sleep(6)
-        cut = (await ask(sim, TakeCut((b"",)), first)).cut
-        assert cut
-        scan = Scan(partition, KEY[:-1], b"", 10, Quorum(MAJORITY), 0, with_records=True, cut=cut)
-        (record,) = (await ask(sim, scan, first)).records
-        assert b"old" in record
+        with pytest.raises(QuorumNotMet, match="undecided"):
+            await ask(sim, TakeCut((b"",)), first)
 
     monkeypatch.setattr(StrongCoordinator, "settle", never_run)
     Simulation(nodes=3, partitions=8, is_formed=True).run(main)

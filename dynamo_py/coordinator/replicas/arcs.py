@@ -49,11 +49,16 @@ class ArcReplies:
         stop: int,
         required: int,
         *,
+        asks_all: bool,
         hedging: Hedging,
         monotonic: Callable[[], float],
         phases: Phases,
     ) -> None:
-        """The arc ends before ``stop``. Each partition needs ``required`` replicas in sync."""
+        """The arc ends before ``stop``. Each partition needs ``required`` replicas in sync.
+
+        ``asks_all`` means that the replies of all primaries that answer are needed, as for a cut.
+        """
+        self._asks_all = asks_all
         self._peers = peers
         self._view = view
         self._first = first
@@ -74,14 +79,13 @@ class ArcReplies:
         """Return the replicas' pages of each partition that has any, and the end of the arc."""
         view, route = self._view, self._view.route(self._first.partition)
         order = self._hedging.order(view, route, self._required, self._monotonic())
-        # A cut needs the snapshots of all primaries that answer, not only of a quorum.
-        wanted = len(order) if self._first.cut else self._required
+        wanted = len(order) if self._asks_all else self._required
         self._ask(order[:wanted], deadline)
-        if self._waiting or self._lacking(wanted):  # This node's own reply may be enough.
+        if self._waiting or self.lacking(wanted):  # This node's own reply may be enough.
             with trio.move_on_after(max(0.0, deadline - self._monotonic())):
                 await self._complete(order, wanted, deadline)
         # Step 3: the arc ends before the first partition without a quorum.
-        stop = lowest_of(self._lacking(self._required), self._stop)
+        stop = lowest_of(self.lacking(self._required), self._stop)
         return [(at, list(self._pages[at])) for at in sorted(self._pages) if at < stop], stop
 
     async def _complete(self, order: Iterable[bytes], wanted: int, deadline: float) -> None:
@@ -90,7 +94,7 @@ class ArcReplies:
             while self._waiting:
                 await self._changed.wait()
         # Step 2: ask all primaries of the partitions that still have too few votes.
-        lacking = self._lacking(wanted)
+        lacking = self.lacking(wanted)
         if lacking:
             bitmaps = self._view.placement.bitmaps
             self._ask([node for node in bitmaps if bitmaps[node] & lacking], deadline)
@@ -103,10 +107,10 @@ class ArcReplies:
 
     @property
     def _is_open(self) -> bool:
-        """Whether to wait for more replies. A cut waits for every node that it asks."""
-        return bool(self._waiting and (self._first.cut or self._lacking(self._required)))
+        """Whether to wait for more replies."""
+        return bool(self._waiting and (self._asks_all or self.lacking(self._required)))
 
-    def _lacking(self, votes: int) -> int:
+    def lacking(self, votes: int) -> int:
         """Return a bitmap of the arc's partitions that have fewer than ``votes`` votes."""
         arc = bitmap_of(range(self._first.partition, self._stop))
         return arc & ~in_at_least(votes, self._votes.values())

@@ -116,7 +116,9 @@ class Administration:
                 # up.
                 return await handler(message, within, deadline - self._monotonic())
             return await handler(message, within)
-        if isinstance(message, TakeCut | OpenSnapshot | RenewCut | ReleaseCut):
+        if isinstance(message, OpenSnapshot):
+            return await handler(message, user or "", deadline - self._monotonic())
+        if isinstance(message, TakeCut | RenewCut | ReleaseCut):
             # A cut belongs to a user, and counts towards that user's quota.
             return await handler(message, user or "")
         return await handler(message)

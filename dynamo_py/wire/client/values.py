@@ -416,7 +416,7 @@ class Scan(Request[ScanPage], frozen=True):
     """The id of a consistent cut (a snapshot from `TakeCut`) to read instead of the current
     records, or empty. A cut is always read from a majority, regardless of ``quorum``. The nodes
     assume that you have received the cut's records up to ``start``, and may discard them, so you
-    cannot go back to an earlier page."""
+    cannot go back to an earlier page. That limit does not apply to an id from `OpenSnapshot`."""
     is_local: bool = False
     """Whether to read a strong bucket from this region's replicas, which may be stale, instead of
     from the home region. ``cut``, ``patient`` and a quorum of one imply this."""

@@ -1,0 +1,216 @@
+"""The nodes' part of programs' snapshots, on simulated clusters."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import combinations, count
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from dynamo_py.cuts import requests, settling
+from dynamo_py.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE
+from dynamo_py.errors import InvalidRequest, Overloaded, SnapshotLost
+from dynamo_py.replica import snapshots
+from dynamo_py.runtime.lifetimes import background, for_each
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, TakeCut
+from dynamo_py.wire.client.values import Quorum, Scan
+from stalled_commits import half_applied, write_all
+
+pytestmark = pytest.mark.slow
+
+OPEN = OpenSnapshot((b"strong/bank\0",))
+
+
+def run(main, nodes=3):
+    async def checked(sim):
+        await main(sim, sim.store.bucket("strong/bank", codec="json"))
+        for node in sim.nodes.values():
+            node._check()
+
+    Simulation(1, nodes, partitions=4).run(checked)
+
+
+async def shown(snap, bucket):
+    return {each.key: each.one() async for each in snap.bucket(bucket).scan(values=True)}
+
+
+def as_user(sim, user, message, node=1, timeout_s=5):
+    deadline = sim.nodes[node].coordinators.main.monotonic() + timeout_s
+    return sim.nodes[node].client_service.administration.answer(message, deadline, user)
+
+
+def metric(sim, name):
+    return max(node.metrics()[name] for node in sim.nodes.values())
+
+
+@pytest.mark.parametrize("step", ["decide", "apply"])
+@pytest.mark.parametrize("crashed", [1, 2, 3])
+def test_every_majority_shows_a_stalled_commit_whole_or_not_at_all(step, crashed, monkeypatch):
+    async def main(sim, bank):
+        old, new = {"a": 0, "b": 0}, {"a": 1, "b": 1, "c": 1}
+        await write_all(sim.store, bank, old)
+        async with (
+            half_applied(sim.store, bank, new, before=step),
+            sim.store.snapshot(bank) as snap,
+        ):
+            sim.crash(crashed)
+            assert await shown(snap, bank) == (new if step == "apply" else old)
+
+    monkeypatch.setattr(settling, "KEYS_MAX", crashed)
+    run(main)
+
+
+@pytest.mark.parametrize("is_one_down", [False, True])
+def test_a_key_that_always_has_a_proposal_does_not_prevent_snapshots(is_one_down):
+    async def main(sim, bank):
+        async def write():
+            for _ in count():
+                await bank.overwrite("hot", 1)
+
+        if is_one_down:
+            sim.crash(3)
+            await trio.sleep(10)
+        for link in combinations(sim.nodes, 2):
+            sim.slow(link, delay_s=0.02)
+        await bank.overwrite("hot", 1)
+        async with background() as nursery:
+            for _ in range(4):
+                nursery.start_soon(write)
+                await trio.sleep(0.011)
+            for _ in range(3):
+                await as_user(sim, "", OPEN, timeout_s=0.5)
+        assert metric(sim, "cuts_held") == 3
+
+    run(main)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_snapshot_has_the_writes_that_a_crash_has_left_as_proposals(nodes):
+    async def main(sim, bank):
+        values = {f"k{number}": 1 for number in range(8)}
+        with patch.object(Proposals, "choose"):
+            for key in values:
+                await bank.put(key, 1)
+            sim.crash(1)
+        if nodes == 1:
+            sim.restart(1)
+        async with sim.store.snapshot(bank) as snap:
+            assert await shown(snap, bank) == values
+
+    run(main, nodes)
+
+
+def test_an_ordinary_bucket_needs_each_snapshot_that_was_taken():
+    async def main(sim, bank):
+        plain = sim.store.bucket("plain", codec="json")
+        await plain.put("k", 1, w=3)
+        async with sim.store.snapshot(plain) as snap:
+            sim.crash(3)
+            with pytest.raises(SnapshotLost):
+                await shown(snap, plain)
+        async with sim.store.snapshot(plain) as snap:
+            assert await shown(snap, plain) == {"k": 1}
+
+    run(main)
+
+
+def test_of_two_overlapping_cuts_at_most_one_succeeds():
+    async def main(sim, bank):
+        refused = []
+
+        async def open_at(node):
+            try:
+                await as_user(sim, "", OPEN, node)
+            except Overloaded as error:
+                refused.append(error.message)
+
+        await for_each([1, 2], open_at, at_once=2)
+        assert "at the same time" in refused[0]
+
+    run(main)
+
+
+def test_concurrent_snapshots_share_a_cut_until_the_last_is_released():
+    async def main(sim, bank):
+        taken = {}
+
+        async def open_bucket(number):
+            asked = OpenSnapshot((b"strong/%d\0" % number,))
+            taken[number] = (await as_user(sim, "", asked)).cut
+
+        await for_each(range(50), open_bucket, at_once=50)
+        assert metric(sim, "cuts_held") <= 2
+        for number in (0, 1):
+            await sim.store.bucket(f"strong/{number}").put("k", b"")
+        await trio.sleep(0.2)
+        both_bytes = metric(sim, "cut_bytes")
+        for number in 2 * list(range(1, 50)):
+            await as_user(sim, "", ReleaseCut(taken[number]))
+        assert (metric(sim, "cuts_held"), metric(sim, "cut_bytes")) == (1, both_bytes / 2)
+        await as_user(sim, "", ReleaseCut(taken[0]))
+        assert metric(sim, "cuts_held") == 0
+
+    run(main)
+
+
+def test_a_sharer_that_gives_up_does_not_keep_the_cut():
+    async def main(sim, bank):
+        async def open_for(wait_s):
+            with trio.move_on_after(wait_s):
+                await as_user(sim, "", ReleaseCut((await as_user(sim, "", OPEN)).cut))
+
+        sim.slow(3, delay_s=0.02)
+        await for_each([0.02, 0.06, 0.1, 5, 0.14, 5], open_for, at_once=6)
+        await trio.sleep(1)
+        assert metric(sim, "cuts_held") == 0
+
+    run(main)
+
+
+def test_snapshots_are_paced_and_leave_backups_their_quota():
+    async def main(sim, bank):
+        sim.slow(3, delay_s=0.05)
+        began_s = sim.now
+        for _ in range(15):
+            await as_user(sim, "", ReleaseCut((await as_user(sim, "", OPEN, timeout_s=30)).cut))
+        allowed_s = (sim.now - began_s + BURST_S) * USER_SHARE + PAUSE_S_MAX / 2
+        assert metric(sim, "cut_pause_seconds_total") < allowed_s
+        with pytest.raises(Overloaded, match="too many snapshots"):
+            await as_user(sim, "", OPEN, timeout_s=1)
+        await as_user(sim, "", TakeCut((b"",)))
+        await as_user(sim, "ann", OPEN, timeout_s=1)
+
+    run(main)
+
+
+def test_open_snapshots_take_neither_the_slots_nor_the_memory_of_others(monkeypatch):
+    async def main(sim, bank):
+        for _ in range(requests.USER_EXACT_CUTS_MAX):
+            await as_user(sim, "bob", OPEN)
+        with pytest.raises(Overloaded, match="snapshots per user"):
+            await as_user(sim, "bob", OPEN)
+        await as_user(sim, "bob", TakeCut((b"",)))
+        await as_user(sim, "ann", OpenSnapshot((b"",)))
+        await sim.store.bucket("plain").put("k", b"")
+        await write_all(sim.store, bank, dict.fromkeys("abc", 1))
+        kept = [(at.user, at.is_exact) for at in sim.nodes[1].copies.snapshots.by_cut.values()]
+        assert metric(sim, "cuts_lost_total") > 20
+        assert {("bob", False), ("ann", True)} <= set(kept)
+
+    monkeypatch.setattr(snapshots, "BYTES_MAX", 3000)
+    run(main, 1)
+
+
+def test_a_malformed_id_is_rejected():
+    async def main(sim, bank):
+        ask = partial(sim.store.low_level.requests.ask, timeout_s=5)
+        cut = (await ask(OPEN)).cut
+        for wrong in (cut + b"x", cut[:-1], bytes(33), cut[:-2] + b"\0\x90", cut + bytes(200_000)):
+            with pytest.raises(InvalidRequest, match="cut"):
+                await ask(Scan(0, b"", b"", 1, Quorum(), 0, cut=wrong))
+
+    run(main, 1)
