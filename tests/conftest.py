@@ -7,9 +7,12 @@ import logging
 import os
 import socket
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 from hypothesis import settings
+
+from dynamo_py.observability.deferred_log import flush_log
 
 # `ci` is the default everywhere: the same few examples on each run, however slow the machine.
 # `explore` looks for new ones: HYPOTHESIS_PROFILE=explore.
@@ -67,3 +70,16 @@ def unused_address() -> Iterator[str]:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
+@pytest.fixture
+def caplog(caplog):
+    """Include the records that an embedded node has logged, which another thread delivers."""
+    handler = type(caplog).handler
+
+    def flushed_handler(fixture):
+        flush_log()
+        return handler.fget(fixture)
+
+    with patch.object(type(caplog), "handler", property(flushed_handler)):
+        yield caplog
