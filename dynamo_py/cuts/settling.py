@@ -135,7 +135,8 @@ class CutSettlement:
         return states
 
     async def _install(self, records: Mapping[KeyAddress, bytes]) -> dict[bytes, SnapshotStatus]:
-        unsent, settled = self._by_node(records), {}
+        unsent = self._by_node(records)
+        settled: dict[bytes, SnapshotStatus] = {}
         while unsent:
             asked = {node: self._next_batch(node, keys, records) for node, keys in unsent.items()}
             replies = await self._rounds.ask(asked, SnapshotStatus)

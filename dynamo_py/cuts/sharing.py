@@ -41,7 +41,7 @@ class _Opening:
         self.prefixes = prefixes
         self.outcome: TakenCut | DynamoError | None = None
         self.waiting = trio.CancelScope()
-        """Is cancelled when another request has taken the cut."""
+        """Is cancelled when the request has its outcome."""
 
 
 class SnapshotQueue:
@@ -71,7 +71,8 @@ class SnapshotQueue:
         return opening.outcome
 
     async def _take_in_turn(self, opening: _Opening) -> None:
-        while opening.outcome is None:
+        """Take a cut when it is the turn of ``opening``. Its outcome cancels this call."""
+        while True:
             # Wait without the lock, so that one user's lack of quota delays no other user.
             await trio.sleep(self._cuts.quota_wait_s(opening.user))
             async with self._lock:
