@@ -53,6 +53,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_NEIGHBOURHOODS,
     LEVEL_WITH_PURGING,
     LEVEL_WITH_REGIONS,
+    LEVEL_WITH_SHARED_HOLDS,
     LEVEL_WITH_TRANSACTIONS,
     UNKNOWN_LEVEL,
 )
@@ -867,6 +868,8 @@ class Membership:
         if addresses.level != UNKNOWN_LEVEL:
             return addresses.level
         members = self.state.members
+        if members.has_shared_holds:
+            return LEVEL_WITH_SHARED_HOLDS
         if members.has_transactions:
             return LEVEL_WITH_TRANSACTIONS
         if members.has_neighbourhoods:

@@ -40,7 +40,12 @@ from dynamo_py.server.access.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import CLIENT, process_name
-from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS, LEVEL_WITH_ZONE_SPREAD
+from dynamo_py.wire.levels import (
+    LEVEL_WITH_SHARED_HOLDS,
+    LEVEL_WITH_TRANSACTIONS,
+    LEVEL_WITH_ZONE_SPREAD,
+    release_of,
+)
 from dynamo_py.wire.peer.membership import AskProgress
 
 if TYPE_CHECKING:
@@ -266,12 +271,14 @@ class Connections:
     def close_links_to_older_releases(self) -> None:
         """Disconnect nodes before release 0.5, which know neither transactions nor neighbourhoods.
 
-        The handshake keeps them from connecting again.
+        With shared holds, also disconnect 0.5. The handshake keeps them from connecting again.
         """
+        is_sharing = self.handshakes.has_shared_holds
+        level = LEVEL_WITH_SHARED_HOLDS if is_sharing else LEVEL_WITH_TRANSACTIONS
         outgoing = map(self.links.link_to, self.handshakes.clusters)
         for link in (*self.incoming_links.links, *outgoing):
-            if link is not None and link.lost is None and link.level < LEVEL_WITH_TRANSACTIONS:
-                link.close(NodeUnavailable("its release is older than 0.5"))
+            if link is not None and link.lost is None and link.level < level:
+                link.close(NodeUnavailable(f"its release is older than {release_of(level)}"))
 
     def configure(self, config: NodeConfig) -> None:
         """Apply new settings, and close the connections that they no longer allow."""

@@ -55,6 +55,7 @@ from dynamo_py.storage.directory import (
     PEERS_FILE,
     NodeIdentity,
     format_with_fields,
+    format_with_shared_holds,
     format_with_transactions,
     link_moving_store,
     lock_holder,
@@ -235,8 +236,10 @@ def _format_for(engine: str, identity: NodeIdentity | None, state: bytes | None)
     """Return a format that locks out every release that might misread the salvaged store."""
     # The cluster state says whether transactions were used. If both it and the identity are lost,
     # assume that they were.
-    may_have_entries = identity is None if state is None else decode_row(state).has_transactions
-    if may_have_entries or (identity is not None and identity.has_transactions):
+    known = [each for each in (identity, decode_row(state) if state else None) if each is not None]
+    if not known or any(each.has_shared_holds for each in known):
+        return format_with_shared_holds(engine)
+    if any(each.has_transactions for each in known):
         return format_with_transactions(engine)
     if identity is None or identity.engine != engine:
         # The old format is unknown, so assume that records may have named fields.

@@ -55,10 +55,10 @@ from dynamo_py.storage.engine import STORE_NAMES, DamagedStore
 FORMAT_VERSION = 1
 FORMAT_WITH_FIELDS = 2
 """The format of a directory that may hold records with named fields. Release 0.1 cannot read it."""
-_FORMATS = {"sqlite": (FORMAT_VERSION, FORMAT_WITH_FIELDS, 5), "rocksdb": (3, 4, 6)}
-"""The formats of each engine's directory: plain, with named fields, and also with transactions.
-RocksDB has its own numbers, because releases before 0.5 would otherwise start with an empty SQLite
-file."""
+_FORMATS = {"sqlite": (FORMAT_VERSION, FORMAT_WITH_FIELDS, 5, 7), "rocksdb": (3, 4, 6, 8)}
+"""The formats of each engine's directory: plain, with named fields, also with transactions, and
+also with shared holds. RocksDB has its own numbers, because releases before 0.5 would otherwise
+start with an empty SQLite file."""
 _ENGINES = {number: engine for engine, numbers in _FORMATS.items() for number in numbers}
 _WITH_FIELDS = frozenset(number for numbers in _FORMATS.values() for number in numbers[1:])
 IN_MEMORY = ":memory:"
@@ -129,7 +129,12 @@ class NodeIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def has_transactions(self) -> bool:
         """Whether the store may hold the intents and marks of transactions."""
-        return self.format == format_with_transactions(self.engine)
+        return self.format >= format_with_transactions(self.engine)
+
+    @property
+    def has_shared_holds(self) -> bool:
+        """Whether the store may hold records with several intents."""
+        return self.format >= format_with_shared_holds(self.engine)
 
 
 class _Format(msgspec.Struct):
@@ -237,6 +242,11 @@ class DataDirectory:
         """Like `allow_fields`, but also for intents and marks, which lock out release 0.4."""
         if not self._identity.has_transactions:
             self._set_format(format_with_transactions(self._identity.engine))
+
+    def allow_shared_holds(self) -> None:
+        """Like `allow_transactions`, but also for shared holds, which lock out release 0.5."""
+        if not self._identity.has_shared_holds:
+            self._set_format(format_with_shared_holds(self._identity.engine))
 
     def _set_format(self, number: int) -> None:
         upgraded = msgspec.structs.replace(self._identity, format=number)
@@ -397,6 +407,11 @@ def format_with_fields(engine: str) -> int:
 def format_with_transactions(engine: str) -> int:
     """Return the format of an engine's directory that may also hold intents and marks."""
     return _FORMATS[engine][2]
+
+
+def format_with_shared_holds(engine: str) -> int:
+    """Return the format of a directory that may hold records with several intents."""
+    return _FORMATS[engine][3]
 
 
 def _aside_name(store: str, time_s: int) -> str:

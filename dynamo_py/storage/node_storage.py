@@ -178,6 +178,11 @@ class DirectoryStorage(msgspec.Struct, frozen=True):
             self.engine.allow_large_table()
 
 
+def directory_of(storage: NodeStorage) -> DataDirectory | None:
+    """Return the data directory, or None for an in-memory node, which no other release can meet."""
+    return storage.directory if isinstance(storage, DirectoryStorage) else None
+
+
 @contextmanager
 def open_storage(
     config: NodeConfig,

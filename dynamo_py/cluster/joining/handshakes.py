@@ -23,7 +23,7 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
-from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.storage.node_storage import NodeStorage, directory_of
 from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.handshake import PEER, Identity, hello_from_peer
 from dynamo_py.wire.levels import (
@@ -34,6 +34,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_MANY_PARTITIONS,
     LEVEL_WITH_NEIGHBOURHOODS,
     LEVEL_WITH_REGIONS,
+    LEVEL_WITH_SHARED_HOLDS,
     LEVEL_WITH_TRANSACTIONS,
     LEVEL_WITH_ZONE_SPREAD,
     Terms,
@@ -131,6 +132,7 @@ class Handshakes:
         It is the level of the newest feature that the cluster or this node's data already uses.
         """
         level = max(
+            LEVEL_WITH_SHARED_HOLDS if self.has_shared_holds else 0,
             LEVEL_WITH_TRANSACTIONS if self._has_transactions else 0,
             LEVEL_WITH_FIELDS if self._storage.has_fields else 0,
         )
@@ -149,6 +151,13 @@ class Handshakes:
             LEVEL_WITH_MANY_PARTITIONS if view.ring.partitions > EARLIER_PARTITIONS_MAX else 0,
             LEVEL_WITH_ZONE_SPREAD if view.members.spreads_over_zones else 0,
         )
+
+    @property
+    def has_shared_holds(self) -> bool:
+        """Whether the cluster or this node's data may have records with several intents."""
+        is_announced = self._is_member and self._membership.view.members.has_shared_holds
+        directory = directory_of(self._storage)
+        return is_announced or (directory is not None and directory.identity.has_shared_holds)
 
     @property
     def _has_transactions(self) -> bool:
@@ -228,6 +237,8 @@ class Handshakes:
         if terms.level < LEVEL_WITH_TRANSACTIONS and self._has_transactions:
             # Otherwise, that node would store this node's intents and answer its requests.
             raise NodeUnavailable(f"the cluster uses transactions: upgrade node {welcome.name}")
+        if terms.level < LEVEL_WITH_SHARED_HOLDS and self.has_shared_holds:
+            raise NodeUnavailable(f"the cluster uses shared holds: upgrade node {welcome.name}")
         if terms.level < LEVEL_WITH_NEIGHBOURHOODS and self._has_neighbourhoods:
             raise NodeUnavailable(f"the cluster uses neighbourhoods: upgrade node {welcome.name}")
         self.clusters[address] = welcome.cluster_id

@@ -60,6 +60,7 @@ class MemberMap:
         "_by_node",
         "digest",
         "has_neighbourhoods",
+        "has_shared_holds",
         "has_transactions",
         "regions",
         "spreads_over_zones",
@@ -72,6 +73,7 @@ class MemberMap:
         spreads_over_zones: bool = False,
         regions: RegionMap = ONE_REGION,
         has_transactions: bool = False,
+        has_shared_holds: bool = False,
         has_neighbourhoods: bool = False,
     ) -> None:
         self._by_node: Mapping[bytes, MemberEntry] = {
@@ -80,6 +82,7 @@ class MemberMap:
         self.spreads_over_zones = spreads_over_zones
         self.regions = regions
         self.has_transactions = has_transactions
+        self.has_shared_holds = has_shared_holds
         self.has_neighbourhoods = has_neighbourhoods
         # Under the old rule for zones, the digest must match the digest that earlier releases
         # compute.
@@ -91,6 +94,8 @@ class MemberMap:
             encoded += b"\x02"
         if has_neighbourhoods:
             encoded += b"\x03"
+        if has_shared_holds:
+            encoded += b"\x04"
         self.digest = mmh3.hash64(encoded, signed=False)[0]
 
     @property
@@ -128,6 +133,7 @@ class MemberMap:
             spreads_over_zones=self.spreads_over_zones,
             regions=RegionMap(self.regions.founding_replicas, [self.regions[region]]),
             has_transactions=self.has_transactions,
+            has_shared_holds=self.has_shared_holds,
             has_neighbourhoods=self.has_neighbourhoods,
         )
 
@@ -169,6 +175,7 @@ class MemberMap:
         spreads_over_zones: bool = False,
         regions: Iterable[RegionEntry] = (),
         has_transactions: bool = False,
+        has_shared_holds: bool = False,
         has_neighbourhoods: bool = False,
     ) -> MemberMap:
         """Return the map merged with ``entries``, or this same object if nothing changes.
@@ -179,6 +186,7 @@ class MemberMap:
         """
         spreads_over_zones |= self.spreads_over_zones
         has_transactions |= self.has_transactions
+        has_shared_holds |= self.has_shared_holds
         has_neighbourhoods |= self.has_neighbourhoods
         merged_regions = self.regions.merged(regions)
         merged = dict(self._by_node)
@@ -196,6 +204,7 @@ class MemberMap:
         has_same_flags = (
             spreads_over_zones == self.spreads_over_zones
             and has_transactions == self.has_transactions
+            and has_shared_holds == self.has_shared_holds
             and has_neighbourhoods == self.has_neighbourhoods
         )
         if merged == self._by_node and has_same_flags and merged_regions is self.regions:
@@ -205,6 +214,7 @@ class MemberMap:
             spreads_over_zones=spreads_over_zones,
             regions=merged_regions,
             has_transactions=has_transactions,
+            has_shared_holds=has_shared_holds,
             has_neighbourhoods=has_neighbourhoods,
         )
 

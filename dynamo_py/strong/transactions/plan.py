@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from dynamo_py.causality import decode_context, decode_outline
 from dynamo_py.causality.data_types import TYPE_FIELD
-from dynamo_py.causality.intents import CommitMark, is_held
+from dynamo_py.causality.intents import CommitMark, has_pending_write
 from dynamo_py.causality.write_ids import strong_sequence_of
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import check_put, check_strong
@@ -179,7 +179,7 @@ def foreseen_conflict(commit: Commit, anchor_record: bytes | None) -> ConditionF
     # A record also gets a new number without a new value, so check the writes themselves.
     if is_newer and any(each.attempt not in seen.seen for each in record.siblings):
         return conflict(commit, 0, is_held=False)
-    return conflict(commit, 0, is_held=True) if is_held(anchor_record) else None
+    return conflict(commit, 0, is_held=True) if has_pending_write(anchor_record) else None
 
 
 def conflict(commit: Commit, part: int, *, is_held: bool) -> ConditionFailed:

@@ -10,8 +10,12 @@
     forget    anchor    Remove the mark.
     check     any       Report the record's number, if the condition holds and the key is free.
 
+For a step that only reads it, a key is also free while other transactions hold it for reading. No
+value changes under any intent, and expiry counts as a change: until its readers have left, a value
+that has expired stays in the record, and the key answers no request.
+
 Only the first ``decide`` or ``abort`` of a write id has an effect, and later ones repeat its
-result. No step waits, so there is no deadlock. Every step may be delayed and repeated freely.
+result. Every step may be delayed and repeated freely.
 
 Readers of a key can see its write id, and could reuse that id in a commit of their own. A step
 therefore touches only an entry that also has the same related keys and the same ``writes``.
@@ -33,7 +37,7 @@ from dynamo_py.causality.intents import (
     pending_write_in,
 )
 from dynamo_py.coordinator.retries import KeyHeld
-from dynamo_py.errors import ConditionFailed, DynamoError
+from dynamo_py.errors import ConditionFailed, DynamoError, settled
 from dynamo_py.replica.writes import Write, with_current_expiry
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.register import (
@@ -44,6 +48,7 @@ from dynamo_py.strong.register import (
     is_conditional,
     unchanged_since,
 )
+from dynamo_py.strong.transactions.sharing import has_room
 from dynamo_py.wire.peer.transactions import CommitStep
 
 MARKED_BYTES_MAX = 128 * 1024
@@ -59,24 +64,29 @@ class TransactionRegister(StrongRegister):
         self, held: bytes | None, proposer: Proposer, clock: HybridClock, limits: Limits
     ) -> None:
         super().__init__(held, proposer, clock, limits)
-        self._intent: Intent | None = None
+        self._intents: dict[bytes, Intent] = {}
         self._pending = pending_write_in(self._record)
         self._marks: dict[bytes, CommitMark] = {}
         for entry in entries_in(self._record):
             if isinstance(entry, Intent):
-                self._intent = entry
+                self._intents[entry.write_id] = entry
             else:
                 self._marks[entry.write_id] = entry
 
+    @property
+    def has_readers(self) -> bool:
+        """Whether transactions hold the key for reading."""
+        return bool(self._intents) and self._pending is None
+
     def get(self) -> bytes | DynamoError:
-        """Like `StrongRegister.get`, but a held key has to be read again after its release."""
-        return super().get() if self._intent is None else KeyHeld(outcome="not_applied")
+        """Like `StrongRegister.get`, but a key that is about to change has to be read again."""
+        return KeyHeld(outcome="not_applied") if self._is_changing() else super().get()
 
     def put(self, write: Write, *, is_admitted: bool) -> Applied | DynamoError:
         """Like `StrongRegister.put`, but ``write`` may be a step."""
         step = write.step
         if step is None:
-            if self._intent is None:
+            if not self._intents:
                 return super().put(write, is_admitted=is_admitted)
             # An ordinary put has to wait for the release, unless it has been decided before.
             return self._earlier_result(write) or KeyHeld(outcome="not_applied")
@@ -123,7 +133,10 @@ class TransactionRegister(StrongRegister):
         seen = context_of(write)
         if conflict := self._conflict(write, seen):
             return conflict
-        self._intent = Intent(write.write_id, step.related[0], step.writes, step.node)
+        if not step.writes:
+            self._delete_expired()  # The reader relies on an expiry that came before its hold.
+        intent = Intent(write.write_id, step.related[0], step.writes, step.node)
+        self._intents[write.write_id] = intent
         if step.writes:
             expires_ms = with_current_expiry(write, self._record, seen).expires_ms
             self._pending = PendingWrite(write.value, expires_ms, write.value_fields)
@@ -135,6 +148,9 @@ class TransactionRegister(StrongRegister):
         if write.write_id in self._marks:  # Unlike a receipt, a mark is never evicted.
             return _DONE
         if (earlier := self._earlier_result(write)) is not None:
+            if may_commit and not write.retried and isinstance(earlier, DynamoError):
+                # The id has not expired, so report the abort as a conflict, which clients retry.
+                return settled(ConditionFailed("the transaction was aborted", is_held=True))
             return earlier
         if self._is_below_floor(write):
             return self._refuse_below_floor(write)
@@ -158,8 +174,8 @@ class TransactionRegister(StrongRegister):
         # The step is a repetition, or its hold never succeeded.
         if not self._is_held_for(step):
             return
-        pending = self._pending
-        self._intent = self._pending = None
+        del self._intents[step.write_id]
+        pending, self._pending = self._pending, None
         if step.kind == "apply" and pending is not None:
             value, expires_ms = pending.value, pending.expires_ms
             write = Write(None, value, step.write_id, False, expires_ms, fields=pending.fields)
@@ -174,28 +190,48 @@ class TransactionRegister(StrongRegister):
 
     def _has_no_trace_of(self, write: Write) -> bool:
         """Return whether the key certainly has neither the intent nor the result of a write."""
-        if self._intent is not None and self._intent.write_id == write.write_id:
+        if write.write_id in self._intents:
             return False
         return self._earlier_result(write) is None and not self._is_below_floor(write)
 
     def _is_held_for(self, step: CommitStep) -> bool:
-        intent, wanted = self._intent, (step.write_id, step.related[0], step.writes)
-        return intent is not None and (intent.write_id, intent.anchor, intent.writes) == wanted
+        intent, wanted = self._intents.get(step.write_id), (step.related[0], step.writes)
+        return intent is not None and (intent.anchor, intent.writes) == wanted
+
+    def _is_changing(self) -> bool:
+        """Return whether the release of the key may change its value."""
+        if self.has_readers:
+            return self._record.has_expired_value(self._limits.now_ms)
+        return self._pending is not None
+
+    def _delete_expired(self) -> None:
+        if not self.has_readers:
+            super()._delete_expired()
+
+    def _fits_beside_readers(self, write: Write) -> bool:
+        step = write.step
+        assert step is not None
+        if step.writes or step.write_id in self._intents:
+            return False
+        may_share = self._limits.may_share_holds
+        return step.kind != "hold" or has_room(self._intents.values(), may_share=may_share)
 
     def _conflict(self, write: Write, seen: Context) -> ConditionFailed | None:
         """Return the error if the key is held, has too many marks, or fails its condition."""
-        # A held key comes first, because its transaction may already have committed another value.
+        # A pending write comes first, because its transaction may already have committed it.
         marked_bytes = sum(len(key) for mark in self._marks.values() for key in mark.others)
-        if self._intent is not None or marked_bytes >= MARKED_BYTES_MAX:
+        if self._is_changing() or marked_bytes >= MARKED_BYTES_MAX:
             return ConditionFailed("another transaction holds the key", is_held=True)
         if is_conditional(write) and not self._matches(seen):
             return ConditionFailed("the key has been written since it was read")
+        if self._intents and not self._fits_beside_readers(write):
+            return ConditionFailed("another transaction holds the key", is_held=True)
         return None
 
     def _encoded_entries(self) -> tuple[bytes, ...]:
-        intents = () if self._intent is None else (self._intent,)
-        return encode_entries((*intents, *self._marks.values()), self._pending)
+        return encode_entries((*self._intents.values(), *self._marks.values()), self._pending)
 
     def _check(self) -> None:
         super()._check()
-        assert (self._pending is not None) == (self._intent is not None and self._intent.writes)
+        writes = [each.writes for each in self._intents.values()]
+        assert not any(writes) if self._pending is None else writes == [True]

@@ -44,16 +44,19 @@ class SweepStatistics:
         return self._rolled_forward + self._rolled_back
 
     def held_keys(self, count: int) -> list[KeyFigure]:
-        """Return the ``count`` oldest holds, each with its age in milliseconds."""
+        """Return the ``count`` keys with the oldest holds, each with that age in milliseconds."""
         now_s = self._monotonic()
-        oldest = nsmallest(count, self._since_s.items(), key=lambda each: each[1])
-        return [KeyFigure(key, int((now_s - since_s) * 1000)) for (key, _), since_s in oldest]
+        since_s: dict[bytes, float] = {}
+        for (key, _), hold_s in self._since_s.items():
+            since_s[key] = min(hold_s, since_s.get(key, hold_s))
+        oldest = nsmallest(count, since_s, key=since_s.__getitem__)
+        return [KeyFigure(key, int((now_s - since_s[key]) * 1000)) for key in oldest]
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics by name."""
         now_s = self._monotonic()
         return {
-            "transaction_held_keys": len(self._since_s),
+            "transaction_held_keys": len({key for key, _ in self._since_s}),
             "transaction_longest_hold_seconds": now_s - min(self._since_s.values(), default=now_s),
             "transactions_rolled_forward_total": self._rolled_forward,
             "transactions_rolled_back_total": self._rolled_back,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
+from dynamo_py.coordinator.batch import Outcomes
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import ConditionFailed, DynamoError, WriteExpired, is_settled, without_frames
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.lifetimes import for_each
@@ -14,6 +16,9 @@ from dynamo_py.wire.keys import named_key
 from dynamo_py.wire.peer.transactions import CommitStep
 
 log = get_logger(__name__)
+
+BATCH_STEPS_MAX = 64
+"""Maximum number of steps that start together, which bounds the stall of the event loop."""
 
 
 class StepRunner:
@@ -60,6 +65,22 @@ class StepRunner:
         elif steps:
             await for_each(steps, run, at_once=KEYS_MAX)
         return errors
+
+    async def run_batch(self, steps: Sequence[CommitStep], deadline: float) -> None:
+        """Run ``steps`` in shared accept rounds, and ignore their errors."""
+        if len(steps) == 1:
+            await self.run_all(steps, deadline)
+            return
+        coordinator, alone = self._coordinator, []
+        for start in range(0, len(steps), BATCH_STEPS_MAX):
+            batch, found = steps[start : start + BATCH_STEPS_MAX], Outcomes()
+            await self._after_cut()  # See `run`.
+            unbatched = coordinator.begin(batch, found.take, wait_s=coordinator.left_s(deadline))
+            await found.wait(len(batch) - len(unbatched))
+            for number, step in enumerate(batch):
+                if number not in found or isinstance(found[number], Retry):
+                    alone.append(step)
+        await self.run_all(alone, deadline)
 
     async def check_all(
         self, checks: Sequence[CommitStep], deadline: float

@@ -6,6 +6,8 @@ Each primary in the home region sweeps the entries that its records have kept fo
               intent, according to the anchor's answer.
     mark      Apply the other keys' intents, and then forget the mark.
 
+A reading intent for which an older commit waits is finished immediately, to prevent a deadlock.
+
 A sweep is safe at any time. The timeouts only keep it from aborting healthy commits.
 
 An *intent* reserves a key for a transaction. The *anchor* is the key whose write decides the
@@ -80,6 +82,10 @@ class TransactionSweeper:
         self._forgets: list[CommitStep] = []
         self._due_s: dict[_KeyEntry, float] = {}
         self._finishing: set[_KeyEntry] = set()
+        self._obstructing: list[tuple[bytes, Intent]] = []
+        """The entries in `_finishing` whose abort has yet to start."""
+        self._obstructed = Signal()
+        unfinished.on_obstructing.subscribe(self._on_obstructing)
         self.statistics = SweepStatistics(self._monotonic)
 
     def forget(self, anchor: bytes, mark: CommitMark) -> None:
@@ -91,17 +97,40 @@ class TransactionSweeper:
         """Sweep until cancelled."""
         async with background() as nursery:
             nursery.start_soon(self._search)
+            nursery.start_soon(self._abort_obstructing, nursery)
             while True:
                 if not (self._unfinished.by_key or self._forgets):
                     await self._work.wait()
                 await trio.sleep(SWEEP_S)
                 if self._forgets:
                     forgets, self._forgets = self._forgets, []
-                    nursery.start_soon(self._steps.run_all, forgets, self._monotonic() + FINISH_S)
+                    nursery.start_soon(self._steps.run_batch, forgets, self._monotonic() + FINISH_S)
                 room = FINISHING_MAX - len(self._finishing)
                 for key, entry in self._overdue()[:room]:
                     self._finishing.add((key, entry))
                     nursery.start_soon(self._finish, key, entry)
+
+    def _on_obstructing(self, key: bytes, intent: Intent) -> None:
+        # If there is no room, the waiting commit reports the intent again.
+        if (key, intent) not in self._finishing and len(self._finishing) < FINISHING_MAX:
+            self._finishing.add((key, intent))
+            self._obstructing.append((key, intent))
+            self._obstructed.set()
+
+    async def _abort_obstructing(self, nursery: trio.Nursery) -> None:
+        """Finish the intents for which older commits wait, until cancelled."""
+
+        async def abort(key: bytes, intent: Intent) -> None:
+            try:
+                with suppress(DynamoError):
+                    await self._resolve(key, intent)
+            finally:
+                self._finishing.remove((key, intent))
+
+        while True:
+            await self._obstructed.wait()
+            while self._obstructing:
+                nursery.start_soon(abort, *self._obstructing.pop())
 
     async def finish_interrupted(self, proposals: Proposals) -> None:
         """On a starting node without peers, release the keys that its last process has held.
@@ -174,7 +203,12 @@ class TransactionSweeper:
             return False
 
     async def _finish_intent(self, key: bytes, intent: Intent) -> None:
-        """Abort the intent's transaction unless it has committed, and then release the key."""
+        """Resolve the intent of an abandoned commit, and count it."""
+        is_committed = await self._resolve(key, intent)
+        self.statistics.record_finished(intent.write_id, is_committed=is_committed)
+
+    async def _resolve(self, key: bytes, intent: Intent) -> bool:
+        """Try to abort a transaction, release the key, and return whether it had committed."""
         deadline = self._monotonic() + FINISH_S
         anchor, write_id = intent.anchor, intent.write_id
         # The abort returns None if the transaction has committed. Merely reading the anchor would
@@ -184,7 +218,7 @@ class TransactionSweeper:
             key, anchor, write_id, writes=intent.writes, is_committed=refusal is None
         )
         await self._steps.run(release, deadline)
-        self.statistics.record_finished(write_id, is_committed=refusal is None)
+        return refusal is None
 
     async def _finish_mark(self, anchor: bytes, mark: CommitMark) -> None:
         """Write the other keys of a committed transaction, and then remove its mark."""

@@ -1,6 +1,6 @@
-"""Locks releases before 0.5 out of the cluster, before its first transaction.
+"""Locks older releases out of the cluster, before it stores entries that they would misread.
 
-An older node would ignore intents, so it could read or overwrite a held key.
+A node before 0.5 would ignore intents, so it could read or overwrite a held key.
 
 1. The first commit checks that every member was last seen with release 0.5 or later.
 2. It sets `MemberMap.has_transactions`, permanently.
@@ -10,15 +10,20 @@ An older node would ignore intents, so it could read or overwrite a held key.
 
 Safety rests on steps 3 and 4. Step 1 only avoids locking out a member that awaits its upgrade.
 A cluster with neighbourhoods skips it, because older releases are locked out already.
+
+Release 0.5 would drop all intents of a record but one. The same steps lock it out, with the flag
+`MemberMap.has_shared_holds`, when a reader first has to wait for another reader of the same key.
 """
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 import trio
 
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import DynamoError, with_final_outcome
-from dynamo_py.wire.levels import LEVEL_WITH_TRANSACTIONS
+from dynamo_py.wire.levels import LEVEL_WITH_SHARED_HOLDS, LEVEL_WITH_TRANSACTIONS
 
 GOSSIP_S = 1.0
 """Maximum wait for the members' releases, which a node does not know right after its start."""
@@ -40,3 +45,11 @@ async def allow_transactions(membership: Membership) -> None:
         await membership.state.decide(has_transactions=True)
     except DynamoError as error:
         raise with_final_outcome(error, is_write=False) from None
+
+
+async def allow_shared_holds(membership: Membership) -> None:
+    """Switch to shared holds if all members support them. Otherwise, holds remain exclusive."""
+    view = membership.view
+    if not (view.members.has_shared_holds or view.members_that_may_lack(LEVEL_WITH_SHARED_HOLDS)):
+        with suppress(DynamoError):  # The next reader tries again.
+            await membership.state.decide(has_transactions=True, has_shared_holds=True)

@@ -18,8 +18,8 @@ class UnfinishedKey(NamedTuple):
 
     @property
     def is_held(self) -> bool:
-        """Whether one of the entries is an intent."""
-        return any(isinstance(each, Intent) for each in self.entries)
+        """Whether one of the entries is an intent that writes."""
+        return any(isinstance(each, Intent) and each.writes for each in self.entries)
 
 
 class UnfinishedKeys:
@@ -33,6 +33,8 @@ class UnfinishedKeys:
         self.by_key: dict[bytes, UnfinishedKey] = {}
         self.on_first: Subscribers[[]] = Subscribers()
         """Called when `by_key` gets a key after it was empty."""
+        self.on_obstructing: Subscribers[[bytes, Intent]] = Subscribers()
+        """Called with a key and a reading intent for which an older commit waits."""
         self._released: dict[bytes, trio.Event] = {}
 
     def on_record(
@@ -50,20 +52,13 @@ class UnfinishedKeys:
             self._released.pop(key).set()
 
     def is_held(self, key: bytes) -> bool:
-        """Return whether the key is known to have an intent."""
+        """Return whether the key is known to have an intent that writes it."""
         return key in self.by_key and self.by_key[key].is_held
 
     async def wait_released(self, key: bytes, wait_s: float) -> None:
         """Wait until a key that `is_held` has been released, but at most ``wait_s`` seconds."""
         with trio.move_on_after(wait_s):
             await self._released.setdefault(key, trio.Event()).wait()
-
-    async def yield_to_waiting(self, key: bytes) -> None:
-        """Let the requests in `wait_released` start, so that a series of holds starves none."""
-        if key in self._released:
-            self._released.pop(key).set()
-            for _ in range(2):  # The tasks of one scheduler pass run in any order.
-                await trio.lowlevel.checkpoint()
 
     def _check(self) -> None:
         assert all(each.entries for each in self.by_key.values())

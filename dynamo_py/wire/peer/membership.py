@@ -129,7 +129,7 @@ class AccessEntry(NamedTuple):
         return f"AccessEntry({self.user!r}, {self.kind!r}, version={self.version})"
 
 
-@node_request(48, changes_state=True, fields_before=(7, 8, 8, 11))
+@node_request(48, changes_state=True, fields_before=(7, 8, 8, 11, 13))
 class Table(Request[Done], frozen=True):
     """The cluster state that all nodes must agree on: token owners, members, buckets and users.
 
@@ -167,6 +167,9 @@ class Table(Request[Done], frozen=True):
     """Whether the cluster has switched to neighbourhoods, which limit each partition's records to a
     few nodes (see `ShareRoster`). It then rejects nodes below level 4. Like ``has_transactions``,
     this is permanent."""
+    has_shared_holds: bool = False
+    """Whether several transactions may hold one key for reading (level 5). The cluster then
+    rejects nodes below level 5, permanently."""
 
 
 @node_request(47, changes_state=False)

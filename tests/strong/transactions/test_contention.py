@@ -129,5 +129,4 @@ def test_clients_that_only_read_the_same_keys_commit_and_let_gets_through(shared
         for _ in range(10):
             await bucket.get("config", timeout=0.5)
 
-    # With two shared keys, about one seed in fifty makes a get wait for 0.8 s.
-    simulate(main, delay_s=0.02, seed=2)
+    simulate(main, delay_s=0.02)

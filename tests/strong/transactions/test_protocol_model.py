@@ -4,6 +4,8 @@ Each key is a linearizable register, so a step on a key is one transition. A mes
 be sent can be delivered at any later time and any number of times, which covers retries, several
 coordinators and crashes. A sweeper may abort at any time, and a receipt may give way to the floor
 at any time. The *ghost* is a store that applies a whole transaction when its anchor decides.
+
+Waiting only delays a step or aborts a transaction, so the model covers it. Expiry is a plain delete.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ class Part(NamedTuple):
 
 class Key(NamedTuple):
     value: object
-    intent: int | None
+    intents: frozenset
     marks: frozenset
     receipts: tuple
 
@@ -52,7 +54,7 @@ def put_at(items, at, item):
 class Model:
     def __init__(self, first, transactions, puts, has_reader, bug=""):
         self.transactions, self.has_reader, self.bug = transactions, has_reader, bug
-        keys = tuple(Key(v, None, frozenset(), (NEW,) * len(transactions)) for v in first)
+        keys = tuple(Key(v, frozenset(), frozenset(), (NEW,) * len(transactions)) for v in first)
         self.start = State(keys, tuple(first), frozenset(), frozenset(), puts, (), frozenset())
 
     def change(self, s, k, **fields):
@@ -70,14 +72,27 @@ class Model:
     def with_ghost(self, s, ghost):
         return s._replace(ghost=ghost, instants=s.instants | {ghost} if s.reads else s.instants)
 
+    def is_written(self, s, k):
+        parts = (part for t in s.keys[k].intents for part in self.transactions[t])
+        return any(part.key == k and part.writes for part in parts)
+
+    def is_held_against(self, s, part, step):
+        if part.writes and self.bug != f"{step} passes readers":
+            return bool(s.keys[part.key].intents)
+        if not part.writes and self.bug == f"{step} reads past a pending write":
+            return False
+        return self.is_written(s, part.key)
+
     def hold(self, s, t, part):
         key = s.keys[part.key]
-        if key.intent != t:
+        if t not in key.intents:
             is_late = key.receipts[t] != NEW and self.bug != "a late hold ignores receipts"
-            if is_late or key.intent is not None or part.wants not in (ANY, key.value):
+            is_held = self.is_held_against(s, part, "a hold")
+            if is_late or is_held or part.wants not in (ANY, key.value):
                 return s
-            if part.writes or self.bug != "keys that are only read are not held":
-                s = self.change(s, part.key, intent=t)
+            relies = key.intents and self.bug == "a reader relies on another's intent"
+            if part.writes or not (relies or self.bug == "keys that are only read are not held"):
+                s = self.change(s, part.key, intents=key.intents | {t})
         return self.learn(s, t, "held", part.key)
 
     def decide(self, s, t, *, aborts):
@@ -89,7 +104,7 @@ class Model:
             return self.learn(s, t, "refused")
         if key.receipts[t] == VOID:
             return self.learn(self.learn(s, t, "refused"), t, "not applied")
-        is_held = key.intent is not None
+        is_held = self.is_held_against(s, anchor, "a decision")
         if aborts and is_held and self.bug == "an abort waits for a held anchor":
             return s
         is_held &= self.bug != "the decision ignores an intent"
@@ -115,9 +130,10 @@ class Model:
 
     def release(self, s, t, part, *, applies):
         key = s.keys[part.key]
-        if key.intent == t or (key.intent is not None and self.bug == "a release ignores the id"):
-            s = self.change(s, part.key, intent=None)
-            if applies and part.writes and key.intent == t:
+        if t in key.intents or (key.intents and self.bug == "a release ignores the id"):
+            frees = self.bug in ("a release ignores the id", "a release removes all readers")
+            s = self.change(s, part.key, intents=frozenset() if frees else key.intents - {t})
+            if applies and part.writes and t in key.intents:
                 s = self.change(self.receipt(s, part.key, t, APPLIED), part.key, value=part.value)
         return self.learn(s, t, "released", part.key) if applies and part.writes else s
 
@@ -140,9 +156,10 @@ class Model:
                 yield f"hold {t} on {k}", self.hold(s, t, part)
                 if (t, "committed") in s.known:
                     yield f"apply {t} on {k}", self.release(s, t, part, applies=True)
-                if (t, "refused") in s.known:
+                is_evicted = not part.writes and self.bug == "a reader is evicted without an abort"
+                if (t, "refused") in s.known or is_evicted:
                     yield f"drop {t} on {k}", self.release(s, t, part, applies=False)
-                if part.writes and s.keys[k].intent is None and s.keys[k].receipts[t] == NEW:
+                if part.writes and not s.keys[k].intents and s.keys[k].receipts[t] == NEW:
                     settled = self.learn(self.receipt(s, k, t, VOID), t, "not applied")
                     yield f"client settles {t} on {k}", settled
             if (t, "committed") in s.known:
@@ -150,28 +167,31 @@ class Model:
                 if done or self.bug == "the mark is removed early":
                     yield f"forget {t}", self.forget(s, t)
                 replies = done or self.bug == "the reply comes before the release"
-                if replies and any(p.writes and s.keys[p.key].intent == t for p in others):
+                if replies and any(p.writes and t in s.keys[p.key].intents for p in others):
                     raise Violation("a scan misses an acknowledged write")
             for part in (anchor, *others):
                 yield f"floor passes {t} on {part.key}", self.receipt(s, part.key, t, FLOOR)
 
     def plain_requests(self, s):
         for k, key in enumerate(s.keys):
-            is_free = key.intent is None
+            is_readable = not self.is_written(s, k)
+            is_free = is_readable if self.bug == "a put passes readers" else not key.intents
             for value in (None, f"put{s.puts_left}") if s.puts_left else ():
                 if is_free or self.bug == "a put ignores an intent":
                     after = self.change(s, k, value=value)._replace(puts_left=s.puts_left - 1)
                     yield f"put {value} on {k}", self.with_ghost(after, put_at(s.ghost, k, value))
-            if (is_free or self.bug == "a get ignores an intent") and key.value != s.ghost[k]:
+            if (is_readable or self.bug == "a get ignores an intent") and key.value != s.ghost[k]:
                 raise Violation("a get returns a wrong value")
             if self.bug == "the collector purges entries" and key.value is None:
-                yield f"purge {k}", self.change(s, k, intent=None, marks=frozenset())
+                yield f"purge {k}", self.change(s, k, intents=frozenset(), marks=frozenset())
+            if self.bug == "an older node keeps one intent" and len(key.intents) > 1:
+                yield f"rewrite {k}", self.change(s, k, intents=frozenset({min(key.intents)}))
 
     def reader(self, s):
         """Read all keys twice, and accept if nothing has changed and only the first is missing."""
         count = len(s.keys)
         k = len(s.reads) % count
-        if not self.has_reader or len(s.reads) == 2 * count or s.keys[k].intent is not None:
+        if not self.has_reader or len(s.reads) == 2 * count or self.is_written(s, k):
             return
         value = s.keys[k].value
         if value is None and k > 0 and self.bug != "a second read validates any missing key":
@@ -189,15 +209,15 @@ class Model:
         # The sweepers alone must be able to finish everything.
         for t, (_, *others) in enumerate(self.transactions):
             for part in others:
-                if s.keys[part.key].intent == t:
+                if t in s.keys[part.key].intents:
                     known = self.decide(s._replace(known=frozenset()), t, aborts=True)
                     if known.known:
                         applies = (t, "committed") in known.known
                         s = self.release(known, t, part, applies=applies)
         if self.bug == "an abort waits for a held anchor":
-            if len(s.keys) == sum(key.intent is not None for key in s.keys):
+            if len(s.keys) == sum(bool(key.intents) for key in s.keys):
                 raise Violation("deadlock")
-        elif any(key.intent is not None for key in s.keys):
+        elif any(key.intents for key in s.keys):
             raise Violation("a key stays held")
 
     def explore(self):
@@ -254,6 +274,24 @@ SCENARIOS = {
         0,
         True,
     ),
+    "a shared read and a put": (
+        ("a", "b"),
+        [[write(0, ANY, "a0"), Part(1, "b")], [write(0, ANY, "a1"), Part(1, "b")]],
+        1,
+        False,
+    ),
+    "a read of a held key": (
+        ("a", "b"),
+        [[write(0, ANY, "a0"), write(1, "b", "b0")], [write(0, ANY, "a1"), Part(1, "b")]],
+        0,
+        True,
+    ),
+    "a read-only anchor": (
+        ("a", "b"),
+        [[write(0, ANY, "a0"), write(1, "b", "b0")], [Part(1, "b"), Part(0, "a0")]],
+        1,
+        False,
+    ),
     "reader and puts": ((None, "b"), [], 6, True),
     "three keys": (
         ("a", "b", None),
@@ -281,6 +319,15 @@ BUGS = {
     "an abort waits for a held anchor": "opposite anchors, blind",
     "the reply comes before the release": "two transfers",
     "a second read validates any missing key": "reader and puts",
+    "a put passes readers": "a shared read and a put",
+    "a hold passes readers": "a read of a held key",
+    "a decision passes readers": "write skew on missing keys",
+    "a hold reads past a pending write": "a read of a held key",
+    "a decision reads past a pending write": "a read-only anchor",
+    "a reader relies on another's intent": "a shared read and a put",
+    "a release removes all readers": "a shared read and a put",
+    "a reader is evicted without an abort": "write skew on missing keys",
+    "an older node keeps one intent": "a shared read and a put",
 }
 
 

@@ -21,6 +21,7 @@ from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.register import Limits
 from dynamo_py.strong.transactions.plan import abort_step, forget_step, plan_commit, releases_of
 from dynamo_py.strong.transactions.register import TransactionRegister
+from dynamo_py.strong.transactions.sharing import READERS_MAX
 from dynamo_py.wire.client.transactions import Commit, CommitPart
 
 NOW_MS = 1_700_000_000_000
@@ -43,13 +44,14 @@ def writing(key, value=b"new"):
 class Keys:
     """Strong keys, of which every proposal is chosen."""
 
-    def __init__(self):
+    def __init__(self, may_share=True):
+        self.may_share = may_share
         self.records, self.now_ms, self.floor = {}, NOW_MS, 0
         self._proposer = Proposer(Promise(1, b"n"), [b"n"], placement_digest=0, first_count=0)
         self._clock = HybridClock(lambda: self.now_ms)
 
     def register(self, key):
-        limits = Limits(self.now_ms, self.floor, False)
+        limits = Limits(self.now_ms, self.floor, False, self.may_share)
         return TransactionRegister(self.records.get(key), self._proposer, self._clock, limits)
 
     def put(self, key, write):
@@ -104,10 +106,52 @@ def test_any_order_of_repeated_steps_applies_each_transaction_wholly_or_not_at_a
     assert outcomes
 
 
-def test_a_held_key_makes_requests_wait_and_other_transactions_fail():
-    keys, other = Keys(), planned(writing(B), lane=2)
-    assert keys.run(*planned(writing(A), CommitPart(B, b"")).holds)
+def reading(key, lane, context=None, anchor=A):
+    return planned(writing(anchor), CommitPart(key, context), lane=lane).holds
+
+
+@pytest.mark.parametrize(
+    ("may_share", "anchor", "count"),
+    [(False, A, 1), (True, A, READERS_MAX), (True, A + bytes(40_000), 2)],
+    ids=["exclusive", "shared", "long anchors"],
+)
+def test_a_key_has_a_bounded_number_of_readers_and_is_free_after_the_last(may_share, anchor, count):
+    keys = Keys(may_share)
+    *holds, surplus = (reading(B, lane, anchor=anchor)[0] for lane in range(count + 1))
+    assert keys.run(*holds, holds[0])
+    assert keys.result(surplus).is_held
+    *releases, last = releases_of(holds, is_committed=True)
+    assert keys.run(*releases)
+    assert keys.result(planned(writing(A), writing(B), lane=999).holds[0]).is_held
+    assert keys.run(last, planned(writing(B), lane=999).decision)
+
+
+def test_an_expiry_under_a_read_hold_shows_only_after_the_release():
+    keys = Keys()
+    assert keys.run(planned(replace(writing(B), expires_ms=NOW_MS + 1)).decision, *reading(B, 2))
+    keys.now_ms += 2
+    assert keys.result(*reading(B, 3, b"")).is_held
     assert isinstance(keys.register(B).get(), KeyHeld)
+    assert keys.run(*releases_of(reading(B, 2), is_committed=True))
+    assert keys.value(B) is None
+
+
+def test_an_expiry_before_a_read_hold_is_final():
+    keys = Keys()
+    assert keys.run(planned(replace(writing(B), expires_ms=NOW_MS + 1)).decision)
+    keys.now_ms += 2
+    assert keys.run(*reading(B, 2, b""), *reading(B, 3, b""))
+    keys.now_ms -= 2
+    assert keys.value(B) is None
+    assert entries_of(B, decode_outline(keys.records[B])) == (UNFINISHED + B,)
+
+
+@pytest.mark.parametrize("part", [CommitPart(B, b""), writing(B)], ids=["read", "written"])
+def test_a_held_key_stops_writes_and_a_pending_write_also_stops_gets(part):
+    keys, other = Keys(), planned(writing(B), lane=2)
+    assert keys.run(*planned(writing(A), part).holds)
+    assert isinstance(keys.register(B).get(), KeyHeld) == part.writes
+    assert keys.run(*reading(B, 4)) != part.writes
     assert isinstance(keys.overwrite(B, b"v", 3), KeyHeld)
     refusal = keys.result(other.decision)
     assert isinstance(refusal, ConditionFailed)
