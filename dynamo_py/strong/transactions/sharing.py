@@ -73,6 +73,9 @@ class _Streak:
     lost_values: int = 0
     deficit: int = 0
     """The refused readers, minus twice the accepted readers."""
+    turn_s_min: float = 0.0
+    """Twice the length of the preceding turn if no reader has used it, and otherwise its length."""
+    last_turn_s: float = 0.0
 
 
 class ReaderTurns:
@@ -93,7 +96,10 @@ class ReaderTurns:
     def on_accepted(self, key: bytes, now_s: float) -> None:
         """Count a reader that holds the key."""
         streak = self._streaks.get(key)
-        if streak is not None and streak.began_s <= now_s:
+        if streak is None:
+            return
+        streak.turn_s_min = streak.last_turn_s
+        if streak.began_s <= now_s:
             streak.deficit -= 2
             if streak.deficit <= 0:
                 del self._streaks[key]
@@ -108,9 +114,16 @@ class ReaderTurns:
         streak.deficit += 1
         streak.lost_values += value != streak.last_value
         streak.last_s, streak.last_value = now_s, value
-        if streak.lost_values >= LOST_VALUES_MIN:
-            end_s = now_s + min(now_s - streak.began_s, TURN_S_MAX)
-            streak = _Streak(end_s, end_s)
+        turn_s = min(now_s - streak.began_s, TURN_S_MAX)
+        if streak.lost_values >= LOST_VALUES_MIN and turn_s >= streak.turn_s_min:
+            # The readers may have been backing off, so one more refusal can start the next turn.
+            streak = _Streak(
+                began_s=now_s + turn_s,
+                last_s=now_s + turn_s,
+                lost_values=LOST_VALUES_MIN - 1,
+                turn_s_min=min(2 * turn_s, TURN_S_MAX),
+                last_turn_s=turn_s,
+            )
         self._streaks[key] = streak
         if len(self._streaks) > STREAKS_MAX:
             del self._streaks[next(iter(self._streaks))]

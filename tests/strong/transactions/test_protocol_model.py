@@ -5,7 +5,7 @@ be sent can be delivered at any later time and any number of times, which covers
 coordinators and crashes. A sweeper may abort at any time, and a receipt may give way to the floor
 at any time. The *ghost* is a store that applies a whole transaction when its anchor decides.
 
-Waiting only delays a step or aborts a transaction, so the model covers it. Expiry is a plain delete.
+Waiting only delays a step or aborts a transaction, so the model covers it. Expiry is a delete.
 """
 
 from __future__ import annotations
