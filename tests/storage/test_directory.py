@@ -176,9 +176,9 @@ def test_a_damaged_identity_is_refused_and_not_overwritten(tmp_path: Path, conte
 
 def test_an_identity_of_a_newer_format_is_refused(tmp_path: Path):
     with opened(tmp_path) as directory:
-        newer = msgspec.structs.replace(directory.identity, format=7)
+        newer = msgspec.structs.replace(directory.identity, format=9)
     (tmp_path / NODE_FILE).write_bytes(msgspec.json.encode(newer))
-    with pytest.raises(StorageError, match="has format 7"):
+    with pytest.raises(StorageError, match="has format 9"):
         opened(tmp_path)
 
 

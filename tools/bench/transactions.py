@@ -1,7 +1,8 @@
-"""`python -m bench.transactions`: measures transfers between two accounts.
+"""`python -m bench.transactions`: measures transfers between two accounts, and shared reads.
 
 cpu          the nodes' CPU time for a transfer, relative to a strong put
 contention   32 clients that transfer between the same two accounts
+shared       24 loops that read one setting and write their own keys, relative to a setting each
 etcd         16 threads on 1,000 accounts, in turns with etcd; needs the packages that
              `make bench-peers` installs
 """
@@ -34,9 +35,10 @@ from dynamo_py import Bucket, DynamoError, Store, Transaction, connect
 from dynamo_py.runtime.loop.event_loop import run_alone
 from dynamo_py.strong.transactions.sweeper import SWEEP_S
 
-PARTS = ("cpu", "contention", "etcd")
+PARTS = ("cpu", "contention", "shared", "etcd")
 CONCURRENCY = 16
 CONTENDERS = 32
+READERS = 24
 WARM_UP_S = 0.3
 
 
@@ -124,6 +126,31 @@ async def measure_contention(system: System, seconds: float) -> None:
     )
 
 
+async def compare_shared_read(system: System, turns: int, seconds: float) -> None:
+    """Print the rate of commits that all read one key, and of commits that read a key each."""
+    async with connect(*system.targets, codec="json") as store:
+        shop, idle = store.bucket("strong/shop"), list(range(READERS))
+        await shop.overwrite_many({f"tax{number}": 19 for number in idle}, timeout=60)
+
+        async def order(is_shared: bool) -> None:
+            number = idle.pop()
+
+            async def place(tx: Transaction) -> None:
+                tax = await tx.read(shop, "tax0" if is_shared else f"tax{number}")
+                tx.write(shop, f"order{number}", tax)
+
+            await store.transaction(place)
+            idle.append(number)
+
+        calls, pairs = [partial(order, True), partial(order, False)], []
+        await per_second(calls[0], READERS, min(seconds, WARM_UP_S))
+        for turn in range(1, turns + 1):
+            ordered = order_of_turn(turn, calls)
+            rates = {call: await per_second(call, READERS, seconds) for call in ordered}
+            pairs.append([rates[call] for call in calls])
+    click.echo(f"{READERS} loops, one shared read ÷ separate reads: {_ratio(pairs, '/s')}")
+
+
 async def compare_etcd(ours: System, turns: int, seconds: float, port: int | None) -> None:
     """Print the rate of transfers from the sync clients of the store and of etcd."""
     async with (
@@ -170,6 +197,8 @@ async def measure(setup: ClusterSetup, parts: Sequence[str], turns: int, seconds
         if "contention" in parts:
             # One long measurement, which takes as long as all turns of a comparison.
             await measure_contention(system, 2 * turns * seconds)
+        if "shared" in parts:
+            await compare_shared_read(system, turns, seconds)
         if "etcd" in parts:
             await compare_etcd(system, turns, seconds, setup.first_port)
 

@@ -56,12 +56,14 @@ class WaitingRequests:
         self._waiting: dict[tuple[bytes, Role], dict[Signal, Rank]] = {}
 
     def obstacle(
-        self, key: bytes, write: Write, newest: bytes | None, left_s: float
+        self, key: bytes, write: Write | None, newest: bytes | None, left_s: float
     ) -> DynamoError | None:
         """Return `KeyHeld` if a write has to `wait`, its refusal, or None if it can be proposed.
 
         ``newest`` may be a mere proposal, because the write would be proposed on top of it.
         """
+        if write is None:
+            return None
         role = role_of(write)
         if role == "reader":
             return self._obstacle_of_reader(key, write, stored_readers(newest))

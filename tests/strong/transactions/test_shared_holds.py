@@ -165,6 +165,24 @@ def test_a_writer_aborts_the_younger_reader_that_waits_for_it(monkeypatch):
     simulate(main)
 
 
+def test_marks_are_forgotten_without_a_step_each(monkeypatch):
+    kinds, run = [], StepRunner.run
+
+    async def recording(runner, step, deadline):
+        kinds.append(step.kind)
+        await run(runner, step, deadline)
+
+    async def main(sim, nursery):
+        await at_once([partial(transact, sim.store, [], [f"a{n}", f"b{n}"]) for n in range(24)])
+        nodes = sim.nodes.values()
+        await eventually(lambda: not any(node.proposals.unfinished.by_key for node in nodes))
+
+    monkeypatch.setattr(StepRunner, "run", recording)
+    simulate(main)
+    assert kinds.count("decide") == 24
+    assert kinds.count("forget") <= 6
+
+
 def test_more_readers_than_the_bound_all_commit(monkeypatch):
     async def main(sim, nursery):
         await at_once(readers(sim, 24))

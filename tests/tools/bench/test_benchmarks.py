@@ -27,8 +27,8 @@ TINY_RUNS = {
     "bench.sessions": ("--part=steady --rate=100 --seconds=1", ["written/s", "\n     1 "]),
     "bench.strong": (f"--part=buckets {SMALL_LOAD}", ["put: ", "get: "]),
     "bench.transactions": (
-        "--part=contention --turns=1 --seconds=0.05",
-        ["32 clients on two accounts"],
+        "--part=contention --part=shared --turns=1 --seconds=0.05",
+        ["32 clients on two accounts", "one shared read"],
     ),
 }
 """The options of a run on one node, and texts that the run must print."""
