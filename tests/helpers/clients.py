@@ -34,7 +34,9 @@ class Awaited:
 
     async def __aenter__(self):
         entered = self._plain.__enter__()
-        return Awaited(entered) if isinstance(entered, sync.calls.Lease) else entered
+        return (
+            Awaited(entered) if isinstance(entered, sync.calls.Lease | sync.Snapshot) else entered
+        )
 
     async def __aexit__(self, *error):
         self._plain.__exit__(*error)

@@ -130,3 +130,15 @@ async def async_transactions(store: aio.Store, users: aio.Bucket[User], ann: Use
         return await tx.read(users, "ann", ann)
 
     assert_type(await store.transaction(read), User)
+
+
+def snapshots(store: Store, users: Bucket[User], plain: Bucket) -> None:
+    with store.snapshot(users, plain, "notes") as snap:
+        assert_type(snap.bucket(users).get("ann"), Fetched[User])
+        assert_type(next(snap.bucket(users).scan(values=True)), Fetched[User])
+        print(snap.bucket(plain).get("a").one()["b"], snap.bucket("notes").get("a").one()["b"])
+
+
+async def async_snapshots(store: aio.Store, users: aio.Bucket[User]) -> None:
+    async with store.snapshot(users) as snap:
+        assert_type(snap.bucket(users), aio.SnapshotBucket[User])

@@ -125,3 +125,8 @@ async def transactions(store: aio.Store, tx: aio.Transaction, users: aio.Bucket[
     tx.delete("users", "ann")  # mistake
     print((await tx.read(users, "ann")).age)  # mistake
     await store.transaction(lambda tx: 1)  # mistake
+
+
+async def snapshots(snap: aio.Snapshot, users: aio.Bucket[User], ann: User) -> None:
+    await snap.bucket(users).put("ann", ann)  # mistake
+    print((await snap.bucket(users).get("ann")).one(ann).total)  # mistake
