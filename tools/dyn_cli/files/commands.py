@@ -95,8 +95,15 @@ def _check_is_file(path: Path) -> None:
 )
 @_format
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
+@click.option("--snapshot", is_flag=True, help="Export one consistent state, or fail.")
 def export(
-    settings: Settings, file: Path, bucket: str, prefixes: tuple[str, ...], format: Any, force: bool
+    settings: Settings,
+    file: Path,
+    bucket: str,
+    prefixes: tuple[str, ...],
+    format: Any,
+    force: bool,
+    snapshot: bool,
 ) -> Answer:
     """Export the keys of a bucket to a file.
 
@@ -108,6 +115,9 @@ def export(
 
     FILE appears only when the export is complete. After an interruption, run the same command again
     to resume.
+
+    With --snapshot, the file shows the bucket at one moment, with each transaction whole or absent.
+    Such an export cannot resume, so it always starts from the beginning.
 
     \b
     Example:
@@ -131,6 +141,7 @@ def export(
             bucket,
             *map(os.fsencode, without_overlaps(prefixes) or [""]),
             wait_s=settings.timeout_s or WAIT_S,
+            is_snapshot=snapshot,
             on_progress=lambda done: show(
                 f"{counted(done.keys, 'key')} written{estimate.suffix(done.share, done.keys)}"
             ),

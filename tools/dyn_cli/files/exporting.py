@@ -4,6 +4,8 @@ Rows are appended to ``FILE.part``. The progress file ``FILE.exporting`` records
 checksum of ``FILE.part``, and the position reached in each partition. A later run resumes only if
 ``FILE.part`` still matches. A Parquet file cannot be appended to, so its rows are collected as JSON
 lines and converted at the end.
+
+An export of a snapshot neither loads nor saves progress, because a later run sees another state.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import gzip
 import os
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -29,13 +31,16 @@ from dynamo_py.backup.format import RegionLag
 from dynamo_py.backup.jobs import ResumableJob
 from dynamo_py.backup.regions import wait_for_regions
 from dynamo_py.client.bucket import Store
+from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
-from dynamo_py.client.scans.whole_buckets import RecordPages
+from dynamo_py.client.scans.whole_buckets import MAJORITY, RECORDS_PAGE_KEYS, RecordPages
+from dynamo_py.client.snapshots.reader import SnapshotReader
 from dynamo_py.config import BY_FIELD
+from dynamo_py.errors import SnapshotLost
 from dynamo_py.storage.durable_files import sync_file
 from dynamo_py.wire.client.buckets import BucketProperties
-from dynamo_py.wire.client.values import ScanPage
+from dynamo_py.wire.client.values import Scan, ScanPage
 from dynamo_py.wire.keys import bucket_prefix
 
 READERS = 3
@@ -46,6 +51,9 @@ CHECKPOINT_BYTES = 8 * 1024 * 1024
 CHECKPOINT_S = 0.5
 """Buffered rows are written, and the progress is saved, once `CHECKPOINT_BYTES` have accumulated or
 `CHECKPOINT_S` seconds have passed."""
+
+ReadPage = Callable[[int, bytes, bytes, int], Awaitable[ScanPage]]
+"""Has the arguments of `RecordPages.read`."""
 
 
 class Exported(msgspec.Struct):
@@ -89,6 +97,7 @@ class Exporter:
         *prefixes: bytes,
         wait_s: float,
         on_progress: Callable[[Exported], object],
+        is_snapshot: bool = False,
     ) -> None:
         """Prepare the export. A partition that cannot be read is retried for up to ``wait_s``
         seconds. None of the ``prefixes`` may start with another."""
@@ -97,6 +106,7 @@ class Exporter:
         self._bucket = bucket
         self._prefixes = [bucket_prefix(bucket) + prefix for prefix in prefixes]
         self._wait_s = wait_s
+        self._is_snapshot = is_snapshot
         self._on_progress = on_progress
         self._part = path.with_name(f"{path.name}.part")
         self._delimiter = delimiter_of(path) or ","
@@ -118,6 +128,8 @@ class Exporter:
         cluster = requests.cluster_id, requests.partitions
 
         async def still_holds(earlier: Exported) -> bool:
+            if self._is_snapshot:
+                return False
             is_same_cluster = (earlier.cluster, earlier.partitions) == cluster
             return is_same_cluster and self._partial_file_matches(earlier)
 
@@ -133,11 +145,48 @@ class Exporter:
         keeps_earlier_lag = done.read and done.lag and done.lag.gaps
         if not keeps_earlier_lag:
             done.lag = await wait_for_regions(requests, wait_s=self._wait_s)
-        pages = RecordPages(requests, wait_s=self._wait_s)
+        if self._is_snapshot:
+            await self._export_snapshot(requests)
+        else:
+            await self._export(requests, RecordPages(requests, wait_s=self._wait_s).read)
+        return done
+
+    async def _export_snapshot(self, requests: Requests) -> None:
+        """Export one consistent state. A failure leaves no partial file."""
+        reader = SnapshotReader(requests, self._prefixes)
+
+        async def read(partition: int, prefix: bytes, start: bytes, further: int) -> ScanPage:
+            scan = Scan(
+                partition,
+                prefix,
+                start,
+                RECORDS_PAGE_KEYS,
+                MAJORITY,
+                requests.ring_digest,
+                with_records=True,
+                further=further,
+            )
+            return await reader.ask(scan, timeout_s=self._wait_s)
+
+        try:
+            await reader.open(self._wait_s, may_retry=True)
+            reader.keep_renewed()
+            await self._export(requests, read)
+        except SnapshotLost as error:
+            text = f"{self._path} was not written, so run the command again ({error.message})"
+            raise SnapshotLost(text, outcome="not_applied") from None
+        finally:
+            with suppress(OSError):
+                self._part.unlink()
+            await reader.release()
+
+    async def _export(self, requests: Requests, read: ReadPage) -> None:
+        """Write the remaining pages, and complete the file."""
+        done = self._done
         properties = requests.properties_of(self._bucket)
 
         async def export_page(part: WalkedRange, start: bytes) -> Advance:
-            page = await pages.read(part.partition, part.prefix, start, part.further)
+            page = await read(part.partition, part.prefix, start, part.further)
             done.degraded |= page.degraded
             done.is_damaged |= page.is_damaged
             self._add(part, page, properties)
@@ -153,7 +202,6 @@ class Exporter:
             self._finish()
         self._part.unlink(missing_ok=True)
         self._job.finish()
-        return done
 
     # --- the file ---------------------------------------------------------------------------------
 
@@ -188,7 +236,8 @@ class Exporter:
             done.checksum = zlib.crc32(data, done.checksum)
             done.keys += self._keys
             done.read |= self._read
-            self._job.save(done)
+            if not self._is_snapshot:
+                self._job.save(done)
         except OSError as error:
             raise self._failed(error) from None
         self._rows = []
@@ -230,7 +279,7 @@ class Exporter:
 
     def _failed(self, error: OSError) -> OutputFailed:
         why = (error.strerror or str(error)).lower()
+        resumes = "" if self._is_snapshot else ", and it goes on"
         return OutputFailed(
-            f"{self._path} cannot be written: {why}; give the command again once it can, and it"
-            " goes on"
+            f"{self._path} cannot be written: {why}; give the command again once it can{resumes}"
         )

@@ -65,6 +65,7 @@ _NAMES = (
     # Files and backups.
     (LITERAL, "--as --key --value"),
     (SELECTS, "--check --keep --incremental --merge --replace --at --dry-run --verify --columns"),
+    (SELECTS, "--snapshot"),
     (TUNES, "--force --skip-damaged --unlisted --format --encoding --header-line --quoting"),
     (TUNES, "--decimal --text --unwrap --codec"),
     (TUNES._replace(may_be_blank=True), "--delimiter"),
