@@ -25,6 +25,10 @@ TINY_RUNS = {
         ["find 20 among 40", "40 values by scan", "the newest 20", "40 puts"],
     ),
     "bench.sessions": ("--part=steady --rate=100 --seconds=1", ["written/s", "\n     1 "]),
+    "bench.snapshots": (
+        "--records=100 --turns=1 --seconds=0.05",
+        ["1 of 1 sums of 500", "1 of 1 sums of 100"],
+    ),
     "bench.strong": (f"--part=buckets {SMALL_LOAD}", ["put: ", "get: "]),
     "bench.transactions": (
         "--part=contention --part=shared --turns=1 --seconds=0.05",
