@@ -395,6 +395,35 @@ def the_shop_gives_a_name_to_one_user_and_a_logout_is_final(recipe):
         app.current_user(app.store, key)
 
 
+@promise(SHOP, "The stock report")
+def sold_and_remaining_units_add_up_during_checkouts(recipe):
+    def buy(app, number):
+        cart = app.set_quantity("tea", 1, app.store, f"user{number}")
+        app.check_out(cart.version, app.store, f"user{number}")
+
+    def audit():
+        return {sum(report.sold_and_left(report.store)["tea"]) for _ in range(5)}
+
+    report, shop = recipe.define(), recipe.at(SHOP, "The web app")
+    shop.define().stock(shop.first.store).overwrite("tea", 9)
+    assert together([audit, partial(shop.burst, 6, buy)])[0] == {9}
+    assert report.sold_and_left(report.store) == {"tea": (6, 3)}
+
+
+@promise("develop/snapshots.md", "Summing all orders consistently")
+def the_revenue_matches_the_seats_during_sales(recipe):
+    def sell_and_report(app, number):
+        sleep(number * 0.003)
+        for row in range(3):
+            app.store.transaction(partial(app.sell, f"{row}/{number}", "ann"))
+            with app.store.snapshot(app.orders, app.seats) as snap:
+                sold, revenue = app.report(snap)
+            assert revenue == 40 * sold > 40 * row
+
+    recipe.define()
+    recipe.burst(CLIENTS, sell_and_report)
+
+
 # --- strong buckets, transactions and locks -----------------------------------------------------
 
 

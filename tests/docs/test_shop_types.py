@@ -36,7 +36,7 @@ def check(directory: Path, *arguments: str) -> None:
 
 
 def test_the_programs_do_not_bypass_the_type_checkers():
-    assert list(PROGRAMS) == ["models.py", "shop.py", "nightly.py", "test_shop.py"]
+    assert list(PROGRAMS) == ["models.py", "shop.py", "nightly.py", "report.py", "test_shop.py"]
     assert not re.findall(r"\bAny\b|\bcast\b|(?:type|pyright): ignore", "".join(PROGRAMS.values()))
 
 

@@ -93,6 +93,7 @@ nav:
       - The change feed: docs/develop/change-feed.md
       - Strong buckets: docs/develop/strong-buckets.md
       - Transactions: docs/develop/transactions.md
+      - Snapshots: docs/develop/snapshots.md
       - Distributed locks: docs/develop/locks.md
       - Data modelling: docs/develop/data-modelling.md
       - Recipes: docs/develop/recipes.md

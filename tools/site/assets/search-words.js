@@ -78,6 +78,7 @@ lww: last_write_wins, write wins
 cas, compare and swap, optimistic, conditional, etag: compare and set, conditional
 race, race condition, lost update: update, compare and set
 acid, atomic, isolation, rollback, all or nothing: transaction
+mvcc, repeatable read: snapshot
 mutex, semaphore, only once, one worker, singleton, distributed lock, redlock, leader election, mutual exclusion: lock, lease, leader
 strong consistency, strongly consistent, linearizable: strong buckets
 stale, read your writes, read my own writes, read your own writes, old value: write guaranteed, stale, degraded
