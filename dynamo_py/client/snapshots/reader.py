@@ -76,7 +76,7 @@ class SnapshotReader:
             # A cancelled caller still needs the id, or the nodes would keep the snapshot.
             await self._requests.run_to_end(take)
         except BaseException:
-            await self.release()
+            await self.release()  # noqa: ASYNC102 - it shields itself
             raise
 
     def keep_renewed(self) -> None:

@@ -107,13 +107,13 @@ class Snapshot:
         try:
             self._reader.keep_renewed()
         except BaseException:
-            await self._reader.release()
+            await self._reader.release()  # noqa: ASYNC102 - it shields itself
             raise
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
         """Release the snapshot."""
-        await self._reader.release()
+        await self._reader.release()  # noqa: ASYNC102 - it shields itself
 
     @overload
     def bucket(self, bucket: Bucket[V]) -> SnapshotBucket[V]: ...

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,6 +18,9 @@ from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
 from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
+
+if TYPE_CHECKING:
+    from dyn_cli.files.exporting import Exported
 
 FORMATS = ("jsonl", "csv", "parquet")
 _NOT_FOR_FILES = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "utf-7")
@@ -147,6 +150,11 @@ def export(
             ),
         )
         done = with_store(settings, exporter.run, timeout_s=None)
+    return _export_answer(done, file, bucket, prefixes)
+
+
+def _export_answer(done: Exported, file: Path, bucket: str, prefixes: tuple[str, ...]) -> Answer:
+    """Warn if keys may be missing, and describe the finished export."""
     note_lag(done.lag)
     if done.is_damaged:
         note("keys may be missing or outdated, because the store is damaged: run `dyn-cli scrub`")

@@ -178,7 +178,7 @@ class Exporter:
         finally:
             with suppress(OSError):
                 self._part.unlink()
-            await reader.release()
+            await reader.release()  # noqa: ASYNC102 - it shields itself
 
     async def _export(self, requests: Requests, read: ReadPage) -> None:
         """Write the remaining pages, and complete the file."""
