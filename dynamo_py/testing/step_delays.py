@@ -9,7 +9,7 @@ The production code has no hooks for this. `delayed_steps` wraps its methods ins
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -21,16 +21,26 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import NodeUnavailable
+from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.virtual_time import host_of
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.client.cuts import OpenSnapshot
 from dynamo_py.wire.messages import Message
-from dynamo_py.wire.peer.snapshots import ConfirmSnapshot, ProbeSnapshot, TakeSnapshot
+from dynamo_py.wire.peer.snapshots import (
+    ConfirmSnapshot,
+    ProbeSnapshot,
+    ReadUnsettled,
+    SettleSnapshot,
+    TakeSnapshot,
+)
 from dynamo_py.wire.peer.transactions import CommitStep
 
+CUT_MESSAGES = (ProbeSnapshot, TakeSnapshot, ConfirmSnapshot, ReadUnsettled, SettleSnapshot)
 SHARES = (0.05, 0.3, 0.6)
 """The possible shares of delayed steps. A seed chooses one for each kind of step or message."""
+DECIDE_SHARE = 0.5
+"""The share for decisions in every seed, because holds are tested only while a decision is late."""
 DELAY_S_MAX = 0.12
 LONG_SHARE = 0.03
 LONG_DELAY_S_MAX = 1.0
@@ -48,7 +58,7 @@ class StepDelays:
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         self._random = Streams(sim.seed).named("steps")
-        self._shares: dict[str, float] = {}
+        self._shares = {"decide": DECIDE_SHARE}
 
     def _delay_s(self, kind: str) -> float:
         random = self._random
@@ -71,6 +81,15 @@ class StepDelays:
 
         return delayed
 
+    def delaying_batches(self, run_batch: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap `StepRunner.run_batch`, whose steps do not pass `Coordinator.carry_out`."""
+
+        async def delayed(runner: StepRunner, steps: Sequence[CommitStep], deadline: float) -> None:
+            await trio.sleep(self._delay_s("batch"))
+            await run_batch(runner, steps, deadline)
+
+        return delayed
+
     def delaying_cuts(self, ask: Callable[..., None]) -> Callable[..., None]:
         """Wrap `Peers.ask`, through which a node sends each message that takes a cut."""
 
@@ -78,8 +97,7 @@ class StepDelays:
             peers: Peers, view: ClusterView, node: bytes, message: Message, **options: Any
         ) -> None:
             send = partial(ask, peers, view, node, message, **options)
-            takes_cut = isinstance(message, ProbeSnapshot | TakeSnapshot | ConfirmSnapshot)
-            if takes_cut and node != view.me:
+            if isinstance(message, CUT_MESSAGES) and node != view.me:
                 self._call_later(self._delay_s(type(message).__name__), send)
             else:
                 send()
@@ -115,6 +133,7 @@ def delayed_steps(sim: Simulation) -> Iterator[None]:
     with ExitStack() as stack:
         for owner, name, wrap in (
             (Coordinator, "carry_out", delays.delaying_steps),
+            (StepRunner, "run_batch", delays.delaying_batches),
             (Peers, "ask", delays.delaying_cuts),
             (RemoteRequests, "_partition", delays.straying),
         ):

@@ -6,6 +6,7 @@ import logging
 
 import pytest
 
+from dynamo_py.client.isolation.stable_reads import StableReads
 from dynamo_py.net.links.link import LinkCore
 from dynamo_py.testing.conditions import STEPS
 from dynamo_py.testing.faults import SKEW
@@ -120,15 +121,22 @@ def test_transactions_break_no_promise(topology):
 @pytest.mark.slow
 def test_delayed_steps_break_no_promise_and_let_snapshots_succeed(monkeypatch):
     kinds, delay_s = set(), StepDelays._delay_s
+    fallbacks, fall_back = [], StableReads._open
 
     def recorded(delays, kind):
         kinds.add(kind)
         return delay_s(delays, kind)
 
+    async def counted(reads):
+        await fall_back(reads)
+        fallbacks.append(reads)
+
     monkeypatch.setattr(StepDelays, "_delay_s", recorded)
-    report = run_standard(StandardRun(1, 3.0, nodes=3, faults=STEPS, workloads="transactions"))
+    monkeypatch.setattr(StableReads, "_open", counted)
+    report = run_standard(StandardRun(1, 5.0, nodes=3, faults=STEPS, workloads="transactions"))
     assert report.violations == ()
     assert report.snapshots > 2 * report.snapshots_failed
+    assert fallbacks, "no read-only transaction has used a snapshot"
     # A step that took another path through the node would escape its delays.
     assert kinds >= {"hold", "decide", "apply", "drop", "forget", "TakeSnapshot", "ConfirmSnapshot"}
 

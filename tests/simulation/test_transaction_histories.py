@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import trio
 
@@ -75,4 +76,33 @@ def test_a_committed_intent_is_applied_if_it_is_swept_before_its_mark(monkeypatc
         await history.check()
 
     monkeypatch.setattr(StepRunner, "run", deciding_late)
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_a_stale_reader_cannot_share_the_hold_of_a_current_reader(monkeypatch):
+    run, has_read, is_held = StepRunner.run, trio.Event(), trio.Event()
+
+    async def stalling(runner, step, deadline):
+        if step.kind == "decide" and step.key.endswith(b"current"):
+            is_held.set()
+            await trio.sleep(PATIENCE_S / 2)
+        await run(runner, step, deadline)
+
+    async def main(sim):
+        bucket = sim.store.bucket(BUCKET, codec="json")
+
+        async def copy_to(key, transaction):
+            transaction.write(bucket, key, await transaction.read(bucket, "shared", "old"))
+            if key == "stale":
+                has_read.set()
+                await is_held.wait()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sim.store.transaction, partial(copy_to, "stale"))
+            await has_read.wait()
+            await write_all(sim.store, bucket, {"shared": "new"})
+            await sim.store.transaction(partial(copy_to, "current"))
+        assert (await bucket.get("stale")).one() == "new"
+
+    monkeypatch.setattr(StepRunner, "run", stalling)
     Simulation(nodes=3, partitions=4).run(main)
