@@ -63,9 +63,9 @@ class SnapshotReader:
                 cause = more_informative(cause, error) if error.retryable else error
             if not (may_retry and cause.retryable and left() > RETRY_S):
                 raise with_final_outcome(cause, is_write=False)
-            # The pause is random, and on average half of its limit.
+            # The pause is random, and on average half of its limit. It leaves time for a retry.
             advised_s = 2 * cause.retry_after if isinstance(cause, Overloaded) else 0.0
-            await self._requests.pause(min(max(backoff.take_pause_s(), advised_s), left()))
+            await self._requests.pause(min(max(backoff.take_pause_s(), advised_s), left() / 2))
 
     async def _attempt(self, timeout_s: float) -> None:
         async def take() -> None:
