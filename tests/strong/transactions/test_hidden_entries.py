@@ -12,7 +12,6 @@ from backups import add_increment, back_up
 from dynamo_py import DynamoError
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality.intents import TAG
-from dynamo_py.cuts import requests
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cluster import Explain
@@ -59,15 +58,19 @@ def test_no_reply_has_a_pending_value_or_a_mark(tmp_path, monkeypatch):
             with suppress(DynamoError):
                 assert [each async for each in bucket.find("n", 1, timeout=1)]
             assert len((await read_all(bucket))[0]) == 2
+            leaks = [each for each in replies if SECRET.encode() in encode(each)]
+            # A cut shows the pending value, because its transaction has committed.
             await back_up(place, store)
+        undecided = {"a": {"n": 3}, "b": {"n": "undecided"}}
+        async with half_applied(store, bucket, undecided, before="decide"):
             await add_increment(place, store)
-            leaks = [e for e in replies if TAG in encode(e) or SECRET.encode() in encode(e)]
+            await back_up(Folder(tmp_path / "second"), store)
+            leaks += [e for e in replies if TAG in encode(e) or b"undecided" in encode(e)]
         assert {type(each).__name__ for each in leaks} == set()
         kinds = {"Fetched", "Copy", "Explanation", "ScanPage", "FoundPage", "ChangePage"}
         assert kinds <= {type(each).__name__ for each in replies}
 
     monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
-    monkeypatch.setattr(requests, "_is_held", lambda snapshot: False)
     Simulation(nodes=3, partitions=4).run(main)
 
 
