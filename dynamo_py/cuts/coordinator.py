@@ -130,7 +130,8 @@ class CutCoordinator:
         if _is_outside_home(view, asked.prefixes):
             raise WrongState(OUTSIDE_HOME, outcome="not_applied")
         waiting_s = OPENING_SHARE * max(0.0, left_s)
-        if self.quota_wait_s(user) <= waiting_s:
+        # Leave time for the cut itself, because an interrupted cut uses quota too.
+        if self.quota_wait_s(user) <= waiting_s / 2:
             with trio.move_on_after(waiting_s):
                 return await self._queue.open(user, asked.prefixes)
         if self.quota_wait_s(user):
