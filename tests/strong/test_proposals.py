@@ -18,6 +18,7 @@ from dynamo_py.causality import (
     encode_record,
 )
 from dynamo_py.causality.codec import number_of
+from dynamo_py.causality.intents import Intent, encode_entries
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.errors import Damaged, DiskFull, StorageError
 from dynamo_py.storage.engine import Space
@@ -257,3 +258,13 @@ def test_a_promise_is_no_longer_handed_over_once_its_partition_returns(disk):
     assert proposals.promised(P) == Promise(5, OTHER)
     assert not proposals.is_handed_over(P)
     assert not started(disk).is_handed_over(P)
+
+
+@pytest.mark.parametrize("readers", [1, 2])
+def test_older_releases_are_locked_out_before_a_proposal_with_shared_holds(disk, readers):
+    proposals, calls = started(disk), []
+    proposals._replica.before_shared_holds = lambda: calls.append(proposals.undecided())
+    intents = [Intent(bytes([number]), b"anchor", False, ME) for number in range(readers)]
+    record = Record(VersionVector((Dot(ORDERED, 0, 1),)), (), encode_entries(intents, None))
+    assert proposals.accept([ReplicaPut(P, KEY, 0, encode_record(record))], ignore)
+    assert calls == [[]] * (readers - 1)
