@@ -35,6 +35,7 @@ from dynamo_py.causality.intents import (
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.coordinator.replicas.cuts import proposal_in_cut
 from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.coordinator.strong_expiry import unexpired
 from dynamo_py.strong.ballots import ballot_of
 from dynamo_py.wire.peer.snapshots import UnsettledState
 
@@ -94,7 +95,8 @@ def resolved(
         for each in stored_entries(anchor_record)
     )
     if not is_committed:
-        return encode_record(replace(held, retired=receipts_in(held)))
+        # The transaction may still commit, and has seen the value, which thus has not expired yet.
+        return unexpired(encode_record(replace(held, retired=receipts_in(held))), time_ms)
     pending = pending_write_in(held)
     assert pending is not None
     dot = Dot(ORDERED, 0, held.vector.number)

@@ -15,6 +15,7 @@ from dynamo_py.errors import InvalidRequest, Overloaded, SnapshotLost
 from dynamo_py.replica import snapshots
 from dynamo_py.runtime.lifetimes import background, for_each
 from dynamo_py.strong.proposals import Proposals
+from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, TakeCut
 from dynamo_py.wire.client.values import Quorum, Scan
@@ -61,6 +62,32 @@ def test_every_majority_shows_a_stalled_commit_whole_or_not_at_all(step, crashed
             assert await shown(snap, bank) == (new if step == "apply" else old)
 
     monkeypatch.setattr(settling, "KEYS_MAX", crashed)
+    run(main)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_value_does_not_expire_before_a_transaction_that_has_read_it(writes, monkeypatch):
+    run_step = StepRunner.run
+
+    async def decide_late(runner, step, deadline):
+        await trio.sleep(0.4 if step.kind == "decide" else 0)
+        await run_step(runner, step, deadline)
+
+    async def main(sim, bank):
+        async def sell(tx):
+            tx.write(bank, "order", await tx.read(bank, "seat"))
+            if writes:
+                tx.write(bank, "seat", "sold", ttl=60)
+
+        await bank.put("seat", "held", ttl=0.2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sim.store.transaction, sell)
+            await trio.sleep(0.3)
+            async with sim.store.snapshot(bank) as snap:
+                assert await shown(snap, bank) == {"seat": "held"}
+        assert (await bank.get("order")).one() == "held"
+
+    monkeypatch.setattr(StepRunner, "run", decide_late)
     run(main)
 
 
