@@ -1271,7 +1271,8 @@ class Store:
 
         ``tx`` is a `Transaction`, which reads and writes keys of strong buckets. If another client
         changes a key that the function has read, the call backs off and runs the function again.
-        The function should therefore have no other side effects.
+        The function should therefore have no other side effects. Raises `WrongState` if the
+        function has itself changed such a key, with a call outside ``tx``.
 
         If the function raises an exception, nothing is written. You never get a result or an
         exception that is based on inconsistent reads: all values that the function has read must

@@ -60,6 +60,9 @@ class Watch:
         """The keys that the function has started to read."""
         self.changed: set[bytes] = set()
         """The keys in `read` that a side write may have changed since."""
+        self.changed_elsewhere: set[bytes] = set()
+        """Like `changed`, for writes through another store. A test uses such a write to play a
+        competing client, so only its repetition is refused."""
         self.in_flight: list[Collection[bytes]] = []
         """The keys of each side write that has not ended yet."""
         self.has_written = False
@@ -87,7 +90,7 @@ def side_write(destination: WriteDestination, keys: Collection[bytes]) -> Iterat
     concerned = _watches_of(destination)
     for watch in concerned:
         if watch.is_running and (repeated := [key for key in keys if key in watch.forbidden]):
-            raise _repeated_in_update(repeated[0])
+            raise _repeated(repeated[0])
     for watch in concerned:
         watch.in_flight.append(keys)
     may_be_applied = True  # This also holds after a cancellation.
@@ -107,17 +110,18 @@ def note_side_write(destination: WriteDestination, keys: Collection[bytes]) -> N
     """Report a write of ``keys`` that has ended, and may have been applied."""
     for watch in _watches_of(destination):
         watch.has_written |= bool(keys)
-        watch.changed.update(watch.read.intersection(keys))
+        changed = watch.changed if watch.destination is destination else watch.changed_elsewhere
+        changed.update(watch.read.intersection(keys))
 
 
 def _watches_of(destination: WriteDestination) -> list[Watch]:
     return [each for each in watches.get() if each.destination.is_same_cluster(destination)]
 
 
-def _repeated_in_update(key: bytes) -> WrongState:
+def _repeated(key: bytes) -> WrongState:
     return WrongState(
-        f"the function given to update has itself changed {named_key(key)}, and would do so again"
-        " in every retry. Its first change is not undone: have the function only return the new"
-        " value",
+        f"the function has itself changed {named_key(key)} after reading it, and would do so again"
+        " in every retry. Its first change is not undone: change this key only through tx, or in an"
+        " update by returning the new value",
         outcome="unknown",
     )

@@ -332,7 +332,7 @@ class Update:
             with watch:
                 return _checked(self._change(value))
         finally:
-            self._changed_by_function |= watch.changed
+            self._changed_by_function |= watch.changed | watch.changed_elsewhere
 
     def _change_stored(self, found: Fetched, read: wire.Fetched) -> Draft | None:
         """Apply the user's function to the stored value, and return the draft to write.

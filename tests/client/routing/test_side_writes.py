@@ -63,9 +63,21 @@ def test_a_function_that_changes_its_own_read_runs_once(store, bucket, kind):
 
 
 @pytest.mark.parametrize("ending", ["write", "read", "raise"])
-def test_a_change_through_another_store_counts(store, bucket, address, ending):
-    with sync.connect(address, codec="json") as other:
-        check_refused(store, bucket, lambda: other.bucket(bucket.name).overwrite("a", 2), ending)
+def test_the_end_of_the_function_does_not_matter(store, bucket, ending):
+    check_refused(store, bucket, lambda: bucket.overwrite("a", 2), ending)
+
+
+@pytest.mark.parametrize("repeats", [False, True])
+def test_another_store_may_cause_one_conflict(store, bucket, address, repeats):
+    def function(tx):
+        tx.write(bucket, "order", tx.read(bucket, "a"))
+        if repeats or tx.read(bucket, "a") == 1:
+            other.bucket(bucket.name).update("a", lambda number: number + 1)
+
+    expected = pytest.raises(WrongState, match="has itself changed") if repeats else nullcontext()
+    with sync.connect(address, codec="json") as other, expected:
+        store.transaction(function, timeout=PLENTY_S)
+    assert (bucket.get("a").one(), bucket.get("order").exists) == (2, not repeats)
 
 
 def test_other_nested_calls_keep_working(store, bucket, dynamo_store):
