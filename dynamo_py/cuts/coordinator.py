@@ -86,6 +86,10 @@ class _CutOrder(NamedTuple):
     def prefixes(self) -> set[bytes]:
         return set(chain.from_iterable(self.holders))
 
+    @property
+    def is_all_strong(self) -> bool:
+        return all(map(is_strong, self.prefixes))
+
 
 class CutCoordinator:
     """Handles the clients' requests about cuts. Each handler also takes the name of the user."""
@@ -125,7 +129,10 @@ class CutCoordinator:
     async def _open(self, asked: OpenSnapshot, user: str, left_s: float) -> TakenCut:
         _check_prefixes(asked.prefixes)
         view = self._view()
-        view.require_support(LEVEL_WITH_SNAPSHOTS, "snapshots", if_unknown="allow")
+        # The level of a member that has not reported one is only a lower bound, which must not
+        # block snapshots. The probe leaves such a member out if it is older.
+        if view.members_last_seen_below(LEVEL_WITH_SNAPSHOTS):
+            view.require_support(LEVEL_WITH_SNAPSHOTS, "snapshots", if_unknown="allow")
         # Check this before the queue too, so that the error does not hit the other sharers.
         if _is_outside_home(view, asked.prefixes):
             raise WrongState(OUTSIDE_HOME, outcome="not_applied")
@@ -194,7 +201,8 @@ class CutCoordinator:
         is_guarded = has_strong_keys and not _is_outside_home(view, order.prefixes)
         start, end = GUARDED if is_guarded else b"", EXACT if order.is_exact else b""
         nonce = (start + self._random.randbytes(NONCE_BYTES))[: NONCE_BYTES - len(end)] + end
-        probe = ProbeSnapshot(order.user, is_guarded, nonce if order.is_exact else b"")
+        exact_nonce = nonce if order.is_exact else b""
+        probe = ProbeSnapshot(order.user, is_guarded, exact_nonce, order.is_all_strong)
         ready = await self._ask(view, view.local_nodes, probe)
         if order.is_exact:
             ready = {node: status for node, status in ready.items() if status.can_settle}
@@ -220,8 +228,7 @@ class CutCoordinator:
         )
         _check_majorities(view, settled)
         # The readers of an ordinary bucket must know exactly how many snapshots there are.
-        has_ordinary_keys = not all(map(is_strong, order.prefixes))
-        if order.is_exact and has_ordinary_keys and len(settled) < len(confirmed):
+        if order.is_exact and not order.is_all_strong and len(settled) < len(confirmed):
             text = "a node has stopped answering while the snapshot was taken; try again"
             raise QuorumNotMet(text, required=len(confirmed), outcome="not_applied")
         return settled

@@ -35,7 +35,7 @@ from dynamo_py.causality.intents import (
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.coordinator.replicas.cuts import proposal_in_cut
 from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.coordinator.strong_expiry import unexpired
+from dynamo_py.coordinator.strong_expiry import has_expired, unexpired
 from dynamo_py.strong.ballots import ballot_of
 from dynamo_py.wire.peer.snapshots import UnsettledState
 
@@ -50,13 +50,17 @@ class CutCandidate(NamedTuple):
     """Whether the record is chosen, or a majority of the snapshots has it under its own ballot."""
 
 
-def candidate_of(states: Collection[UnsettledState], primaries: int) -> CutCandidate:
+def candidate_of(states: Collection[UnsettledState], primaries: int, time_ms: int) -> CutCandidate:
     """Return a key's candidate, given its state in the snapshots of a majority."""
     assert len(states) >= majority(primaries)
     stored = list(dict.fromkeys(each.record for each in states if each.record))
     record = encode_record(merge_all(map(decode_record, stored))) if stored else None
     newest = [each.proposal or each.record for each in states]
     proposal = proposal_in_cut({at.proposal for at in states if at.proposal}, newest, primaries)
+    selected = max(record, proposal, key=number_of)
+    if selected and has_expired(selected, time_ms):
+        # A write in progress may have seen the value. It then precedes the expiry, and so the cut.
+        proposal = max(newest, key=number_of)
     number = number_of(proposal)
     if number <= number_of(record):
         return CutCandidate(record, is_chosen=True, is_accepted=True)

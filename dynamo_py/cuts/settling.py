@@ -87,7 +87,7 @@ class CutSettlement:
             primaries = len(self._view.route(at[0]).primaries)
             if len(states[at]) < majority(primaries):
                 raise self._failure("too few replicas have answered while the cut was taken")
-            candidate = candidate_of(states[at], primaries)
+            candidate = candidate_of(states[at], primaries, self._cut.time_ms)
             self._records[at] = candidate.record
             # A backup has to succeed on full disks too, where Paxos cannot finish any proposal.
             if not (candidate.is_chosen if self._cut.is_exact else candidate.is_accepted):
@@ -105,7 +105,7 @@ class CutSettlement:
             await self._get_all(gets, deadline=self._monotonic() + DECIDE_S)
             await self._check_awaited()
         if self._awaited:
-            raise self._failure("a write to a strong bucket was undecided when the cut was taken")
+            raise self._failure("a strong write is undecided, perhaps because of a node or a disk")
 
     async def _check_awaited(self) -> None:
         for at, states in (await self._read(self._awaited, with_records=False)).items():

@@ -14,6 +14,7 @@ from typing import Protocol
 import trio
 
 from dynamo_py.errors import DynamoError, without_frames
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cuts import PREFIXES_MAX, TakenCut
 
 HOLDERS_MAX = 256
@@ -39,6 +40,8 @@ class _Opening:
     def __init__(self, user: str, prefixes: tuple[bytes, ...]) -> None:
         self.user = user
         self.prefixes = prefixes
+        self.group = user, all(map(is_strong, prefixes))
+        """Equal for requests that may share a cut. Hints can prevent a cut of ordinary keys."""
         self.outcome: TakenCut | DynamoError | None = None
         self.waiting = trio.CancelScope()
         """Is cancelled when the request has its outcome."""
@@ -82,7 +85,7 @@ class SnapshotQueue:
     def _sharers_of(self, first: _Opening) -> list[_Opening]:
         sharers, room = [first], PREFIXES_MAX - len(first.prefixes)
         for each in self._waiting:
-            is_eligible = each is not first and each.user == first.user and each.outcome is None
+            is_eligible = each is not first and each.group == first.group and each.outcome is None
             if is_eligible and len(each.prefixes) <= room and len(sharers) < HOLDERS_MAX:
                 sharers.append(each)
                 room -= len(each.prefixes)

@@ -16,7 +16,7 @@ from itertools import chain
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.replica import Replica
-from dynamo_py.storage.engine import KeyRange, RowPage
+from dynamo_py.storage.engine import KeyRange, RowPage, with_prefix
 from dynamo_py.storage.overlay import Newer, cut, overlaid
 from dynamo_py.wire.bitmaps import bitmap_of
 
@@ -86,6 +86,10 @@ class PartitionSnapshot:
     def changed(self) -> Sequence[bytes]:
         """The keys that have a before-image."""
         return self._sorted_keys
+
+    def bytes_in(self, keys: KeyRange) -> int:
+        """Return the size of the before-images in a range."""
+        return sum(_size_of(key, self._images[key]) for key in self._sorted_keys[self._span(keys)])
 
     def free(self, keys: KeyRange) -> int:
         """Stop keeping before-images for ``keys``, and return the number of freed bytes."""
@@ -213,6 +217,21 @@ class CutSnapshot:
         if self.holders and not self.awaits_settling and self.wanted != self.prefixes:
             self._restrict()
 
+    def shed_holders(self) -> bool:
+        """Drop the readers of the largest prefix and return True, unless no reader would remain."""
+        if self.awaits_settling or len(set(self.holders.values())) < 2:
+            return False
+        largest = max(self.prefixes, key=self._bytes_under)
+        others = {at: prefixes for at, prefixes in self.holders.items() if largest not in prefixes}
+        if others:
+            self.holders = others
+            self._restrict()
+        return bool(others)
+
+    def _bytes_under(self, prefix: bytes) -> int:
+        keys = with_prefix(prefix)
+        return sum(part.bytes_in(keys) for part in self.partitions.values())
+
     def _restrict(self) -> None:
         self.prefixes = self.wanted
         for part in self.partitions.values():
@@ -291,7 +310,9 @@ class Snapshots:
         if self._size_bytes > BYTES_MAX:
             for is_exact in (False, True):
                 while cut_id := _first_to_discard(self.of_kind(is_exact=is_exact)):
-                    self.lose(cut_id, f"the replaced versions exceed {BYTES_MAX} bytes")
+                    if not self.by_cut[cut_id].shed_holders():
+                        del self.by_cut[cut_id]
+                    self._report_loss(f"the replaced versions exceed {BYTES_MAX} bytes")
 
     def lose_partition(self, partition: int) -> None:
         """Remove a partition from all snapshots, because its replica is damaged or has moved."""
@@ -303,8 +324,11 @@ class Snapshots:
     def lose(self, cut_id: bytes, reason: str) -> None:
         """Discard a snapshot that its owner has not released."""
         if self.by_cut.pop(cut_id, None) is not None:
-            self._lost += 1
-            log.warning("a cut was discarded", reason=reason)
+            self._report_loss(reason)
+
+    def _report_loss(self, reason: str) -> None:
+        self._lost += 1
+        log.warning("a cut was discarded", reason=reason)
 
     def lose_all(self, reason: str) -> None:
         """Discard all snapshots."""

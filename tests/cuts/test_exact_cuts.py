@@ -9,9 +9,12 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record
+from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.cuts import requests, settling
 from dynamo_py.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE
-from dynamo_py.errors import InvalidRequest, Overloaded, SnapshotLost
+from dynamo_py.cuts.resolution import candidate_of
+from dynamo_py.errors import InvalidRequest, Overloaded, SnapshotLost, WrongState
 from dynamo_py.replica import snapshots
 from dynamo_py.runtime.lifetimes import background, for_each
 from dynamo_py.strong.proposals import Proposals
@@ -19,6 +22,8 @@ from dynamo_py.strong.transactions.steps import StepRunner
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, TakeCut
 from dynamo_py.wire.client.values import Quorum, Scan
+from dynamo_py.wire.levels import LEVEL_WITH_SNAPSHOTS
+from dynamo_py.wire.peer.snapshots import UnsettledState
 from stalled_commits import half_applied, write_all
 
 pytestmark = pytest.mark.slow
@@ -229,6 +234,76 @@ def test_open_snapshots_take_neither_the_slots_nor_the_memory_of_others(monkeypa
         assert {("bob", False), ("ann", True)} <= set(kept)
 
     monkeypatch.setattr(snapshots, "BYTES_MAX", 3000)
+    run(main, 1)
+
+
+def test_a_busy_bucket_does_not_end_the_snapshots_that_share_its_cut(monkeypatch):
+    async def main(sim, bank):
+        cuts = sim.nodes[1].client_service.administration._handlers[OpenSnapshot].__self__
+        busy, quiet = await cuts.take_shared("", [OPEN.prefixes, (b"strong/quiet\0",)])
+        await write_all(sim.store, bank, dict.fromkeys("abc", 1))
+        ask = partial(sim.store.low_level.requests.ask, timeout_s=5)
+        assert (await ask(Scan(0, b"strong/quiet\0", b"", 1, Quorum(), 0, cut=quiet.cut))).is_cut
+        with pytest.raises(SnapshotLost):
+            await ask(Scan(0, *OPEN.prefixes, b"", 1, Quorum(), 0, cut=busy.cut))
+
+    monkeypatch.setattr(snapshots, "BYTES_MAX", 300)
+    run(main, 1)
+
+
+def test_neither_hints_nor_a_member_of_unknown_release_prevent_a_strong_snapshot(monkeypatch):
+    async def main(sim, bank):
+        await write_all(sim.store, bank, {"a": 1, "b": 1})
+        for node in (1, 2, 3):
+            sim.crash(node)
+        for node in (1, 2):
+            sim.restart(node)
+        async with sim.store.snapshot(bank, timeout=30) as snap:
+            assert await shown(snap, bank) == {"a": 1, "b": 1}
+
+    monkeypatch.setattr(requests.SnapshotRequests, "_is_hinted", True)
+    run(main)
+
+
+def test_an_older_member_is_named():
+    async def main(sim, bank):
+        sim.crash(3)
+        sim.host(3).level = LEVEL_WITH_SNAPSHOTS - 1
+        sim.restart(3)
+        await sim.wait_converged()
+        with pytest.raises(WrongState, match="upgrade n3"):
+            await as_user(sim, "", OPEN)
+
+    run(main)
+
+
+def test_a_slow_write_that_has_seen_a_value_precedes_its_expiry():
+    def record(number, expires_ms):
+        dot = Dot(ORDERED, 0, number)
+        sibling = Sibling(dot, b"", number, bytes(16), False, expires_ms)
+        return encode_record(Record(VersionVector((dot,)), (sibling,)))
+
+    held, sold = record(1, 100), record(2, 0)
+    states = [UnsettledState(held, proposal, 1) for proposal in (sold, None, None)]
+    assert candidate_of(states, 3, 99) == (held, True, True)
+    assert candidate_of(states, 3, 100) == (sold, False, False)
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "last_write_wins"), ("last_write_wins", "")])
+def test_a_snapshot_keeps_the_resolver_that_its_bucket_had(before, after):
+    async def main(sim, bank):
+        plain = sim.store.bucket("plain", codec="json")
+        context = (await plain.put("k", 1)).context
+        await plain.put("k", 2, context=context)
+        await trio.sleep(0.1)
+        await plain.delete("k", context=context)
+        await sim.store.admin.set_bucket("plain", resolver=before or None)
+        async with sim.store.snapshot(plain) as snap:
+            await sim.store.admin.set_bucket("plain", resolver=after or None)
+            view, expected = snap.bucket(plain), {} if before else {"k": 2}
+            assert await shown(snap, plain) == expected
+            assert await view.count() == (await view.get("k")).exists == len(expected)
+
     run(main, 1)
 
 

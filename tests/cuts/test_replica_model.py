@@ -142,7 +142,7 @@ class Model:
             record, newest = snapshot[key]
             proposal = newest if newest > record and self.bug != "ignores proposals" else 0
             states.append(UnsettledState(*map(record_with, (record, proposal)), node.record[key]))
-        candidate = candidate_of(states, len(self.nodes))
+        candidate = candidate_of(states, len(self.nodes), 0)
         number = number_of(candidate.record)
         proves = int.__ge__ if self.bug == "trusts a higher ballot" else continues
         if not candidate.is_chosen and self.bug != "does not wait":

@@ -126,7 +126,7 @@ def test_a_backup_waits_for_a_held_key_only_within_its_scope(place, unsettled):
 @pytest.mark.parametrize("step", ["decide", "apply"])
 @pytest.mark.parametrize("take", [back_up, add_increment])
 @pytest.mark.parametrize("scope", [Scope(), Scope((BANK,), "k")], ids=["all", "no anchor"])
-def test_a_backup_resolves_the_intents_of_a_stalled_commit(place, step, take, scope):
+def test_a_backup_resolves_the_intents_of_a_stalled_commit(place, step, take, scope, monkeypatch):
     async def main(sim):
         old, new = {"anchor": 0, "k1": 0}, {"anchor": 1, "k1": 1, "k2": 1}
         await write_all(sim.store, bank_of(sim), old)
@@ -139,6 +139,8 @@ def test_a_backup_resolves_the_intents_of_a_stalled_commit(place, step, take, sc
         saved = new if step == "apply" else old
         assert await balances(sim) == {k: v for k, v in saved.items() if k.startswith(scope.prefix)}
 
+    if scope.prefix:  # As if a partition had too many intents for the index.
+        monkeypatch.setattr(DueIndex, "unfinished_keys", lambda *arguments: None)
     Simulation(nodes=3, partitions=4).run(main)
 
 

@@ -46,8 +46,8 @@ class Decoding(NamedTuple):
     """How a `Bucket` object turns records into results, for fixed bucket properties."""
 
     fetched: Callable[[Key, wire.Fetched], Fetched]
-    has_own_winner: bool
-    """Whether the object applies last-write-wins, whatever the properties say."""
+    has_one_winner: bool
+    """Whether the object or the properties ask for last-write-wins."""
     description: str
     """The name, the model or codec, and the resolver, for a repr."""
 
@@ -270,7 +270,7 @@ class SnapshotBucket(Generic[V]):
             limit=limit,
             cursor=cursor,
             timeout_s=timeout,
-            is_last_write_wins=self._decoding.has_own_winner,
+            is_last_write_wins=self._decoding.has_one_winner,
             snapshot_id=self._reader.id,
         )
 
@@ -288,7 +288,7 @@ class SnapshotBucket(Generic[V]):
     ) -> int:
         """Return the number of keys that `scan` would return, like `Bucket.count`."""
         asked = scan_range(self._prefix, prefix, start, stop)
-        return await count_keys(self._reader, asked, timeout, self._decoding.has_own_winner)
+        return await count_keys(self._reader, asked, timeout, self._decoding.has_one_winner)
 
 
 def _state_of(reader: SnapshotReader) -> str:

@@ -62,6 +62,8 @@ class OpenSnapshot(Request[TakenCut], frozen=True):
     instead of returning current records. Concurrent requests to one node share a cut, but each gets
     its own id to renew and release. The request fails with ``WrongState`` if it covers strong keys
     outside their home region.
+
+    In a ``last_write_wins`` bucket, skip the keys in `ScanPage.deleted_last` yourself.
     """
 
     prefixes: tuple[bytes, ...]

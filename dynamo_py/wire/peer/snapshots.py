@@ -53,6 +53,8 @@ class ProbeSnapshot(Request[SnapshotStatus], frozen=True):
     until `TakeSnapshot` arrives. Later releases ignore this field."""
     exact_nonce: bytes = b""
     """The start of the cut's id if the cut is for `OpenSnapshot`, and otherwise empty."""
+    is_all_strong: bool = False
+    """Whether the cut has only strong keys, so that pending hints do not matter."""
 
 
 @node_request(171, changes_state=True, since=3, fields_before=(3, 3, 3, 3, 3))
