@@ -36,8 +36,16 @@ from dynamo_py.coordinator.strong_expiry import GetAll
 from dynamo_py.cuts.gate import PauseAccount, ReplyGate
 from dynamo_py.cuts.settling import CutSettlement
 from dynamo_py.cuts.sharing import SnapshotQueue
-from dynamo_py.errors import DeadlineExceeded, InvalidRequest, Overloaded, QuorumNotMet, WrongState
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    InvalidRequest,
+    Overloaded,
+    QuorumNotMet,
+    WrongState,
+)
 from dynamo_py.feed.rounds import ROUND_SHARE, Rounds
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, lowest_of
@@ -67,6 +75,8 @@ SETTLING_ROUND_S = 2.0
 """Timeout for a round after the pause."""
 OPENING_SHARE = 0.9
 """The share of its time for which a snapshot waits, so that its error still reaches the client."""
+FORWARD_SHARE, FORWARD_S_MAX = 0.6, 5.0
+"""The share of its time for which a forwarded request waits for the other node, and the maximum."""
 CLOCK_LAG_MS_MAX = 1000
 """Maximum time by which a node's slow clock may move the time of a snapshot back."""
 
@@ -136,7 +146,10 @@ class CutCoordinator:
         # Check this before the queue too, so that the error does not hit the other sharers.
         if _is_outside_home(view, asked.prefixes):
             raise WrongState(OUTSIDE_HOME, outcome="not_applied")
-        waiting_s = OPENING_SHARE * max(0.0, left_s)
+        deadline = self._clock.monotonic() + left_s
+        if asked.may_forward and not user and (taken := await self._forward(view, asked, left_s)):
+            return taken
+        waiting_s = OPENING_SHARE * max(0.0, deadline - self._clock.monotonic())
         # Leave time for the cut itself, because an interrupted cut uses quota too.
         if self.quota_wait_s(user) <= waiting_s / 2:
             with trio.move_on_after(waiting_s):
@@ -145,6 +158,23 @@ class CutCoordinator:
             text = "too many snapshots have been taken recently; try again later"
             raise Overloaded(text, outcome="not_applied")
         raise DeadlineExceeded("timed out while the snapshot was taken", outcome="not_applied")
+
+    async def _forward(
+        self, view: ClusterView, asked: OpenSnapshot, left_s: float
+    ) -> TakenCut | None:
+        """Ask the node at which clients share cuts. Return None if this node has to take one."""
+        node = next(filter(view.is_up, view.route(0).primaries), view.me)
+        if node == view.me:
+            return None
+        reply, wait_s = AwaitedReply(), min(max(0.0, left_s) * FORWARD_SHARE, FORWARD_S_MAX)
+        self._peers.ask(view, node, OpenSnapshot(asked.prefixes), wait_s=wait_s, on_reply=reply)
+        try:
+            taken = await reply.wait()
+        except Overloaded:
+            raise  # All nodes count a cut towards the same quota.
+        except DynamoError:
+            return None
+        return taken if isinstance(taken, TakenCut) else None
 
     def quota_wait_s(self, user: str) -> float:
         """See `SharedCuts.quota_wait_s`."""

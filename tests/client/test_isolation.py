@@ -91,6 +91,17 @@ def test_several_busy_keys_are_read_from_a_snapshot(snapshots, missing):
     assert len(snapshots) == 1
 
 
+def test_a_side_write_of_another_key_does_not_rule_out_the_snapshot(snapshots):
+    async def main(rival):
+        async def view(tx):
+            await rival.bucket.overwrite("last view", 1)
+            return await rival.torn_read(tx)
+
+        assert await rival.store.transaction(view) == {3}
+
+    simulated(main)
+
+
 def test_keys_may_depend_on_values(snapshots):
     async def main(rival):
         async def follow(tx):
@@ -137,7 +148,7 @@ def test_without_a_snapshot_the_transaction_retries(monkeypatch, step, error, tr
 
         assert await rival.store.transaction(view) == 5
         assert len(failures) == tries
-        with pytest.raises(DeadlineExceeded, match="retries after conflicts took") as raised:
+        with pytest.raises(DeadlineExceeded, match=r"conflicts took.*has failed: no") as raised:
             await rival.store.transaction(rival.torn_read, timeout=0.1)
         assert raised.value.outcome == "not_applied"
 

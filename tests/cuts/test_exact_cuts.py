@@ -12,7 +12,7 @@ import trio
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.cuts import requests, settling
-from dynamo_py.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE
+from dynamo_py.cuts.gate import BURST_S, EXACT_FACTOR, PAUSE_S_MAX, USER_SHARE
 from dynamo_py.cuts.resolution import candidate_of
 from dynamo_py.errors import InvalidRequest, Overloaded, SnapshotLost, WrongState
 from dynamo_py.replica import snapshots
@@ -166,6 +166,21 @@ def test_of_two_overlapping_cuts_at_most_one_succeeds():
     run(main)
 
 
+def test_the_stores_of_embedded_nodes_meet_at_one_node_unless_it_fails():
+    async def main(sim, bank):
+        async def open_at(node):
+            await sim.nodes[node].requests.ask(OPEN, timeout_s=5)
+
+        await for_each(3 * [1, 2, 3], open_at, at_once=9)
+        assert metric(sim, "cuts_held") <= 2
+        first = next(k for k, n in sim.nodes.items() if n.view.route(0).primaries[0] == n.view.me)
+        sim.pause(first)
+        await open_at(first % 3 + 1)
+        sim.resume(first)
+
+    run(main)
+
+
 def test_concurrent_snapshots_share_a_cut_until_the_last_is_released():
     async def main(sim, bank):
         taken = {}
@@ -209,7 +224,7 @@ def test_snapshots_are_paced_and_leave_backups_their_quota():
         began_s = sim.now
         for _ in range(15):
             await as_user(sim, "", ReleaseCut((await as_user(sim, "", OPEN, timeout_s=30)).cut))
-        allowed_s = (sim.now - began_s + BURST_S) * USER_SHARE + PAUSE_S_MAX / 2
+        allowed_s = ((sim.now - began_s) * EXACT_FACTOR + BURST_S) * USER_SHARE + PAUSE_S_MAX / 2
         assert metric(sim, "cut_pause_seconds_total") < allowed_s
         with pytest.raises(Overloaded, match="too many snapshots"):
             await as_user(sim, "", OPEN, timeout_s=1)
@@ -303,6 +318,15 @@ def test_a_snapshot_keeps_the_resolver_that_its_bucket_had(before, after):
             view, expected = snap.bucket(plain), {} if before else {"k": 2}
             assert await shown(snap, plain) == expected
             assert await view.count() == (await view.get("k")).exists == len(expected)
+
+    run(main, 1)
+
+
+def test_a_forked_child_does_not_release_the_snapshot_of_its_parent(monkeypatch):
+    async def main(sim, bank):
+        async with sim.store.snapshot(bank):
+            monkeypatch.setattr("dynamo_py.client.snapshots.reader.process_id", lambda: -1)
+        assert metric(sim, "cuts_held") == 1
 
     run(main, 1)
 

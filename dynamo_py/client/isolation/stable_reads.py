@@ -47,6 +47,8 @@ class StableReads:
         """The prefixes of the buckets that read-only attempts have used."""
         self._may_read_buckets = True
         self._is_refused = False
+        self.failure = ""
+        """The message of the last error of a snapshot."""
         self._snapshot: SnapshotReader | None = None
         self._covered: tuple[bytes, ...] = ()
         """The prefixes that the snapshot can still serve."""
@@ -83,6 +85,7 @@ class StableReads:
         try:
             await self._open()
         except DynamoError as error:
+            self.failure = error.message
             self._is_refused = not (error.retryable or isinstance(error, SnapshotLost))
 
     async def _open(self) -> None:
@@ -120,8 +123,8 @@ class StableReads:
                 left = Countdown(self._requests, self._timeout_s())
                 try:
                     values.update(await snapshot.get_many(readable, left))
-                except DynamoError:
-                    self._covered = ()
+                except DynamoError as error:
+                    self._covered, self.failure = (), error.message
         return {key: values[key] for key in keys if key in values}
 
     def _is_in_snapshot(self, key: bytes) -> bool:

@@ -17,7 +17,11 @@ from typing import Protocol
 from weakref import WeakSet
 
 from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.keys import named_key
+
+WRITTEN_MAX = 1024
+"""Number of written keys from which a watch assumes that any key may have been written."""
 
 watches: ContextVar[tuple[Watch, ...]] = ContextVar("watches", default=())
 """The watches of all functions that enclose the running code."""
@@ -65,8 +69,8 @@ class Watch:
         competing client, so only its repetition is refused."""
         self.in_flight: list[Collection[bytes]] = []
         """The keys of each side write that has not ended yet."""
-        self.has_written = False
-        """Whether a side write of any key may have been applied."""
+        self.written: set[bytes] = set()
+        """The strong keys of the side writes that may have been applied, up to `WRITTEN_MAX`."""
 
     def __enter__(self) -> None:
         self.is_running = True
@@ -77,6 +81,10 @@ class Watch:
     def __exit__(self, *error: object) -> None:
         self.is_running = False
         watches.set(tuple(each for each in watches.get() if each is not self))
+
+    def unwritten(self, keys: set[bytes]) -> set[bytes]:
+        """Return the strong ``keys`` that have certainly had no side write."""
+        return keys - self.written if len(self.written) < WRITTEN_MAX else set()
 
     def changed_or_changing(self) -> set[bytes]:
         """Return `changed`, and the keys in `read` that a child task is still writing."""
@@ -109,7 +117,8 @@ def side_write(destination: WriteDestination, keys: Collection[bytes]) -> Iterat
 def note_side_write(destination: WriteDestination, keys: Collection[bytes]) -> None:
     """Report a write of ``keys`` that has ended, and may have been applied."""
     for watch in _watches_of(destination):
-        watch.has_written |= bool(keys)
+        if len(watch.written) < WRITTEN_MAX:
+            watch.written.update(filter(is_strong, keys))
         changed = watch.changed if watch.destination is destination else watch.changed_elsewhere
         changed.update(watch.read.intersection(keys))
 

@@ -17,6 +17,7 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, Ta
 from dynamo_py.client.scans.whole_buckets import records_in
 from dynamo_py.errors import DynamoError, Overloaded, SnapshotLost, WrongState, with_final_outcome
 from dynamo_py.runtime.backoff import Backoff
+from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cuts import LEASE_S, OpenSnapshot, ReleaseCut, RenewCut
 from dynamo_py.wire.client.values import Fetched, Quorum, Scan, ScanPage
 from dynamo_py.wire.messages import Message
@@ -42,6 +43,7 @@ class SnapshotReader:
         self._requests = requests
         self._prefixes = tuple(prefixes)
         self._stop_renewing: Callable[[], None] | None = None
+        self._process = process_id()
         self.id = b""
         """The id that the nodes have given to the snapshot, or empty before it is opened."""
         self.is_released = False
@@ -92,6 +94,8 @@ class SnapshotReader:
         if not self.id or self.is_released:
             return
         self.is_released = True
+        if self._process != process_id():  # The parent of this forked process still needs it.
+            return
         if self._stop_renewing is not None:
             self._stop_renewing()
         await self._requests.run_to_end(partial(self._send, ReleaseCut(self.id), RELEASE_S))

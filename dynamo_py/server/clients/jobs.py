@@ -66,6 +66,8 @@ class ClientJob(msgspec.Struct, gc=False):
     """The share of the upload quota that the request holds."""
     is_local: bool = False
     """Whether the caller is in this process. Such a caller must always get a reply."""
+    is_owners: bool = False
+    """Whether the request has arrived on a link from the store of an embedded node."""
     is_forwarded: bool = False
     was_started: bool = False
     """Whether this put may already have been stored by a batch that ended with a `Retry`."""

@@ -54,7 +54,7 @@ class TakeCut(Request[TakenCut], frozen=True):
     the request then fails with `WrongState`."""
 
 
-@request(254, changes_state=True, needs=read_of("prefixes"), since=5)
+@request(254, changes_state=True, needs=read_of("prefixes"), nodes_ask=True, since=5)
 class OpenSnapshot(Request[TakenCut], frozen=True):
     """Like `TakeCut`, but for a program that needs one exact state.
 
@@ -68,6 +68,9 @@ class OpenSnapshot(Request[TakenCut], frozen=True):
 
     prefixes: tuple[bytes, ...]
     """Between 1 and 1,024 prefixes of the routing keys that the snapshot covers."""
+    may_forward: bool = False
+    """Whether the node should pass the request on to the first primary of partition 0 that is up.
+    Clients ask that node directly, in order to share cuts. It has no effect after a login."""
 
 
 @request(167, changes_state=True, needs=ANY_USER, since=3)
