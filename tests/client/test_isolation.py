@@ -10,7 +10,7 @@ import trio
 from dynamo_py import DeadlineExceeded
 from dynamo_py.client.isolation import validation
 from dynamo_py.client.snapshots.reader import SnapshotReader
-from dynamo_py.errors import Overloaded, PermissionDenied, SnapshotLost, WrongState
+from dynamo_py.errors import Overloaded, PermissionDenied, QuorumNotMet, SnapshotLost, WrongState
 from dynamo_py.testing import Simulation
 
 
@@ -153,6 +153,21 @@ def test_without_a_snapshot_the_transaction_retries(monkeypatch, step, error, tr
         assert raised.value.outcome == "not_applied"
 
     monkeypatch.setattr(SnapshotReader, step, fail)
+    simulated(main)
+
+
+@pytest.mark.parametrize(("down", "raised"), [((), DeadlineExceeded), (("n2",), QuorumNotMet)])
+def test_a_last_read_without_time_does_not_blame_healthy_nodes(down, raised):
+    async def main(rival):
+        async def view(tx):
+            if rival.number > 1:
+                await trio.sleep(0.9)
+                raise QuorumNotMet("only 1 answered", required=2, down=down, outcome="not_applied")
+            await rival.torn_read(tx)
+
+        with pytest.raises(raised):
+            await rival.store.transaction(view, timeout=1)
+
     simulated(main)
 
 

@@ -286,6 +286,7 @@ async def test_the_result_of_an_update_still_behaves_as_a_stored(documents):
 @pytest.mark.parametrize("module", [sync, aio])
 def test_errors_and_results_can_be_imported_from_every_client(module):
     own = {"Bucket", "EmbeddedNode", "NodeConfig", "Store", "carts", "connect", "open_node"}
+    own |= {"Snapshot", "SnapshotBucket"}
     for name in set(dynamo_py.__all__) - own - {"Transaction", "open_store", "resolve"}:
         assert name in module.__all__
         assert getattr(module, name) is getattr(dynamo_py, name)

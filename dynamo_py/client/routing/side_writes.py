@@ -58,7 +58,7 @@ class Watch:
     def __init__(self, destination: WriteDestination, forbidden: Collection[bytes] = ()) -> None:
         """Side writes of the keys ``forbidden`` fail before they are sent."""
         self.destination = destination
-        self.forbidden = forbidden
+        self.forbidden = set(forbidden)
         self.is_running = False
         self.read: set[bytes] = set()
         """The keys that the function has started to read."""
@@ -93,12 +93,16 @@ class Watch:
 
 
 @contextmanager
-def side_write(destination: WriteDestination, keys: Collection[bytes]) -> Iterator[None]:
-    """Report the block, which writes ``keys``, to the watches of the enclosing functions."""
-    concerned = _watches_of(destination)
-    for watch in concerned:
-        if watch.is_running and (repeated := [key for key in keys if key in watch.forbidden]):
-            raise _repeated(repeated[0])
+def side_write(
+    destination: WriteDestination, keys: Collection[bytes], *, only_creates: bool = False
+) -> Iterator[None]:
+    """Report the block, which writes ``keys``, to the watches of the enclosing functions.
+
+    A write that ``only_creates`` its key fails if it is repeated, so it is never forbidden.
+    """
+    concerned = watches_of(destination)
+    if not only_creates:
+        refuse_repetition(concerned, keys)
     for watch in concerned:
         watch.in_flight.append(keys)
     may_be_applied = True  # This also holds after a cancellation.
@@ -114,16 +118,24 @@ def side_write(destination: WriteDestination, keys: Collection[bytes]) -> Iterat
             watch.in_flight.remove(keys)
 
 
+def refuse_repetition(concerned: Collection[Watch], keys: Collection[bytes]) -> None:
+    """Raise `WrongState` if an earlier run of an enclosing function has changed one of ``keys``."""
+    for watch in concerned:
+        if watch.is_running and (repeated := [key for key in keys if key in watch.forbidden]):
+            raise _repeated(repeated[0])
+
+
 def note_side_write(destination: WriteDestination, keys: Collection[bytes]) -> None:
     """Report a write of ``keys`` that has ended, and may have been applied."""
-    for watch in _watches_of(destination):
+    for watch in watches_of(destination):
         if len(watch.written) < WRITTEN_MAX:
             watch.written.update(filter(is_strong, keys))
         changed = watch.changed if watch.destination is destination else watch.changed_elsewhere
         changed.update(watch.read.intersection(keys))
 
 
-def _watches_of(destination: WriteDestination) -> list[Watch]:
+def watches_of(destination: WriteDestination) -> list[Watch]:
+    """Return the watches of the enclosing functions that use the same cluster."""
     return [each for each in watches.get() if each.destination.is_same_cluster(destination)]
 
 

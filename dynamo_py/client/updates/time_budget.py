@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from dynamo_py.client.updates import backoff
-from dynamo_py.errors import DeadlineExceeded
+from dynamo_py.errors import DeadlineExceeded, DynamoError
 
 MEASUREMENT_AGE_S_MAX = 10.0
 """Maximum time for which the duration of a commit predicts the next. A transaction that gives up
@@ -123,7 +123,7 @@ class TimeBudget:
         attempt_s = self._monotonic() - self._attempt_began_s
         return backoff.transaction_pause_s_max(self.conflicts, attempt_s, spare_s, self._timeout_s)
 
-    def timed_out(self, failure: DeadlineExceeded | None = None) -> DeadlineExceeded:
+    def timed_out(self, failure: DynamoError | None = None) -> DeadlineExceeded:
         """Return an error that names the largest use of the time, and the request that failed."""
         spent_s = self._monotonic() - self._began_s
         rest_s = spent_s - self._function_s - self._reads_s - self._queued_s
@@ -136,8 +136,8 @@ class TimeBudget:
         took_s, cause = max(causes)
         text = "the transaction has too little time left, because "
         text += cause.format(f"{took_s:.2f} s")
-        if failure is None and (left_s := self._left()):
-            text += f", and a commit may need more than the remaining {left_s:.2f} s"
+        if failure is None and self._left():
+            text += f", and a commit may need {self._reserve_s(self.read_s):.2f} s"
         if self.conflicts:
             text += f" (conflict number {self.conflicts}: {self._last_conflict})"
         if failure is not None and took_s == self._reads_s:

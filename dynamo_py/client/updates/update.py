@@ -35,7 +35,13 @@ from dynamo_py.client.results import (
     updated,
 )
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
-from dynamo_py.client.routing.side_writes import Watch, note_side_write, watches
+from dynamo_py.client.routing.side_writes import (
+    Watch,
+    note_side_write,
+    refuse_repetition,
+    watches,
+    watches_of,
+)
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
 from dynamo_py.client.updates.by_field.edits import prepared_update, with_change
@@ -168,6 +174,7 @@ class Update:
         """The read whose value the function has left `UNCHANGED`."""
         self._context_read: bytes | None = None
         """The context of this update's latest read."""
+        self._enclosing = watches_of(requests.writes.destination) if watches.get() else ()
         self._changed_by_function: set[bytes] = set()
         """Holds the key once the function has changed it with a separate call. A function may do
         that in one run, for example to create the key, but a retry must not repeat it."""
@@ -330,9 +337,13 @@ class Update:
         watch.read.add(self._target.routing_key)
         try:
             with watch:
-                return _checked(self._change(value))
+                changed = _checked(self._change(value))
         finally:
             self._changed_by_function |= watch.changed | watch.changed_elsewhere
+        if self._enclosing and changed is not UNCHANGED:
+            # Check this here, because an unrelated task may send the write.
+            refuse_repetition(self._enclosing, (self._target.routing_key,))
+        return changed
 
     def _change_stored(self, found: Fetched, read: wire.Fetched) -> Draft | None:
         """Apply the user's function to the stored value, and return the draft to write.

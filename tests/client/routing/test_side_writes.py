@@ -23,7 +23,6 @@ CHANGES = {
     "bulk": lambda _, b: b.overwrite_many({"a": 2, "other": 2}),
     "scan": lambda _, b: b.delete_many(b.scan()),
     "drop": lambda store, b: store.admin.drop_bucket(b.name),
-    "counter": lambda _, b: b.counter("missing").add(1),
 }
 
 
@@ -80,6 +79,35 @@ def test_another_store_may_cause_one_conflict(store, bucket, address, repeats):
     assert (bucket.get("a").one(), bucket.get("order").exists) == (2, not repeats)
 
 
+@pytest.mark.parametrize("kind", ["create", "ensure", "delete", "repeat"])
+def test_a_missing_key_may_be_changed_once(store, bucket, kind):
+    def function(tx):
+        number = tx.read(bucket, "new", 0)
+        if kind == "repeat" or (kind == "create" and not number):
+            bucket.overwrite("new", number + 1)
+        elif kind == "ensure":
+            with suppress(ConditionFailed):
+                bucket.put("new", 1, if_absent=True)
+        elif kind == "delete":
+            bucket.delete("new")
+        tx.write(bucket, "order", number)
+
+    with pytest.raises(WrongState, match="itself changed") if kind == "repeat" else nullcontext():
+        store.transaction(function, timeout=PLENTY_S)
+    assert bucket.get("new").one(0) == (kind != "delete")
+    assert bucket.get("order").exists == (kind != "repeat")
+
+
+def test_a_change_without_a_conflict_does_not_hide_the_functions_error(store, bucket):
+    def function(tx):
+        bucket.overwrite("a", tx.read(bucket, "a") + 1)
+        raise LookupError
+
+    with pytest.raises(LookupError):
+        store.transaction(function, timeout=PLENTY_S)
+    assert bucket.get("a").one() == 2
+
+
 def test_other_nested_calls_keep_working(store, bucket, dynamo_store):
     def function(tx):
         bucket.overwrite("a", 2)
@@ -134,7 +162,7 @@ def test_the_updates_of_other_tasks_count_only_if_the_function_shares_their_writ
             nursery.start_soon(add)
             with pytest.raises(WrongState) if joins else nullcontext():
                 await sim.store.transaction(function)
-        assert runs == ([0] if joins else [0, 1])
+        assert runs == [0, (await bucket.get("a")).one()] == [0, 1 + joins]
 
     Simulation(nodes=3, partitions=4).run(main)
 
