@@ -11,7 +11,7 @@
     check     any       Report the record's number, if the condition holds and the key is free.
 
 For a step that only reads it, a key is also free while other transactions hold it for reading. No
-value changes under any intent, and expiry counts as a change: until its readers have left, a value
+value changes under any intent, and expiry counts as a change: until the key is released, a value
 that has expired stays in the record, and the key answers no request.
 
 Only the first ``decide`` or ``abort`` of a write id has an effect, and later ones repeat its
@@ -133,8 +133,7 @@ class TransactionRegister(StrongRegister):
         seen = context_of(write)
         if conflict := self._conflict(write, seen):
             return conflict
-        if not step.writes:
-            self._delete_expired()  # The reader relies on an expiry that came before its hold.
+        self._delete_expired()  # The transaction may rely on an expiry that came before its hold.
         intent = Intent(write.write_id, step.related[0], step.writes, step.node)
         self._intents[write.write_id] = intent
         if step.writes:
@@ -205,7 +204,7 @@ class TransactionRegister(StrongRegister):
         return self._pending is not None
 
     def _delete_expired(self) -> None:
-        if not self.has_readers:
+        if not self._intents:
             super()._delete_expired()
 
     def _fits_beside_readers(self, write: Write) -> bool:
