@@ -11,6 +11,7 @@ import trio
 
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record
 from dynamo_py.causality.version_vector import ORDERED
+from dynamo_py.client.snapshots.reader import SnapshotReader
 from dynamo_py.cuts import requests, settling
 from dynamo_py.cuts.gate import BURST_S, EXACT_FACTOR, PAUSE_S_MAX, USER_SHARE
 from dynamo_py.cuts.resolution import candidate_of
@@ -85,9 +86,11 @@ def test_a_value_does_not_expire_before_a_transaction_that_has_read_it(writes, m
                 tx.write(bank, "seat", "sold", ttl=60)
 
         await bank.put("seat", "held", ttl=0.2)
-        async with trio.open_nursery() as nursery:
+        async with sim.client("rival") as rival, trio.open_nursery() as nursery:
             nursery.start_soon(sim.store.transaction, sell)
-            await trio.sleep(0.3)
+            await trio.sleep(0.25)
+            nursery.start_soon(write_all, rival, rival.bucket(bank.name), {"a": b"1", "seat": b"1"})
+            await trio.sleep(0.05)
             async with sim.store.snapshot(bank) as snap:
                 assert await shown(snap, bank) == {"seat": "held"}
         assert (await bank.get("order")).one() == "held"
@@ -318,6 +321,20 @@ def test_a_snapshot_keeps_the_resolver_that_its_bucket_had(before, after):
             view, expected = snap.bucket(plain), {} if before else {"k": 2}
             assert await shown(snap, plain) == expected
             assert await view.count() == (await view.get("k")).exists == len(expected)
+
+    run(main, 1)
+
+
+def test_a_codec_that_changes_while_the_snapshot_is_taken_loses_it(monkeypatch):
+    async def main(sim, bank):
+        async def open_late(reader, *arguments, open_=SnapshotReader.open, **options):
+            await sim.store.admin.set_bucket(bank.name, codec="cbor")
+            await open_(reader, *arguments, **options)
+
+        monkeypatch.setattr(SnapshotReader, "open", open_late)
+        with pytest.raises(SnapshotLost, match="codec"):
+            await sim.store.snapshot(bank).__aenter__()
+        assert metric(sim, "cuts_held") == 0
 
     run(main, 1)
 

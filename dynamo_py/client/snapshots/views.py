@@ -26,7 +26,7 @@ from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, distinct_keys, key_of
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.snapshots.reader import CONCURRENT_GETS_MAX, SnapshotReader
-from dynamo_py.errors import DynamoError, InvalidRequest, WrongState
+from dynamo_py.errors import DynamoError, InvalidRequest, SnapshotLost, WrongState
 from dynamo_py.value_types import Untyped, V
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import (
@@ -100,16 +100,28 @@ class Snapshot:
         self._was_entered = True
         left = Countdown(self._requests, self._timeout_s)
         # The values keep their codec, even if the bucket is dropped or changed during the block.
-        # Ask a node, because this client may not have heard of the latest change yet.
-        known = await ask_for(self._requests, GetBuckets(), timeout_s=left())
-        self._properties = properties_by_bucket(known.entries)
+        self._properties = await self._current_properties(left())
         await self._reader.open(left(), may_retry=True)
         try:
+            self._check_decodings(await self._current_properties(self._timeout_s))
             self._reader.keep_renewed()
         except BaseException:
             await self._reader.release()  # noqa: ASYNC102 - it shields itself
             raise
         return self
+
+    async def _current_properties(self, timeout_s: float) -> dict[str, BucketProperties]:
+        # Ask a node, because this client may not have heard of the latest change yet.
+        known = await ask_for(self._requests, GetBuckets(), timeout_s=timeout_s)
+        return properties_by_bucket(known.entries)
+
+    def _check_decodings(self, current: dict[str, BucketProperties]) -> None:
+        """Raise `SnapshotLost` if it is unknown which codec or resolver the snapshot needs."""
+        for name in (each.name for each in self._buckets.values()):
+            before, after = properties_in(self._properties, name), properties_in(current, name)
+            if (before.codec, before.resolver) != (after.codec, after.resolver):
+                text = f"the codec or resolver of {name!r} has just changed: take a new snapshot"
+                raise SnapshotLost(text, outcome="not_applied")
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
         """Release the snapshot."""

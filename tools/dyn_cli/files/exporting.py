@@ -36,7 +36,7 @@ from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import MAJORITY, RECORDS_PAGE_KEYS, RecordPages
 from dynamo_py.client.snapshots.reader import SnapshotReader
-from dynamo_py.config import BY_FIELD
+from dynamo_py.config import BY_FIELD, LAST_WRITE_WINS
 from dynamo_py.errors import SnapshotLost
 from dynamo_py.storage.durable_files import sync_file
 from dynamo_py.wire.client.buckets import BucketProperties
@@ -208,13 +208,17 @@ class Exporter:
     def _add(self, part: WalkedRange, page: ScanPage, properties: BucketProperties) -> None:
         """Buffer the rows of a page and the position after it. Write them if the buffer is full."""
         codec, is_by_field = properties.codec or None, properties.resolver == BY_FIELD
-        for key, record in zip(page.keys, page.records, strict=True):
+        # In a snapshot, the nodes leave last-write-wins to the client.
+        deleted = set(page.deleted_last if properties.resolver == LAST_WRITE_WINS else ())
+        for number, (key, record) in enumerate(zip(page.keys, page.records, strict=True)):
+            if number in deleted:
+                continue
             saved = saved_key(key, record, codec, page.now_ms, is_by_field=is_by_field)
             is_csv = self._format == "csv"
             row = csv_export.row_of(saved, self._delimiter) if is_csv else to_line(saved) + b"\n"
             self._rows.append(row)
             self._rows_bytes += len(row)
-        self._keys += len(page.keys)
+        self._keys += len(page.keys) - len(deleted)
         self._read |= part.positions_after(page)
         if self._rows_bytes >= CHECKPOINT_BYTES:
             self._write()

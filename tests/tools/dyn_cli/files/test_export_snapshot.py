@@ -61,3 +61,12 @@ def test_the_rows_of_an_interrupted_export_are_not_reused(dyn_cli, store, monkey
     store.bucket("resumed").overwrite("k", b"new")
     dyn_cli("export", "out.jsonl", "--bucket", "resumed", "--snapshot")
     assert (os.listdir(), exported()) == (["out.jsonl"], {"k": "new"})
+
+
+def test_a_value_that_a_later_delete_hides_is_not_exported(dyn_cli, store):
+    bucket = store.bucket("hidden")
+    context = bucket.put("k", b"first").context
+    bucket.put("k", b"second", context=context)
+    bucket.delete("k", context=context)
+    store.admin.set_bucket("hidden", resolver="last_write_wins")
+    assert "no keys" in dyn_cli("export", "out.jsonl", "--snapshot", "--bucket", "hidden").err
