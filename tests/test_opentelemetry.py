@@ -157,7 +157,8 @@ def test_a_trace_has_each_step_of_a_commit_and_a_conflict_names_no_key(recorded)
 
         async def write_all(tx):
             if await tx.read(bucket, keys[1]) is None:
-                await bucket.put(keys[1], b"first")
+                async with sim.client("rival") as rival:
+                    await rival.bucket("strong/a").put(keys[1], b"first")
             for key in keys:
                 tx.write(bucket, key, b"v")
 

@@ -171,13 +171,13 @@ def test_commits_count_as_load_and_their_conflicts_name_the_key():
 
             async def write_all(tx):
                 if await tx.read(bucket, "c") is None:
-                    await bucket.put("c", b"first")
+                    await sim.store.bucket("strong/a").put("c", b"first")
                 for key in "abcdef":
                     tx.write(bucket, key, b"v")
 
             await store.transaction(write_all)
         nodes = await reports(sim)
-        assert [total(nodes, "web", "strong/a", each) for each in ("commits", "puts")] == [2, 1]
+        assert [total(nodes, "web", "strong/a", each) for each in ("commits", "puts")] == [2, 0]
         assert sum(count for node in nodes for _, count in node.puts) == 1
         assert [each for node in nodes for each in node.conflict_keys] == [(b"strong/a\0c", 1)]
         await trio.sleep(1)

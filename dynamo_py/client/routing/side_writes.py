@@ -55,10 +55,14 @@ class WriteDestination:
 class Watch:
     """Records the side writes of one run of a function, which runs inside ``with watch:``."""
 
-    def __init__(self, destination: WriteDestination, forbidden: Collection[bytes] = ()) -> None:
-        """Side writes of the keys ``forbidden`` fail before they are sent."""
+    def __init__(self, destination: WriteDestination, earlier: Watch | None = None) -> None:
+        """``earlier`` is the watch of the function's previous run."""
         self.destination = destination
-        self.forbidden = set(forbidden)
+        self.is_strict: bool = earlier is not None and bool(
+            earlier.is_strict or earlier.changed or earlier.changed_elsewhere
+        )
+        """Whether side writes of the keys in `read` fail before they are sent, because an earlier
+        run has made one. Each run could choose another key, so this applies to all of them."""
         self.is_running = False
         self.read: set[bytes] = set()
         """The keys that the function has started to read."""
@@ -93,16 +97,10 @@ class Watch:
 
 
 @contextmanager
-def side_write(
-    destination: WriteDestination, keys: Collection[bytes], *, only_creates: bool = False
-) -> Iterator[None]:
-    """Report the block, which writes ``keys``, to the watches of the enclosing functions.
-
-    A write that ``only_creates`` its key fails if it is repeated, so it is never forbidden.
-    """
+def side_write(destination: WriteDestination, keys: Collection[bytes]) -> Iterator[None]:
+    """Report the block, which writes ``keys``, to the watches of the enclosing functions."""
     concerned = watches_of(destination)
-    if not only_creates:
-        refuse_repetition(concerned, keys)
+    refuse_repetition(concerned, keys)
     for watch in concerned:
         watch.in_flight.append(keys)
     may_be_applied = True  # This also holds after a cancellation.
@@ -119,10 +117,10 @@ def side_write(
 
 
 def refuse_repetition(concerned: Collection[Watch], keys: Collection[bytes]) -> None:
-    """Raise `WrongState` if an earlier run of an enclosing function has changed one of ``keys``."""
+    """Raise `WrongState` if a strict watch forbids a side write of ``keys``."""
     for watch in concerned:
-        if watch.is_running and (repeated := [key for key in keys if key in watch.forbidden]):
-            raise _repeated(repeated[0])
+        if watch.is_running and watch.is_strict and (repeated := watch.read.intersection(keys)):
+            raise _repeated(min(repeated))
 
 
 def note_side_write(destination: WriteDestination, keys: Collection[bytes]) -> None:
@@ -141,8 +139,8 @@ def watches_of(destination: WriteDestination) -> list[Watch]:
 
 def _repeated(key: bytes) -> WrongState:
     return WrongState(
-        f"the function has itself changed {named_key(key)} after reading it, and would do so again"
-        " in every retry. Its first change is not undone: change this key only through tx, or in an"
-        " update by returning the new value",
+        "the function has itself changed a key after reading it, and its retry would now change"
+        f" {named_key(key)}. The first change is not undone: change such keys only through tx, or"
+        " in an update by returning the new value",
         outcome="unknown",
     )

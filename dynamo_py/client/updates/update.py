@@ -175,9 +175,9 @@ class Update:
         self._context_read: bytes | None = None
         """The context of this update's latest read."""
         self._enclosing = watches_of(requests.writes.destination) if watches.get() else ()
-        self._changed_by_function: set[bytes] = set()
-        """Holds the key once the function has changed it with a separate call. A function may do
-        that in one run, for example to create the key, but a retry must not repeat it."""
+        self._watch: Watch | None = None
+        """The watch of the function's latest run. One run may change the key with a separate call,
+        for example to create it, but a retry must not repeat that."""
 
     async def run(self, *, merges_siblings: bool) -> Updated:
         """Apply the change exactly once, and return the result of the write with the new value."""
@@ -333,13 +333,10 @@ class Update:
 
     def _call(self, value: Any) -> Any:
         """Run the user's function once, and return its result."""
-        watch = Watch(self._requests.writes.destination, forbidden=self._changed_by_function)
+        self._watch = watch = Watch(self._requests.writes.destination, self._watch)
         watch.read.add(self._target.routing_key)
-        try:
-            with watch:
-                changed = _checked(self._change(value))
-        finally:
-            self._changed_by_function |= watch.changed | watch.changed_elsewhere
+        with watch:
+            changed = _checked(self._change(value))
         if self._enclosing and changed is not UNCHANGED:
             # Check this here, because an unrelated task may send the write.
             refuse_repetition(self._enclosing, (self._target.routing_key,))

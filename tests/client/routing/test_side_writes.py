@@ -23,6 +23,8 @@ CHANGES = {
     "bulk": lambda _, b: b.overwrite_many({"a": 2, "other": 2}),
     "scan": lambda _, b: b.delete_many(b.scan()),
     "drop": lambda store, b: store.admin.drop_bucket(b.name),
+    "create": lambda _, b: b.put("missing", 1, if_absent=True),
+    "counter": lambda _, b: b.counter("missing").add(1),
 }
 
 
@@ -79,23 +81,30 @@ def test_another_store_may_cause_one_conflict(store, bucket, address, repeats):
     assert (bucket.get("a").one(), bucket.get("order").exists) == (2, not repeats)
 
 
-@pytest.mark.parametrize("kind", ["create", "ensure", "delete", "repeat"])
-def test_a_missing_key_may_be_changed_once(store, bucket, kind):
-    def function(tx):
-        number = tx.read(bucket, "new", 0)
-        if kind == "repeat" or (kind == "create" and not number):
-            bucket.overwrite("new", number + 1)
-        elif kind == "ensure":
-            with suppress(ConditionFailed):
-                bucket.put("new", 1, if_absent=True)
-        elif kind == "delete":
-            bucket.delete("new")
-        tx.write(bucket, "order", number)
+def test_a_retry_may_not_change_another_read_through_another_store(store, bucket, address):
+    def take_a_seat(tx):
+        free = [seat for seat, owner in tx.read_many(bucket, list("xyz")).items() if not owner]
+        other.bucket(bucket.name).put(free[0], 1, if_absent=True)
+        tx.write(bucket, "order", 1)
 
-    with pytest.raises(WrongState, match="itself changed") if kind == "repeat" else nullcontext():
-        store.transaction(function, timeout=PLENTY_S)
-    assert bucket.get("new").one(0) == (kind != "delete")
-    assert bucket.get("order").exists == (kind != "repeat")
+    with sync.connect(address, codec="json") as other, pytest.raises(WrongState, match="itself"):
+        store.transaction(take_a_seat, timeout=PLENTY_S)
+    assert sorted(bucket.scan()) == ["a", "x"]
+
+
+def test_a_timeout_does_not_hide_the_functions_own_change():
+    async def main(sim):
+        bucket = sim.store.bucket("strong/a", codec="json")
+
+        async def function(tx):
+            tx.write(bucket, "order", await tx.read(bucket, "a", 0))
+            await bucket.overwrite("a", 1)
+            await trio.sleep(1)
+
+        with pytest.raises(WrongState, match="has itself changed"):
+            await sim.store.transaction(function, timeout=1)
+
+    Simulation(nodes=1, partitions=4).run(main)
 
 
 def test_a_change_without_a_conflict_does_not_hide_the_functions_error(store, bucket):
@@ -162,7 +171,7 @@ def test_the_updates_of_other_tasks_count_only_if_the_function_shares_their_writ
             nursery.start_soon(add)
             with pytest.raises(WrongState) if joins else nullcontext():
                 await sim.store.transaction(function)
-        assert runs == [0, (await bucket.get("a")).one()] == [0, 1 + joins]
+        assert runs == ([0] if joins else [0, 1])
 
     Simulation(nodes=3, partitions=4).run(main)
 
