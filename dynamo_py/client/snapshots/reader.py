@@ -1,6 +1,6 @@
 """Opens a snapshot of routing keys, reads it, and releases it. See docs/design/cuts.md.
 
-Every read, even that of one key, is a `Scan` with the snapshot's id. No read can therefore take one
+Every read, even a get of one key, is a `Scan` with the snapshot's id. So no read can take one
 of the shortcuts of a `Get`, which all lead to current records.
 """
 

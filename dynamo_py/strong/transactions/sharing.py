@@ -29,7 +29,7 @@ READERS_MAX = 128
 ANCHORS_BYTES_MAX = 64 * 1024
 """Size of the anchors in a key's intents at which the key accepts no further reader."""
 LOST_VALUES_MIN = 3
-"""Number of successive values that a key's readers must have read in vain to get a turn."""
+"""Number of successive values for which a key's readers must be refused to get a turn."""
 TURN_S_MAX = 0.5
 """Maximum length of the readers' turn. It is well below the timeout for a forwarded put."""
 STREAK_GAP_S_MAX = 2.0
