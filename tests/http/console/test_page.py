@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextvars import Context
 from itertools import count
 
 import pytest
@@ -395,7 +396,7 @@ def test_the_requests_view_names_the_key_on_which_a_transaction_conflicts(page, 
 
     def write(tx):
         if tx.read(bucket, "contended") is None:
-            bucket.put("contended", b"first")
+            Context().run(bucket.put, "contended", b"first")  # Like an unrelated task.
         tx.write(bucket, "contended", b"second")
 
     open_view(page, "#/requests")
