@@ -114,12 +114,16 @@ async def measure_success(seconds: float, sim: Simulation) -> None:
     click.echo(f"simulated, beside {rate:,.0f} transfers/s: {bank.outcomes()}")
 
 
-async def measure_sum(setup: ClusterSetup, accounts_count: int, turns: int) -> None:
+async def measure_sum(
+    setup: ClusterSetup, accounts_count: int, turns: int, *, compares: bool
+) -> None:
     """Print the outcomes of ``turns`` snapshots on real nodes, and their cost to transfers."""
     async with setup.started() as cluster, connect(*cluster.addresses) as store:
         bank = Bank(store, accounts_count)
         await bank.open_accounts()
-        reads = {"snapshot": bank.sum_in_snapshot, "plain scan": bank.sum_in_scan}
+        reads = {"snapshot": bank.sum_in_snapshot}
+        if compares:
+            reads["plain scan"] = bank.sum_in_scan
         rates: dict[str, list[float]] = {name: [] for name in reads}
         took_s: dict[str, list[float]] = {name: [] for name in reads}
         async with background() as nursery:
@@ -136,6 +140,8 @@ async def measure_sum(setup: ClusterSetup, accounts_count: int, turns: int) -> N
     for name in reads:
         rate = median_and_range(rates[name], 0)
         click.echo(f"{name}: seconds {median_and_range(took_s[name])}, transfers/s {rate}")
+    if not compares:
+        return
     # A scan of very few accounts can end before any transfer does.
     if ratios := [ours / plain for ours, plain in zip(*rates.values(), strict=True) if plain]:
         click.echo(f"transfers/s, snapshot ÷ plain scan: {median_and_range(ratios)}")
@@ -146,9 +152,16 @@ async def measure_sum(setup: ClusterSetup, accounts_count: int, turns: int) -> N
 @records_option(100_000)
 @seconds_option(40.0)
 @turns_option(20)
+@click.option("--only-snapshots", is_flag=True, help="Skip the plain scans, which halves the time.")
 @cluster_options
 def main(
-    *, setup: ClusterSetup, parts: tuple[str, ...], records: int, seconds: float, turns: int
+    *,
+    setup: ClusterSetup,
+    parts: tuple[str, ...],
+    records: int,
+    seconds: float,
+    turns: int,
+    only_snapshots: bool,
 ) -> None:
     """Measure snapshots beside transfers.
 
@@ -158,7 +171,10 @@ def main(
         Simulation(nodes=3, is_formed=True).run(partial(measure_success, seconds))
     if "sum" in parts:
         try:
-            run_alone(until_signal, partial(measure_sum, setup, records, turns))
+            run_alone(
+                until_signal,
+                partial(measure_sum, setup, records, turns, compares=not only_snapshots),
+            )
         except Failed as error:
             raise click.ClickException(error.message) from error
 
