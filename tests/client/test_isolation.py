@@ -9,7 +9,7 @@ import trio
 
 from dynamo_py import DeadlineExceeded
 from dynamo_py.client.isolation import validation
-from dynamo_py.client.snapshots.reader import SnapshotReader
+from dynamo_py.client.snapshots.reader import CutReader
 from dynamo_py.errors import Overloaded, PermissionDenied, QuorumNotMet, SnapshotLost, WrongState
 from dynamo_py.testing import Simulation
 
@@ -52,13 +52,13 @@ def simulated(main):
 
 @pytest.fixture
 def snapshots(monkeypatch):
-    opened, open_ = [], SnapshotReader.open
+    opened, open_ = [], CutReader.open
 
     def noted_open(self, *arguments, **options):
         opened.append(self)
         return open_(self, *arguments, **options)
 
-    monkeypatch.setattr(SnapshotReader, "open", noted_open)
+    monkeypatch.setattr(CutReader, "open", noted_open)
     yield opened
     assert all(each.is_released for each in opened)
 
@@ -152,7 +152,7 @@ def test_without_a_snapshot_the_transaction_retries(monkeypatch, step, error, tr
             await rival.store.transaction(rival.torn_read, timeout=0.1)
         assert raised.value.outcome == "not_applied"
 
-    monkeypatch.setattr(SnapshotReader, step, fail)
+    monkeypatch.setattr(CutReader, step, fail)
     simulated(main)
 
 
@@ -172,7 +172,7 @@ def test_a_last_read_without_time_does_not_blame_healthy_nodes(down, raised):
 
 
 def test_a_user_who_may_not_read_the_bucket_gets_a_snapshot_of_the_keys(monkeypatch):
-    async def open_keys(self, *arguments, open_=SnapshotReader.open, **options):
+    async def open_keys(self, *arguments, open_=CutReader.open, **options):
         if b"strong/a\0" in self._prefixes:
             raise PermissionDenied("no")
         await open_(self, *arguments, **options)
@@ -180,7 +180,7 @@ def test_a_user_who_may_not_read_the_bucket_gets_a_snapshot_of_the_keys(monkeypa
     async def main(rival):
         assert await rival.store.transaction(rival.torn_read) == {3}
 
-    monkeypatch.setattr(SnapshotReader, "open", open_keys)
+    monkeypatch.setattr(CutReader, "open", open_keys)
     simulated(main)
 
 

@@ -13,7 +13,7 @@ import trio
 import dynamo_py
 from clients import Awaited
 from dynamo_py import aio, sync
-from dynamo_py.client.snapshots.reader import SnapshotReader
+from dynamo_py.client.snapshots.reader import CutReader
 from dynamo_py.errors import (
     InvalidRequest,
     Overloaded,
@@ -213,7 +213,7 @@ def test_a_refused_snapshot_is_not_tried_at_other_nodes(cluster_elsewhere):
     async def main():
         async with dynamo_py.connect(*cluster_elsewhere.addresses) as store:
             with pytest.raises(Overloaded, match="quota"):
-                await SnapshotReader(store.low_level.requests, [b"b"]).open(5, may_retry=False)
+                await CutReader(store.low_level.requests, [b"b"]).open(5, may_retry=False)
 
     script(cluster_elsewhere, {OpenSnapshot: Overloaded("quota")})
     trio.run(main)
@@ -229,7 +229,7 @@ def test_a_caller_that_is_cancelled_while_it_opens_a_snapshot_releases_it(runnin
         async with running_cluster(1) as cluster, dynamo_py.connect(*cluster.addresses) as store:
             cluster.answer_all(answer)
             with scope:
-                await SnapshotReader(store.low_level.requests, [b"b"]).open(5, may_retry=True)
+                await CutReader(store.low_level.requests, [b"b"]).open(5, may_retry=True)
             assert cluster.asked[-1] == ReleaseCut(b"id")
 
     scope = trio.CancelScope()

@@ -11,7 +11,7 @@ import trio
 
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record
 from dynamo_py.causality.version_vector import ORDERED
-from dynamo_py.client.snapshots.reader import SnapshotReader
+from dynamo_py.client.snapshots.reader import CutReader
 from dynamo_py.cuts import requests, settling
 from dynamo_py.cuts.gate import BURST_S, EXACT_FACTOR, PAUSE_S_MAX, USER_SHARE
 from dynamo_py.cuts.resolution import candidate_of
@@ -327,11 +327,11 @@ def test_a_snapshot_keeps_the_resolver_that_its_bucket_had(before, after):
 
 def test_a_codec_that_changes_while_the_snapshot_is_taken_loses_it(monkeypatch):
     async def main(sim, bank):
-        async def open_late(reader, *arguments, open_=SnapshotReader.open, **options):
+        async def open_late(reader, *arguments, open_=CutReader.open, **options):
             await sim.store.admin.set_bucket(bank.name, codec="cbor")
             await open_(reader, *arguments, **options)
 
-        monkeypatch.setattr(SnapshotReader, "open", open_late)
+        monkeypatch.setattr(CutReader, "open", open_late)
         with pytest.raises(SnapshotLost, match="codec"):
             await sim.store.snapshot(bank).__aenter__()
         assert metric(sim, "cuts_held") == 0

@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 
 from dynamo_py.client.isolation.validation import Reads
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests
-from dynamo_py.client.snapshots.reader import SnapshotReader
+from dynamo_py.client.snapshots.reader import CutReader
 from dynamo_py.client.updates.update_queue import UpdateQueues
 from dynamo_py.errors import DynamoError, PermissionDenied, SnapshotLost
 from dynamo_py.wire.client.cuts import PREFIXES_MAX
@@ -49,7 +49,7 @@ class StableReads:
         self._is_refused = False
         self.failure = ""
         """The message of the last error of a snapshot."""
-        self._snapshot: SnapshotReader | None = None
+        self._snapshot: CutReader | None = None
         self._covered: tuple[bytes, ...] = ()
         """The prefixes that the snapshot can still serve."""
         self._unsettled: Collection[bytes] = ()
@@ -90,7 +90,7 @@ class StableReads:
 
     async def _open(self) -> None:
         prefixes = tuple(sorted(self._buckets) if self._may_read_buckets else self._expected)
-        snapshot = SnapshotReader(self._requests, prefixes)
+        snapshot = CutReader(self._requests, prefixes)
         self._unsettled = self._requests.writes.unsettled.copy()
         try:
             await snapshot.open(self._timeout_s(), may_retry=False)

@@ -33,7 +33,7 @@ RELEASE_S = 2.0
 """Timeout for releasing a snapshot. If the release fails, the lease expires instead."""
 
 
-class SnapshotReader:
+class CutReader:
     """One state of the routing keys with some prefixes. Call `open` once, and finally `release`.
 
     This is a `RequestSender` for scans, which then read the snapshot.

@@ -1,6 +1,6 @@
 """`Store.snapshot`, and its read-only views of buckets.
 
-A view is not a `Bucket`. It has only a `SnapshotReader` and a function that decodes records, so it
+A view is not a `Bucket`. It has only a `CutReader` and a function that decodes records, so it
 has no way to read current data or to write.
 """
 
@@ -25,7 +25,7 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, as
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, distinct_keys, key_of
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
-from dynamo_py.client.snapshots.reader import CONCURRENT_GETS_MAX, SnapshotReader
+from dynamo_py.client.snapshots.reader import CONCURRENT_GETS_MAX, CutReader
 from dynamo_py.errors import DynamoError, InvalidRequest, SnapshotLost, WrongState
 from dynamo_py.value_types import Untyped, V
 from dynamo_py.wire.client import values as wire
@@ -81,7 +81,7 @@ class Snapshot:
                 f"a snapshot covers 1 to {PREFIXES_MAX} buckets: pass those that you will read, as"
                 " in store.snapshot(orders, seats)"
             )
-        self._reader = SnapshotReader(requests, self._buckets)
+        self._reader = CutReader(requests, self._buckets)
         self._properties: dict[str, BucketProperties] = {}
         self._was_entered = False
 
@@ -162,7 +162,7 @@ class SnapshotBucket(Generic[V]):
     """The bucket's name."""
 
     def __init__(
-        self, reader: SnapshotReader, bucket: ViewedBucket, properties: BucketProperties
+        self, reader: CutReader, bucket: ViewedBucket, properties: BucketProperties
     ) -> None:
         self.name = bucket.name
         self._reader = reader
@@ -303,7 +303,7 @@ class SnapshotBucket(Generic[V]):
         return await count_keys(self._reader, asked, timeout, self._decoding.has_one_winner)
 
 
-def _state_of(reader: SnapshotReader) -> str:
+def _state_of(reader: CutReader) -> str:
     if reader.is_released:
         return "ended"
     return "open" if reader.id else "not open"

@@ -32,7 +32,7 @@ from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engine import Address
 from dynamo_py.storage.node_storage import NodeStorage, open_storage
 from dynamo_py.testing.machines.clocks import SimulatedClock
-from dynamo_py.testing.machines.disk import Disk, DiskFiles, RowFile, Snapshot
+from dynamo_py.testing.machines.disk import Disk, DiskFiles, DiskSnapshot, RowFile
 from dynamo_py.testing.machines.network import Network
 from dynamo_py.testing.machines.older_release import OlderNode, engine_at
 from dynamo_py.testing.machines.pages import PagedEngine
@@ -71,7 +71,7 @@ class DiskCopy:
     """A snapshot of a disk, taken at the virtual time ``taken_s``."""
 
     taken_s: float
-    snapshot: Snapshot
+    snapshot: DiskSnapshot
     node: bytes | None
     """The ID of the node that was running when the snapshot was taken."""
     outdated_s: float = math.inf

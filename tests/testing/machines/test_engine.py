@@ -27,7 +27,7 @@ from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.storage.engine import Durability, Engine, RowChange, Space
 from dynamo_py.storage.node_storage import DirectoryStorage, open_storage
 from dynamo_py.testing.machines.clocks import SimulatedClock
-from dynamo_py.testing.machines.disk import Disk, Snapshot
+from dynamo_py.testing.machines.disk import Disk, DiskSnapshot
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.machines.trace_hash import TraceHash
 
@@ -350,7 +350,7 @@ class EngineAgainstBatches(RuleBasedStateMachine):
         self.base: Rows = {}
         self.submitted: list[Submitted] = []
         self.is_failing = self.is_doubtful = False
-        self.copy: tuple[Snapshot, Rows] | None = None
+        self.copy: tuple[DiskSnapshot, Rows] | None = None
         self.late: list[SimulatedEngine] = []
         self.open()
 

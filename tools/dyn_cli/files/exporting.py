@@ -35,7 +35,7 @@ from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import MAJORITY, RECORDS_PAGE_KEYS, RecordPages
-from dynamo_py.client.snapshots.reader import SnapshotReader
+from dynamo_py.client.snapshots.reader import CutReader
 from dynamo_py.config import BY_FIELD, LAST_WRITE_WINS
 from dynamo_py.errors import SnapshotLost
 from dynamo_py.storage.durable_files import sync_file
@@ -153,7 +153,7 @@ class Exporter:
 
     async def _export_snapshot(self, requests: Requests) -> None:
         """Export one consistent state. A failure leaves no partial file."""
-        reader = SnapshotReader(requests, self._prefixes)
+        reader = CutReader(requests, self._prefixes)
 
         async def read(partition: int, prefix: bytes, start: bytes, further: int) -> ScanPage:
             scan = Scan(

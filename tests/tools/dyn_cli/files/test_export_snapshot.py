@@ -11,7 +11,7 @@ import pytest
 from dyn_cli.files.exporting import Exporter
 from dyn_cli.framework.failures import OutputFailed
 from dynamo_py import SnapshotLost
-from dynamo_py.client.snapshots.reader import SnapshotReader
+from dynamo_py.client.snapshots.reader import CutReader
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ def test_writes_during_the_export_are_left_out(dyn_cli, store, monkeypatch):
 
     bucket = store.bucket("strong/moving")
     bucket.overwrite_many(dict.fromkeys(["a1", "b1", "c1"], b"old"))
-    monkeypatch.setattr(SnapshotReader, "keep_renewed", write)
+    monkeypatch.setattr(CutReader, "keep_renewed", write)
     dyn_cli(
         "export", "out.jsonl", "--snapshot", "--bucket", bucket.name, "--prefix=a", "--prefix=b"
     )
@@ -42,8 +42,8 @@ def test_a_lost_snapshot_leaves_only_the_earlier_file(dyn_cli, store, monkeypatc
 
     store.bucket("lost").overwrite_many({str(n): b"x" for n in range(1000)})
     Path("out.jsonl").write_text("earlier")
-    ask = SnapshotReader.ask
-    monkeypatch.setattr(SnapshotReader, "ask", lose_midway)
+    ask = CutReader.ask
+    monkeypatch.setattr(CutReader, "ask", lose_midway)
     ran = dyn_cli("export", "out.jsonl", "--snapshot", "--bucket", "lost", "--force")
     assert ran.status
     assert "run the command again (n1 has restarted)" in ran.err
