@@ -154,7 +154,8 @@ def test_every_other_call_of_a_bucket_is_rejected_with_advice(store, address):
     bucket = store.bucket("a")
     with store.snapshot(bucket) as snap, sync.connect(address) as other:
         view = snap.bucket(bucket)
-        calls = {*dir(bucket)} - {*dir(view)}
+        # Copying or pickling any bucket adds `__slotnames__` to the class.
+        calls = {name for name in dir(bucket) if not name.startswith("_")} - {*dir(view)}
         assert {"find", "put"} <= calls
         for call in calls:
             with pytest.raises(InvalidRequest, match=f"{call}: .*snapshot.* (use|call) "):
