@@ -119,6 +119,9 @@ METRIC_TEXTS = {
     "tombstones_collected_total": "Keys that tombstone collection has purged completely.",
     "partitions_listed": "Partitions whose purges need this node.",
     "partitions_entering": "Partitions that this node should store, but is not admitted to yet.",
+    "partitions_unsettled": (
+        "Partitions whose purges need every member, until all members have confirmed a removal."
+    ),
     "tombstones_overdue_seconds": (
         "How long ago the oldest deleted or expired key should have been purged, or 0."
     ),

@@ -119,6 +119,7 @@ ALERTS = {
     "DynamoReplicasDiffer": PAGES,
     "DynamoRegionBehind": PAGES,
     "DynamoPurgingBehind": "purging/scheduling/test_scheduler.py::test_the_metrics_show_the",
+    "DynamoRemovalUnsettled": "simulation/test_neighbourhoods.py::test_overlapping_failures_stop_",
     "DynamoHintsRefused": f"{SIMULATED}hints_are_taken_again_once_the_node_that_they_are_for_is_",
     "DynamoDataDamaged": HINTS,
     "DynamoClockWrong": CLOCKS,

@@ -12,6 +12,7 @@ from bench.fleet.meters import TrafficMeter, WorkClock
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.purging.neighbourhoods import admissions
+from dynamo_py.purging.neighbourhoods.removals import PAUSE_S
 from dynamo_py.server.admin.member_requests import ALONE_AFTER_S
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation, formation
@@ -167,6 +168,35 @@ async def test_a_removal_needs_an_answer_from_each_member_but_a_leave_does_not(s
     await until(lambda: len(collector.view.holders(at.partition)) == 12)
     stored = collector.background.neighbourhoods.stored
     assert stored.is_cleared(at.ids[leaver]), "the removed node may have sponsored it again"
+
+
+@simulated(nodes=17, partitions=32)
+async def test_overlapping_failures_stop_purging_until_all_dead_nodes_are_removed(sim, at):
+    collector = sim.nodes[at.primaries[0]]
+
+    def unsettled():
+        return collector.background.neighbourhoods.metrics()["partitions_unsettled"]
+
+    async def remove(k):
+        await until(lambda: not any(node.view.is_up(at.ids[k]) for node in sim.nodes.values()))
+        await sim.store.admin.remove(f"n{k}", force=True)
+        await trio.sleep(3 * PAUSE_S)
+        view = collector.view
+        assert unsettled() == sum(view.holders(p) == view.nodes.keys() for p in range(32))
+        return unsettled()
+
+    first, second, third = at.fallbacks[0], at.outsiders[1], at.outsiders[-1]
+    await at.write()
+    sim.crash(first)
+    sim.crash(second)
+    after_first = await remove(first)
+    sim.crash(third)
+    assert 0 < after_first < await remove(second)
+    assert at.ids[third] not in collector.view.placement.neighbourhood(at.partition)
+    await at.bucket.delete("k")
+    await until(lambda: f"n{third}, which is down" in at.blocked())
+    assert await remove(third) == 0
+    await until(lambda: not at.holders())
 
 
 @simulated()

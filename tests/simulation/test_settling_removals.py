@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -116,3 +117,35 @@ def test_the_status_names_the_dead_members_that_a_removal_waits_for():
         assert not sim.nodes[first].view.unsettled_removals()
 
     Simulation(nodes=5, partitions=8, is_formed=True).run(main)
+
+
+@pytest.mark.slow
+def test_a_removal_settles_although_a_different_member_is_down_at_each_moment():
+    async def main(sim):
+        def unsettled():
+            parts = (node.background.neighbourhoods for node in sim.nodes.values())
+            return {part.metrics()["partitions_unsettled"] for part in parts}
+
+        async def crash_then_restart(crashed, restarted):
+            sim.crash(crashed)
+            sim.restart(restarted)
+            await until(lambda: restarted in sim.nodes and sim.nodes[restarted].is_ready)
+            await trio.sleep(3 * PAUSE_S)
+
+        ids = await switch(sim)
+        lowest, *_, one, other, removed = ids
+        state = sim.nodes[lowest].membership.state
+        sim.crash(removed)
+        sim.crash(one)
+        await state.decide(members=[state.removal_of(ids[removed])])
+        await until(lambda: unsettled() == {8})
+        # The answers are lost with the process that has collected them.
+        await crash_then_restart(lowest, one)
+        await until(lambda: not any(n.view.is_up(ids[lowest]) for n in sim.nodes.values()))
+        await crash_then_restart(other, lowest)
+        assert unsettled() == {8}
+        await crash_then_restart(one, other)
+        await until(lambda: unsettled() == {0})
+        assert one not in sim.nodes
+
+    Simulation(nodes=6, partitions=8, is_formed=True).run(main)

@@ -229,6 +229,14 @@ groups:
           summary: "Deleted or expired keys on {{ $labels.instance }} should have been purged {{ $value | humanizeDuration }} ago"
           runbook_url: docs/operate/troubleshooting.md#deleted-keys-are-not-freed
 
+      - alert: DynamoRemovalUnsettled
+        expr: max by (job) (dynamo_partitions_unsettled) > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Since a node was removed, purging in {{ $value }} partitions needs every member. Start or remove all dead nodes"
+          runbook_url: docs/operate/troubleshooting.md#deleted-keys-are-not-freed
+
       - alert: DynamoHintsRefused
         expr: increase(dynamo_hints_refused_total[5m]) > 0
         labels: {severity: ticket}

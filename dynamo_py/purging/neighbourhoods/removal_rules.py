@@ -5,7 +5,8 @@
     to_ask      Which members should it ask now?
     confirms    Does an answer count?
     to_clear    Which listings may it clear?
-    awaited     Which dead members hold the other removals up?
+    blocking    Which removals make purges ask every member?
+    awaited     Which dead members hold these removals up?
 
 docs/design/neighbourhoods.md gives the reasons, under "Removed members".
 
@@ -88,11 +89,16 @@ def to_clear(facts: RemovalFacts) -> list[bytes]:
     return sorted(cleared)
 
 
+def blocking(facts: RemovalFacts) -> Set[bytes]:
+    """Return the removed nodes in whose partitions a purge needs every member."""
+    return facts.unsettled & facts.listed
+
+
 def awaited(facts: RemovalFacts) -> dict[bytes, set[bytes]]:
     """Return the dead members whose answer is missing, for each removal that blocks purges."""
-    blocking = facts.confirmed_by.keys() & facts.unsettled & facts.listed
+    removals = facts.confirmed_by.keys() & blocking(facts)
     dead = facts.members - facts.up
-    return {removed: _unconfirmed(facts, removed).intersection(dead) for removed in blocking}
+    return {removed: _unconfirmed(facts, removed).intersection(dead) for removed in removals}
 
 
 def _unconfirmed(facts: RemovalFacts, removed: bytes) -> set[bytes]:

@@ -11,7 +11,7 @@ old records. So all members take part in the purges of the partitions that it li
 `removal_rules` makes the decisions. This module gathers the facts, and acts on the decisions.
 
 A node's *listing* names the partitions of which it may have records, and the *roster* is the table
-of all listings.
+of all listings. A `Mask` is a set of partitions, with one bit for each.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.purging.neighbourhoods import removal_rules, safety
 from dynamo_py.purging.neighbourhoods.removal_rules import RemovalAnswer, RemovalFacts
 from dynamo_py.purging.neighbourhoods.sharing import ASKED_MAX, RosterSharing
+from dynamo_py.replica.roster.masks import Mask
 from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
@@ -73,6 +74,15 @@ class RemovalSettlement:
         The result is empty unless this node is the one that settles removals.
         """
         return removal_rules.awaited(self._facts()) if self._confirmations else {}
+
+    def unsettled_partitions(self) -> Mask:
+        """Return the partitions whose purges need every member until a removal is settled."""
+        roster, partitions = self._stored.roster, 0
+        # A cluster without a roster has no removals to settle.
+        if roster.listings:
+            for removed in removal_rules.blocking(self._facts()):
+                partitions |= roster.partitions_of(removed)
+        return partitions
 
     def _facts(self) -> RemovalFacts:
         view = self._membership.view

@@ -264,6 +264,7 @@ class NeighbourhoodService:
         return {
             "partitions_listed": self.stored.listed.bit_count(),
             "partitions_entering": self._admissions.entering.bit_count(),
+            "partitions_unsettled": self._removals.unsettled_partitions().bit_count(),
         }
 
     def _check(self) -> None:

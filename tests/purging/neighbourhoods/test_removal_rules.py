@@ -38,6 +38,10 @@ to_clear   removed=XY X=cd  empty=Y                      -
 to_clear   removed=XYZ X=cdZ Y=cdX Z=c                   -
 to_clear   removed=XYZ X=cdZ Y=cdZ Z=c                   XY
 
+blocking   removed=XY                                    XY
+blocking   removed=XY empty=X                            Y
+blocking   removed=XY unlisted=Y                         X
+
 awaited    removed=X  X=c   down=d                       X:d
 awaited    removed=X  X=c   down=c                       X:
 awaited    removed=X        down=d                       -
@@ -66,6 +70,8 @@ def test_the_facts_lead_to_this_decision(row):
     result = getattr(rules, question)(facts_of(dict(word.split("=") for word in words)))
     if question == "awaited":
         result = ",".join(f"{node}:{''.join(sorted(result[node]))}" for node in sorted(result))
+    elif question == "blocking":
+        result = sorted(result)
     assert ("".join(result) or "-") == expected
 
 
