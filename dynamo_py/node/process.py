@@ -30,6 +30,7 @@ from dynamo_py.runtime.environment import NO_SISTERS, Environment, Sisters
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import NODE_TRIO_DELAY_S, event_loop, run_alone
 from dynamo_py.runtime.loop.garbage import (
+    OldObjects,
     collect_all,
     collect_young_objects_only,
     release_free_memory,
@@ -45,8 +46,9 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-FULL_GC_INTERVAL_S = 3600.0
-"""Interval between full garbage collections."""
+FULL_GC_CHECK_S = 120.0
+"""Interval between checks of whether a full garbage collection is due. Such a collection pauses the
+node, so it must be rare even while the caches fill."""
 MEMORY_RELEASE_S = 60.0
 """Interval at which free memory is returned to the system. Doing so more often would cause page
 faults when the memory is needed again."""
@@ -263,9 +265,12 @@ def _sample_lag_periodically(timers: Timers) -> None:
 
 async def _collect_all_periodically() -> None:
     """Collect older garbage, such as objects of lost connections, which young collections miss."""
+    # Let the node start first, so that its own objects do not count as growth.
+    await trio.sleep(FULL_GC_CHECK_S)
+    old_objects = OldObjects(trio.current_time, sys.getallocatedblocks)
     while True:
-        await trio.sleep(FULL_GC_INTERVAL_S)
-        collect_all()
+        await trio.sleep(FULL_GC_CHECK_S)
+        old_objects.collect_if_due()
 
 
 async def _give_back_memory_periodically() -> None:

@@ -12,7 +12,9 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.testing import Simulation
 
 ROUNDS = 10
-PACKAGES = tuple(f"dynamo_py.{each}." for each in ("strong", "feed", "coordinator", "server"))
+PACKAGES = tuple(
+    f"dynamo_py.{each}." for each in ("strong", "feed", "coordinator", "server", "repair")
+)
 
 
 async def garbage_of(use):
@@ -30,6 +32,22 @@ async def garbage_of(use):
         gc.set_debug(0)
         gc.garbage.clear()
     return {kind for kind in kinds if kind.startswith(PACKAGES)}
+
+
+@pytest.mark.slow
+def test_anti_entropy_leaves_no_cycles():
+    async def main(sim):
+        bucket = sim.store.bucket("plain")
+        peer = sim.nodes[2].view.me
+
+        async def use():
+            await bucket.overwrite("k", b"v")
+            for partition in range(8):
+                await sim.nodes[1].background.anti_entropy.exchange(partition, peer)
+
+        return await garbage_of(use)
+
+    assert not Simulation(1, 3, partitions=8).run(main)
 
 
 @pytest.mark.slow

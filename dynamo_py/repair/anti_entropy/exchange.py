@@ -270,15 +270,6 @@ class _Exchange:
             self._partition, self._peer
         )
         self._placement_digest = self._view.placement_of(self._peer).digest(self._partition)
-        self._trees = TreeComparison(
-            self._tree_builder,
-            self._view,
-            self._partition,
-            self._peer,
-            ask=self._ask,
-            is_settling=self._is_settling,
-            is_remote=self._puller is not None,
-        )
 
     async def run(self) -> None:
         """Compare the two replicas, and repair the differences.
@@ -294,17 +285,27 @@ class _Exchange:
             if records:
                 await self._repair_leaves(leaves=[])
             return
-        roots = await self._trees.roots()
+        # The comparison refers to this exchange, so an attribute would form a reference cycle.
+        comparison = TreeComparison(
+            self._tree_builder,
+            self._view,
+            self._partition,
+            self._peer,
+            ask=self._ask,
+            is_settling=self._is_settling,
+            is_remote=self._puller is not None,
+        )
+        roots = await comparison.roots()
         if roots.mine == roots.theirs:
             return
         records, size_bytes = trees.size(self._partition)
         if not records and self._is_fetching:
             await self._copy_pages(start=b"")
         elif records <= SMALL_RECORDS:
-            if not (self._is_settling and await self._trees.becomes_equal(size_bytes)):
+            if not (self._is_settling and await comparison.becomes_equal(size_bytes)):
                 await self._repair_leaves(leaves=[])
         else:
-            leaves, ranges = await self._trees.differences(roots)
+            leaves, ranges = await comparison.differences(roots)
             if len(leaves) > LEAVES // 2:
                 # Ask for all leaves. The list would take more bytes than the digests it saves.
                 leaves = []

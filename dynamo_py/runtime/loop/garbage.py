@@ -34,6 +34,10 @@ few requests are in flight. Scanning the objects of running requests is wasted, 
 still in use."""
 NEW_MAX_S = 0.25
 """Maximum time that the event loop postpones a collection while many requests are in flight."""
+FULL_INTERVAL_S = 3600.0
+"""Maximum time between two full collections."""
+GROWTH_FACTOR_MAX = 1.25
+"""A full collection is due earlier if the number of allocated objects has grown by this factor."""
 
 LARGE_BLOCK_BYTES = 1024 * 1024
 """Allocations of at least this size get their own pages, which return to the system when freed."""
@@ -96,6 +100,30 @@ class NewObjects:
             gc.collect(0)
             # Count from the end, so that a slow collection does not make the next one due.
             self._collected_s = self._monotonic()
+
+
+class OldObjects:
+    """Decides when a full collection is due, to free the cycles that outlived their first scan.
+
+    Such garbage comes from connections and errors, at a rate that clients determine. A fixed
+    interval alone would therefore not bound it.
+    """
+
+    def __init__(self, monotonic: Callable[[], float], count_blocks: Callable[[], int]) -> None:
+        self._monotonic = monotonic
+        self._count_blocks = count_blocks
+        self._collected_s = monotonic()
+        self._live_blocks = count_blocks()
+        """The number of allocated blocks after the last full collection."""
+
+    def collect_if_due(self) -> None:
+        """Collect if the heap has grown by `GROWTH_FACTOR_MAX`, or after `FULL_INTERVAL_S`."""
+        blocks = self._count_blocks()
+        is_overdue = self._monotonic() >= self._collected_s + FULL_INTERVAL_S
+        if is_overdue or blocks > self._live_blocks * GROWTH_FACTOR_MAX:
+            collect_all()
+            self._collected_s = self._monotonic()
+            self._live_blocks = self._count_blocks()
 
 
 def collect_all() -> None:

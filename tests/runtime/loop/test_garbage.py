@@ -139,6 +139,37 @@ def test_a_slow_collection_does_not_make_the_next_one_due(monkeypatch):
     assert times_s == [100.0, 101.0]
 
 
+@pytest.mark.parametrize(
+    ("garbage_per_minute", "collections"), [(0, 2), (100, 40), (10_000, 120)]
+)
+def test_old_garbage_is_bounded_at_any_rate(monkeypatch, garbage_per_minute, collections):
+    minute, blocks, collected = 0, 1000, []
+
+    def collect_all():
+        nonlocal blocks
+        collected.append(minute)
+        blocks = 1000
+
+    monkeypatch.setattr(garbage, "collect_all", collect_all)
+    old_objects = garbage.OldObjects(lambda: 60 * minute, lambda: blocks)
+    while minute < 120:
+        minute += 1
+        blocks += garbage_per_minute
+        old_objects.collect_if_due()
+        assert blocks <= 1250
+    assert len(collected) == collections
+
+
+def test_a_heap_that_has_grown_for_good_is_collected_only_once(monkeypatch):
+    blocks, collected = [1000], []
+    monkeypatch.setattr(garbage, "collect_all", lambda: collected.append(True))
+    old_objects = garbage.OldObjects(lambda: 0, lambda: blocks[-1])
+    blocks.append(5000)
+    for _ in range(3):
+        old_objects.collect_if_due()
+    assert collected == [True]
+
+
 LARGE_VALUES_COME_AND_GO = """
 import dynamo_py.runtime.loop.garbage as garbage
 
