@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import click
+import msgspec
 import trio
 
 from bench.options import (
@@ -255,6 +256,12 @@ def _line(found: Measurement) -> str:
 )
 @first_port_option
 @output_dir_option(Path("build/bench-peers"))
+@click.option(
+    "--add",
+    "keeps_runs",
+    is_flag=True,
+    help="Add to the runs in the output directory, to combine runs from different times.",
+)
 @click.option("--publish", is_flag=True, help="Write the results into README.md and the docs.")
 def main(
     *,
@@ -269,6 +276,7 @@ def main(
     names: tuple[str, ...],
     output_dir: Path,
     first_port: int | None,
+    keeps_runs: bool,
     publish: bool,
 ) -> None:
     """Benchmark the store against etcd and Valkey, and print the results."""
@@ -281,10 +289,13 @@ def main(
             raise click.UsageError("--publish and the open loop need the systems store and etcd")
         parts = tuple(part for part in parts if part != OPEN_LOOP)
     plan = PeerComparison(names, parts, turns, times, open_seconds, options, first_port)
-    found = []
+    earlier = sorted(output_dir.glob("run-*.json"))
+    found = [msgspec.json.decode(each.read_bytes(), type=Run) for each in earlier if keeps_runs]
     try:
         generator = loadgen.built(output_dir)
-        for number in range(1, runs + 1):
+        for each in () if keeps_runs else earlier:
+            each.unlink()  # A later --add must not mix them with the new runs.
+        for number in range(len(found) + 1, len(found) + runs + 1):
             found.append(trio.run(until_signal, partial(measure_run, plan, generator)))
             write(found[-1], output_dir / f"run-{number}.json")
             if (cores := others_cores(found[-1])) > OTHERS_CORES_MAX:

@@ -13,7 +13,16 @@ from pathlib import Path
 from statistics import median
 from typing import Literal
 
-from bench.peers.results import Figure, Load, Measurement, OpenLoopResult, Run, figure, loads, ratio
+from bench.peers.results import (
+    Figure,
+    Load,
+    Measurement,
+    OpenLoopResult,
+    Run,
+    figure,
+    loads,
+    ratios,
+)
 from dyn_cli.bench.results import number
 from dyn_cli.framework.failures import Refused
 from dyn_cli.framework.output import counted
@@ -72,7 +81,7 @@ def _cells(runs: Sequence[Run], load: Load) -> list[str]:
         _label(load),
         cell("store", "per_second", 0),
         cell("etcd", "per_second", 0),
-        f"**{number(_ratio(runs, load, 'per_second'), 2)}**",
+        _ratio_cell(runs, load, "**{}**"),
         cell("store", "p99", 1),
         cell("etcd", "p99", 1),
         # The client's name selects the CPU time that its table shows (see `FIGURES`).
@@ -135,7 +144,7 @@ def headline(runs: Sequence[Run]) -> str:
         for operation in ("put", "get"):
             load = Load(client, way, operation)
             cells.append(number(figure(runs, load, "store", FIGURES["per_second"]), 0))
-            cells.append(f"{number(_ratio(runs, load, 'per_second'), 2)} times")
+            cells.append(_ratio_cell(runs, load, "{} times"))
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
@@ -144,8 +153,11 @@ def _label(load: Load) -> str:
     return f"{load.operation}s, {load.way}"
 
 
-def _ratio(runs: Sequence[Run], load: Load, name: str) -> float | None:
-    return ratio(runs, load, FIGURES[name], "store", "etcd")
+def _ratio_cell(runs: Sequence[Run], load: Load, template: str) -> str:
+    """Put the median throughput ratio into ``template``, and add the range of the runs."""
+    found = ratios(runs, load, FIGURES["per_second"], "store", "etcd")
+    cell = template.format(number(median(found) if found else None, 2))
+    return f"{cell} ({min(found):.2f} to {max(found):.2f})" if len(found) > 1 else cell
 
 
 def tables(runs: Sequence[Run]) -> dict[tuple[Path, str], str]:

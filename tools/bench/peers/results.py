@@ -88,18 +88,18 @@ def figure(runs: Sequence[Run], load: Load, system: str, of: Figure) -> float | 
     return median(medians) if medians else None
 
 
-def ratio(runs: Sequence[Run], load: Load, of: Figure, system: str, to: str) -> float | None:
+def ratios(runs: Sequence[Run], load: Load, of: Figure, system: str, to: str) -> list[float]:
     """Return the figure ``of`` for ``system``, divided by the same figure for the system ``to``.
 
-    Ratios are computed within each turn. The result is the median of the runs' median ratios, or
-    None if the two systems never ran this load in the same turn.
+    Ratios are computed within each turn. The result has the median ratio of each run in which the
+    two systems ran this load in the same turn.
     """
     medians = []
     for run in runs:
         ours, theirs = _turns(run, load, system, of), _turns(run, load, to, of)
         if both := ours.keys() & theirs.keys():
             medians.append(median(ours[turn] / theirs[turn] for turn in both))
-    return median(medians) if medians else None
+    return medians
 
 
 def _turns(run: Run, load: Load, system: str, of: Figure) -> dict[int, float]:

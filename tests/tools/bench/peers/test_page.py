@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from bench.peers.page import HEADLINES, PERFORMANCE, README, ROOT, table, update_pages
-from bench.peers.results import Load, Measurement, OpenLoopResult, Run, figure, ratio
+from bench.peers.results import Load, Measurement, OpenLoopResult, Run, figure, ratios
 from dyn_cli.bench.results import this_machine
 from dyn_cli.framework.failures import Refused
 
@@ -70,7 +70,8 @@ def test_a_ratio_is_taken_in_each_turn_and_the_middle_run_counts():
     # The machine gets ten times as fast; the ratios within the turns are 0.5, 1 and 2.
     uneven = run_with_rates((50, 100), (1_000, 1_000), (2_000, 1_000))
     runs = [run_with_rates((900, 100)), uneven, run_with_rates((10, 100))]
-    assert ratio(runs, PUTS, lambda each: each.per_second, "store", "etcd") == 1.0
+    assert ratios(runs, PUTS, lambda each: each.per_second, "store", "etcd") == [9, 1, 0.1]
+    assert "| **1.00** (0.10 to 9.00) |" in table(runs, "C")
     assert figure(runs, PUTS, "store", lambda each: each.per_second) == 900
 
 
