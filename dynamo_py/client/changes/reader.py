@@ -79,13 +79,16 @@ class FeedRequests(Asker, Protocol):
         ...
 
 
+REMEMBERED_KEYS_MAX = 100_000
+"""Maximum number of fingerprints that a reader keeps, each of which takes about 120 bytes."""
+
+
 class ReaderLimits(NamedTuple):
     """The bounds on one reader's memory."""
 
     page_keys: int = PAGE_KEYS_MAX
     page_bytes: int = PAGE_BYTES_MAX
-    remembered_keys: int = 100_000
-    """Maximum number of fingerprints, each of which takes about 120 bytes."""
+    remembered_keys: int = REMEMBERED_KEYS_MAX
 
 
 DEFAULT_LIMITS = ReaderLimits()

@@ -1,38 +1,85 @@
-"""What counts as growth."""
+"""The soak test's measurements, and its rules for what counts as growth."""
 
 from __future__ import annotations
 
+import ast
+from importlib.util import find_spec
+from pathlib import Path
+
+import msgspec
 import pytest
 
 from dyn_cli.framework.failures import Failed
-from studies.soak import Sample, Usage, objectives
+from studies.soak import bounds
+from studies.soak.census import count_objects
+from studies.soak.usage import Sample, growths, objectives
 
 
-def samples(*, leak_mib: float = 0.0, more_files: int = 0) -> list[Sample]:
-    """Those of a node in 1,200 s."""
+def samples(*, leak_mb=0.0, more_files=0):
     return [
-        Sample(at_s, 100 + leak_mib * at_s / 1200, 40 + more_files * (at_s > 900), 3)
-        for at_s in range(0, 1201, 10)
+        Sample(step / 100, 100 + leak_mb * step / 100, 40 + more_files * (step > 75), 3)
+        for step in range(101)
     ]
 
 
-def verdicts(*nodes: list[Sample], disk: float = 1.5, lost: int = 0) -> list[bool]:
-    usage = Usage()
-    usage.nodes = {str(number): node for number, node in enumerate(nodes)}
-    usage.disk_factors = [(100, 9.0), (1000, disk)]
-    return [each.is_met for each in objectives(usage, from_s=300, to_s=1200, lost=lost)]
+def verdicts(*processes, grown=(), disk=1.5):
+    named = {str(number): each for number, each in enumerate(processes)}
+    return [each.is_met for each in objectives(named, grown, disk_factor=disk)]
 
 
-def test_the_node_that_grows_most_counts():
-    assert verdicts(samples(), samples()) == [True] * 5
-    assert verdicts(samples(), samples(leak_mib=30)) == [False, True, True, True, True]
+def leaks(counts):
+    censuses = [{"things": count} if count else {} for count in counts]
+    return [each for each in growths("n1", censuses) if each.is_leak]
+
+
+def test_the_process_that_grows_most_counts():
+    assert verdicts(samples(), samples(leak_mb=3)) == [True] * 5
+    assert verdicts(samples(), samples(leak_mb=5)) == [False, True, True, True, True]
     assert verdicts(samples(more_files=9), samples()) == [True, False, True, True, True]
+    assert verdicts(samples(), grown=leaks(range(0, 400, 10)), disk=2.1) == [True] * 3 + [False] * 2
 
 
-def test_disks_count_after_the_first_minutes_and_every_lost_write_counts():
-    assert verdicts(samples(), disk=2.1, lost=1) == [True, True, True, False, False]
-
-
-def test_a_node_that_ran_for_a_moment_only_gives_no_result():
+def test_a_process_that_has_exited_early_gives_no_result():
     with pytest.raises(Failed):
-        verdicts(samples()[:31])
+        verdicts(samples()[:60])
+
+
+def test_a_count_that_keeps_rising_is_a_leak_even_if_it_starts_late():
+    assert leaks(range(0, 80, 2))
+    assert leaks([0] * 30 + [50] * 10)
+
+
+def test_a_full_cache_and_work_in_progress_are_no_leaks():
+    assert not leaks([min(100 * step, 1000) for step in range(40)])
+    assert not leaks([100] * 37 + [5000] * 3)
+
+
+def test_the_bounds_that_are_shrunk_exist():
+    for module, constants in bounds.CONSTANTS.items():
+        source = Path(find_spec(module).origin).read_text()
+        assert ast.dump(bounds.with_constants(source, constants)) != ast.dump(ast.parse(source))
+
+
+def test_a_shrunk_bound_reaches_default_arguments():
+    source = "SIZE_MAX: int = 100\ndef size(at_most=SIZE_MAX): return at_most"
+    names = {}
+    exec(compile(bounds.with_constants(source, {"SIZE_MAX": 3}), "module", "exec"), names)
+    assert names["size"]() == 3
+    with pytest.raises(LookupError, match="OTHER_MAX"):
+        bounds.with_constants(source, {"OTHER_MAX": 3})
+
+
+@pytest.mark.slow
+def test_a_census_sees_tables_and_objects_that_the_collector_does_not_track():
+    class Untracked(msgspec.Struct, gc=False):
+        inner: object = None
+
+    class Owner:
+        __module__ = "dynamo_py.example"
+        __slots__ = ("table",)
+
+    owner = Owner()
+    owner.table = {number: Untracked(Untracked()) for number in range(7)}
+    counts = count_objects()
+    assert counts["entries: Owner.table"] == 7
+    assert counts[f"objects: {__name__}.{Untracked.__qualname__}"] == 14

@@ -1,386 +1,228 @@
-"""A soak test that looks for resource leaks and lost writes during twenty minutes of mixed load.
+"""A soak test that looks for leaks and lost writes under a load that uses every feature.
 
-``python -m studies.soak`` runs four real nodes. Run it in ``tools``, and as root, because it mounts
-a file system. Clients get, put, update, delete and scan at a modest rate, with values of up to 8
-MiB.
+``python -m studies.soak`` runs four secure nodes. Run it as root, because it mounts a file system.
 
-- Node 1 runs undisturbed.
-- Nodes 2 and 4 take turns being killed or stopped and then restarted, often during startup.
-- Node 3 has its own small disk, which another program fills up for a while.
+- A client process uses every feature, with ever new keys, locks, buckets, users and clients.
+- Other clients check every response, and write values of up to 8 MiB.
+- An operator takes backups, scrubs and runs `doctor`.
+- Nodes 1 to 3 run from start to end. Another program fills up the disk of node 3 for a while.
+- The fourth node is killed, stopped, and replaced by ever new members.
 
-The first minutes allow caches and tables to fill. After that, each node's memory, file descriptors
-and threads must stay constant, and the disks may hold at most twice the live data. At the end, no
-acknowledged write may be missing.
+The amount of live data is fixed, and the bounds of caches and tables are shrunk so that all fill up
+early. Between the middle and the end of the run, nodes 1 to 3 and the client must therefore not
+gain memory, file descriptors, threads, objects of any type, entries in any table, or rows in any
+key space. At the end, no acknowledged write may be missing.
 """
 
 from __future__ import annotations
 
 import os
 import random
-import shutil
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
-from itertools import cycle, product
+import sys
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import cycle
 from pathlib import Path
-from statistics import median
-from typing import NamedTuple
 
 import click
 import trio
 
-from dyn_cli.bench.servers import Server, named_numbers, servers_of, used
 from dyn_cli.cluster.waiting import CONVERGED, HINTS, SYNC, TRANSFERS
 from dyn_cli.dev import REPLICAS
-from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.processes import ProcessState
-from dyn_cli.dev.temporary import stopped_afterwards, temporary_cluster
-from dyn_cli.framework.failures import Failed, TimedOut
-from dyn_cli.framework.output import print_table
-from dynamo_py.client.bucket import Store
+from dyn_cli.dev.temporary import cluster_directory, stopped_afterwards, wait_until
+from dyn_cli.framework.output import print_table, print_text
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.results import Fetched
-from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.testing.workloads.history_workload import value_of
 from dynamo_py.testing.workloads.sets import Sets
 from dynamo_py.testing.workloads.workload import Client
-from studies.checked_load import FINAL_S, CheckedLoad, Size
+from studies.checked_load import FINAL_S
 from studies.objectives import Objective, directory_option, print_progress, run_study
+from studies.soak import load, usage
+from studies.soak.cluster import CLIENT, STEADY, SoakCluster, Variant
+from studies.soak.faults import POLL_S, SETTLED_S, Turnover, fill_up, small_disk
+from studies.soak.process import CENSUS_SIGNAL
 
-NODES = 4
-RESTARTED = (2, 4)
 FULL = 3
-MIB = 1 << 20
-
-BUCKET = "listed"
-KEYS, KEY_BYTES = [f"key-{number:08d}" for number in range(30_000)], 1024
-"""Keys that are written once and must appear in every scan, and the size of their values."""
-LARGE_KEYS, LARGE_BYTES = 16, 8 * MIB
-LARGE_S = 20.0
-"""The pause between two puts of a large value."""
-SIZE = Size(clients=8, own_keys=64, shared_keys=128, think_s=1.0)
-"""The size of the load whose responses are all checked."""
-DELETE_PROBABILITY = 0.15
-"""Probability that a step of a checked client deletes a key instead of writing it."""
-UPDATES_S = 0.5
-SCAN_S = 30.0
-
-RESTART_S = 75.0
-STARTUP_SIGNAL_S = 1.5
-"""Maximum delay between restarting a node and killing or stopping it again during its startup."""
-DOWNTIME_S = 10.0
-FULL_FROM, FULL_TO = 0.45, 0.6
-"""Start and end of the period with a full disk, as fractions of the test's duration."""
-SMALL_DISK_MIB = 1536
-FILLER = "another-program"
-
-SETTLED_S = 300.0
-"""Warm-up time. Only samples taken after this time count."""
-SAMPLE_S = 10.0
-POLL_S = 3.0
-GROWTH_MAX = 1.1
-COUNT_GROWTH_MAX = 3.0
-"""Maximum growth in the median number of file descriptors or threads, as connections come and
-go."""
-DISK_FACTOR_MAX = 2.0
-VIOLATIONS_SHOWN_MAX = 10
-
-LIVE_BYTES = len(KEYS) * KEY_BYTES + LARGE_KEYS * LARGE_BYTES
-"""Size of the permanently stored data. It excludes the checked clients' data of less than 1 MB."""
+"""The node whose disk fills up."""
+FULL_FROM, FULL_TO = 0.15, 0.22
+"""Start and end of the period with a full disk, as fractions of the run. It ends well before the
+compared periods."""
+CENSUSES = 40
+SAMPLES_PER_CENSUS = 30
+COMMAND_S = 180.0
+"""The pause between two of the operator's commands."""
+FAILED_SHARE_MAX = 0.5
+"""A feature that mostly fails has not been tested."""
+SHOWN_MAX = 25
 
 
-# --- resource usage -------------------------------------------------------------------------------
+class Watcher:
+    """Samples the processes, and asks them for censuses."""
+
+    def __init__(self, cluster: SoakCluster, pids: Mapping[str, int]) -> None:
+        self._cluster = cluster
+        self._pids = pids
+        self.samples: dict[str, list[usage.Sample]] = {name: [] for name in pids}
+        self.disk_factor = 0.0
+        """The highest ratio of disk usage to the size of all live replicas, in the last period."""
+
+    async def watch(self, seconds: float) -> None:
+        """Measure for ``seconds``, and wait for the last census."""
+        started_s, steps = trio.current_time(), CENSUSES * SAMPLES_PER_CENSUS
+        for step in range(1, steps + 1):
+            progress = step / steps
+            await trio.sleep_until(started_s + seconds * progress)
+            for name, pid in self._pids.items():
+                if seen := usage.sample(pid, progress):
+                    self.samples[name].append(seen)
+            if progress > 1 - usage.WINDOW:
+                factor = self._cluster.stored_bytes() / (load.LIVE_BYTES * REPLICAS)
+                self.disk_factor = max(self.disk_factor, factor)
+            if step % SAMPLES_PER_CENSUS == 0:
+                await self._take_census(step // SAMPLES_PER_CENSUS)
+
+    async def _take_census(self, number: int) -> None:
+        async def is_written(name: str) -> bool:
+            return len(self._cluster.censuses(name)) >= number
+
+        for pid in self._pids.values():
+            os.kill(pid, CENSUS_SIGNAL)
+        for name in self._pids:
+            missing = f"{name} has taken no census"
+            await wait_until(partial(is_written, name), missing, within_s=SETTLED_S, poll_s=1)
+        memory = (f"{name} {each[-1].memory_mb:.1f}" for name, each in self.samples.items())
+        print_progress(f"census {number} of {CENSUSES}; memory in MB: {', '.join(memory)}")
 
 
-class Sample(NamedTuple):
-    """A node's resource usage at one moment."""
-
-    at_s: float
-    memory_mib: float
-    """Resident anonymous memory, which is not backed by a file."""
-    files: int
-    threads: int
-
-
-def sample(server: Server, at_s: float) -> Sample | None:
-    """Return a node's current resource usage, or None if its process has exited."""
-    seen, process = used(server.pid), Path("/proc", str(server.pid))
-    with suppress(OSError):
-        threads = named_numbers((process / "status").read_text())["Threads"]
-        files = sum(1 for _ in (process / "fd").iterdir())
-        if seen is not None:
-            return Sample(at_s, seen.anonymous_bytes / MIB, files, threads)
-    return None
+async def _operate(cluster: SoakCluster) -> None:
+    """Run an operator's regular commands. Some fail, or find a problem, during a fault."""
+    backup = ("backup", str(cluster.directory.path / "backups"), "--keep=1")
+    for arguments in cycle((backup, (*backup, "--incremental"), ("doctor",), ("scrub",))):
+        await trio.sleep(COMMAND_S)
+        done = await trio.run_process(
+            [sys.executable, "-P", "-m", "dyn_cli", *arguments],
+            env=cluster.environment,
+            capture_stdout=True,
+            capture_stderr=True,
+            check=False,
+        )
+        print_progress(f"{arguments[0]} has exited with {done.returncode}")
 
 
-class Usage:
-    """Samples of each node's resource usage, by node name, and of the total disk usage."""
-
-    def __init__(self) -> None:
-        self.nodes: dict[str, list[Sample]] = {}
-        self.disk_factors: list[tuple[float, float]] = []
-        """Pairs of a time and the ratio of total disk usage to the size of all live replicas."""
-
-    async def watch(self, cluster: DevCluster) -> None:
-        """Take samples until cancelled."""
-        while True:
-            now_s = trio.current_time()
-            for server in servers_of(cluster):
-                if seen := sample(server, now_s):
-                    self.nodes.setdefault(server.name, []).append(seen)
-            self.disk_factors.append((now_s, _stored_bytes(cluster) / (LIVE_BYTES * REPLICAS)))
-            await trio.sleep(SAMPLE_S)
-
-
-def _stored_bytes(cluster: DevCluster) -> int:
-    """Return the disk space that the files of all nodes occupy."""
-    stored_bytes = 0
-    for node in cluster.nodes:
-        for file in cluster.directory.data_of(node).iterdir():
-            if file.name != FILLER:
-                with suppress(FileNotFoundError):  # Log segments can be deleted at any time.
-                    # ``st_blocks`` counts the allocated space in units of 512 bytes.
-                    stored_bytes += file.stat().st_blocks * 512
-    return stored_bytes
-
-
-def first_and_last(samples: Iterable[Sample], from_s: float, to_s: float) -> tuple[Sample, Sample]:
-    """Return the median of each metric in the first third and in the last third of a period."""
-    third_s = (to_s - from_s) / 3
-    counted = [each for each in samples if from_s <= each.at_s <= to_s]
-    first = [each for each in counted if each.at_s < from_s + third_s]
-    last = [each for each in counted if each.at_s >= to_s - third_s]
-    if not first or not last:
-        raise Failed("a node did not run for long enough")
-    return _medians(first), _medians(last)
-
-
-def _medians(samples: Iterable[Sample]) -> Sample:
-    by_metric = zip(*samples, strict=True)
-    return Sample(*map(median, by_metric))
-
-
-def objectives(usage: Usage, *, from_s: float, to_s: float, lost: int) -> tuple[Objective, ...]:
-    """Return the study's objectives. Each growth limit applies to the node that grew most.
-
-    Only samples from ``from_s`` on count. ``lost`` is the number of lost or missed writes.
-    """
-    pairs = [first_and_last(each, from_s, to_s) for each in usage.nodes.values()]
-    memory = max(last.memory_mib / first.memory_mib for first, last in pairs)
-    files = max(last.files - first.files for first, last in pairs)
-    threads = max(last.threads - first.threads for first, last in pairs)
-    disk = max(factor for at_s, factor in usage.disk_factors if at_s >= from_s)
-    return (
-        Objective("memory at the end, relative to after the warm-up", memory, GROWTH_MAX),
-        Objective("growth in file descriptors", files, COUNT_GROWTH_MAX),
-        Objective("growth in threads", threads, COUNT_GROWTH_MAX),
-        Objective("disk usage, relative to live replicas", disk, DISK_FACTOR_MAX),
-        Objective("acknowledged writes lost, or missed by a read", lost, 0),
-    )
-
-
-# --- the load -------------------------------------------------------------------------------------
-
-
-class MixedLoad(CheckedLoad):
-    """Checked gets, puts and deletes of small values, and puts of large ones."""
-
-    def __init__(self, size: Size = SIZE) -> None:
-        super().__init__(size)
-        self._large = [f"large-{number}" for number in range(LARGE_KEYS)]
-        self.keys = (*self.keys, *self._large)
-
-    async def step(self, client: Client) -> None:
-        """Read a key, and then usually replace its value, or sometimes delete it."""
-        if client.random.random() >= DELETE_PROBABILITY:
-            await super().step(client)
-            return
-        key = client.random.choice(self._own[client.name])
-        found = await self.get(client, key)
-        if found is not None and not found.is_empty:
-            await self.delete(client, key, context=found)
-
-    async def put_large(self, client: Client, key: str) -> bool:
-        """Replace a large value, and return whether the write was acknowledged."""
-        found = await self.get(client, key)
-        if found is None:
-            return False
-        value = value_of(self._new_id(client), padding_bytes=LARGE_BYTES)
-        return await self._write(client, key, value, found) is not None
-
-    async def fill_large(self, client: Client) -> None:
-        """Write every large value once."""
-        for key in self._large:
-            while not await self.put_large(client, key):  # noqa: ASYNC110 - retry loop
-                await trio.sleep(1)
-
-    async def replace_large(self, client: Client) -> None:
-        """Periodically replace a random large value, until cancelled."""
-        while True:
-            await trio.sleep(LARGE_S)
-            await self.put_large(client, client.random.choice(self._large))
-
-
-async def _update(sets: Sets, client: Client) -> None:
-    while True:
-        await trio.sleep(UPDATES_S)
-        await sets.step(client)
-
-
-async def _scan(store: Store, lost: list[str]) -> None:
-    """Scan the initial keys repeatedly, and add a line to ``lost`` for each missing key."""
-    while True:
-        await trio.sleep(SCAN_S)
-        with suppress(DynamoError):
-            listed = {key async for key in store.bucket(BUCKET).scan()}
-            lost += [f"a scan has missed {key}" for key in KEYS if key not in listed]
-
-
-# --- faults ---------------------------------------------------------------------------------------
-
-
-async def _restart(cluster: DevCluster) -> None:
-    """Alternately kill and stop the nodes in `RESTARTED`, and restart each after a while."""
-    moments = random.Random(1)
-    for number, is_kill in cycle(product(RESTARTED, (True, False))):
-        await trio.sleep(RESTART_S - DOWNTIME_S)
-        # End the node up to four times. Each repetition launches it and ends it during its startup.
-        for _ in range(moments.randint(1, 4)):
-            if cluster.state(number) is ProcessState.STOPPED:
-                cluster.launch(number)
-                await trio.sleep(moments.uniform(0, STARTUP_SIGNAL_S))
-            if not is_kill:
-                try:
-                    await cluster.stop(number)
-                except TimedOut as error:
-                    print_progress(error.message)
-            # This also kills a node that did not stop in time.
-            if cluster.state(number) is not ProcessState.STOPPED:
-                await cluster.kill(number)
-        await trio.sleep(DOWNTIME_S)
-        cluster.launch(number)
+async def _fill_disk(cluster: SoakCluster, seconds: float) -> None:
+    await trio.sleep(seconds * FULL_FROM)
+    print_progress(f"the disk of node {FULL} is full")
+    await fill_up(cluster.directory.data_of(cluster.node(FULL)), seconds * (FULL_TO - FULL_FROM))
+    print_progress(f"the disk of node {FULL} has free space again")
 
 
 @asynccontextmanager
-async def _small_disk(directory: Path) -> AsyncIterator[None]:
-    """Mount a tmpfs at ``directory`` for the duration of the block."""
-    command = ["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_MIB}m", "tmpfs", str(directory)]
-    done = await trio.run_process(command, check=False, capture_stderr=True)
-    if done.returncode:
-        raise Failed(f"no small disk (run this as root): {done.stderr.decode()}")
-    try:
+async def _running(cluster: SoakCluster) -> AsyncIterator[None]:
+    """Run the cluster, with the data directory of the node `FULL` on a small disk."""
+    data = cluster.directory.data_of(cluster.node(FULL))
+    data.mkdir(parents=True)
+    async with small_disk(data), stopped_afterwards(cluster):
+        await cluster.up()
+        await cluster.wait_for(CONVERGED, TRANSFERS, within_s=SETTLED_S, poll_s=POLL_S)
         yield
-    finally:
-        with trio.CancelScope(shield=True):
-            # Unmount lazily, because a node that was just killed may still have files open.
-            await trio.run_process(["umount", "--lazy", str(directory)])
 
 
-async def _fill_up(directory: Path, seconds: float) -> None:
-    """Keep the disk of ``directory`` full for ``seconds``."""
-    file = os.open(directory / FILLER, os.O_WRONLY | os.O_CREAT)
-    try:
-        started_s = trio.current_time()
-        while trio.current_time() < started_s + seconds:
-            disk = os.fstatvfs(file)
-            if free_bytes := disk.f_bavail * disk.f_frsize:
-                with suppress(OSError):  # Also take any space that the node has freed.
-                    os.posix_fallocate(file, os.fstat(file).st_size, free_bytes)
-            await trio.sleep(1)
-    finally:
-        os.close(file)
-        (directory / FILLER).unlink()
-
-
-# --- the study ------------------------------------------------------------------------------------
-
-
-@asynccontextmanager
-async def _running(parent: Path | None) -> AsyncIterator[tuple[DevCluster, Path]]:
-    """Run the cluster, and yield it with the data directory that is on the small disk."""
-    async with temporary_cluster(nodes=NODES, parent=parent) as cluster:
-        # Restart the node `FULL` with an empty data directory on the small disk.
-        data = cluster.directory.data_of(cluster.node(FULL))
-        await cluster.stop(FULL)
-        shutil.rmtree(data)
-        data.mkdir()
-        async with _small_disk(data), stopped_afterwards(cluster):
-            await cluster.start(FULL)
-            await cluster.wait_for(CONVERGED, TRANSFERS, within_s=SETTLED_S, poll_s=POLL_S)
-            yield cluster, data
-
-
-async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
-    """Run the load and the faults for ``minutes``, check the data, and return objectives."""
-    load = MixedLoad()
-    # A second checked workload, whose clients add elements to sets.
-    sets = Sets(keys_count=16)
-    usage = Usage()
+async def _study(cluster: SoakCluster, seconds: float) -> tuple[Objective, ...]:
+    """Run the load and the faults for ``seconds``, check the data, and return objectives."""
+    mixed, sets = load.MixedLoad(), Sets(keys_count=16)
     lost: list[str] = []
-    async with _running(directory) as (cluster, data), connect(*cluster.addresses) as store:
+    async with _running(cluster), connect(*cluster.steady_addresses, **cluster.access) as store:
         client = Client("mixed", store, random.Random(1), trio.current_time)
-        await store.bucket(BUCKET).overwrite_many(dict.fromkeys(KEYS, bytes(KEY_BYTES)))
-        await load.fill_large(client)
-        print_progress("filled")
-        started_s = trio.current_time()
-        seconds = minutes * 60
-        async with background() as nursery, load.running(store):
-            nursery.start_soon(usage.watch, cluster)
-            nursery.start_soon(load.replace_large, client)
-            nursery.start_soon(_update, sets, client)
-            nursery.start_soon(_scan, store, lost)
-            nursery.start_soon(_restart, cluster)
-            await trio.sleep(seconds * FULL_FROM)
-            print_progress(f"the disk of node {FULL} is full")
-            await _fill_up(data, seconds * (FULL_TO - FULL_FROM))
-            print_progress(f"the disk of node {FULL} has free space again")
-            await trio.sleep_until(started_s + seconds)
-            ended_s = trio.current_time()
-        for node in cluster.nodes:  # The last restart may have been interrupted.
-            if cluster.state(node.number) is ProcessState.STOPPED:
-                cluster.launch(node.number)
+        listed = dict.fromkeys(load.KEYS, bytes(load.KEY_BYTES))
+        await store.bucket(load.BUCKET).overwrite_many(listed)
+        await mixed.fill_large(client)
+        turnover = Turnover(cluster, store)
+        async with cluster.running_client() as pid, background() as tasks, mixed.running(store):
+            pids = {cluster.node(number).name: cluster.pid(number) or 0 for number in STEADY}
+            assert all(pids.values())
+            watcher = Watcher(cluster, {**pids, CLIENT: pid})
+            tasks.start_soon(mixed.replace_large, client)
+            tasks.start_soon(load.add_to_sets, sets, client)
+            tasks.start_soon(load.scan_listed, store, lost)
+            tasks.start_soon(_operate, cluster)
+            async with trio.open_nursery() as until_done:
+                until_done.start_soon(turnover.run, trio.current_time() + seconds)
+                until_done.start_soon(_fill_disk, cluster, seconds)
+                await watcher.watch(seconds)
+        # Print these first, because they remain useful if the final reads fail.
+        resources = _report_resources(cluster, watcher)
+        features = _report_features(cluster)
         await cluster.wait_for(CONVERGED, HINTS, SYNC, within_s=SETTLED_S, poll_s=POLL_S)
 
         async def read(bucket: str, key: str) -> Fetched:
             return await store.bucket(bucket).get(key, r="all", timeout=FINAL_S)
 
         await sets.read_final(read)
-        lost += [*await load.find_violations(store), *sets.violations((), is_lossless=True)]
-    for violation in lost[:VIOLATIONS_SHOWN_MAX]:
-        click.echo(violation)
-    # Leave out the warm-up, but at most a third of a short run.
-    from_s = started_s + min(SETTLED_S, seconds / 3)
-    _print_growth(usage, from_s, ended_s)
-    done = sum(each.statistics.operations for each in (load, sets))
-    acknowledged = sum(each.statistics.acknowledged for each in (load, sets))
-    click.echo(f"{done:,} operations, {done - acknowledged:,} failed")
-    return objectives(usage, from_s=from_s, to_s=ended_s, lost=len(lost))
+        lost += [*await mixed.find_violations(store), *sets.violations((), is_lossless=True)]
+    for violation in lost[:SHOWN_MAX]:
+        print_text(violation)
+    done = sum(each.statistics.operations for each in (mixed, sets))
+    acknowledged = sum(each.statistics.acknowledged for each in (mixed, sets))
+    print_text(f"{done:,} checked operations, {done - acknowledged:,} failed")
+    print_text(f"{turnover.restarts} restarts, {turnover.replacements} replaced nodes")
+    writes = Objective("acknowledged writes lost, or missed by a read", len(lost), 0)
+    return (*resources, features, writes)
 
 
-def _print_growth(usage: Usage, from_s: float, to_s: float) -> None:
-    """Print each node's median resource usage in the first and in the last third of a period."""
+def _report_resources(cluster: SoakCluster, watcher: Watcher) -> tuple[Objective, ...]:
+    """Print each process's usage in the middle and at the end, and the counts that grew most."""
     rows = []
-    for name, samples in sorted(usage.nodes.items()):
-        first, last = first_and_last(samples, from_s, to_s)
-        memory = f"{first.memory_mib:.0f} to {last.memory_mib:.0f}"
-        files = f"{first.files:.0f} to {last.files:.0f}"
-        threads = f"{first.threads:.0f} to {last.threads:.0f}"
-        rows.append((name, memory, files, threads))
-    print_table(("node", "memory MiB", "file descriptors", "threads"), rows)
+    for name, samples in watcher.samples.items():
+        middle, end = usage.middle_and_end(samples)
+        memory = f"{middle.memory_mb:.1f} to {end.memory_mb:.1f}"
+        files = f"{middle.files:.0f} to {end.files:.0f}"
+        rows.append((name, memory, files, f"{middle.threads:.0f} to {end.threads:.0f}"))
+    print_table(("process", "memory MB", "file descriptors", "threads"), rows)
+    grown = [
+        each for name in watcher.samples for each in usage.growths(name, cluster.censuses(name))
+    ]
+    grown.sort(key=lambda each: (not each.is_leak, each.middle - each.end))
+    counts = [
+        (each.process, each.name, f"{each.middle:,} to {each.end:,}", "LEAK" * each.is_leak)
+        for each in grown[: max(SHOWN_MAX, sum(each.is_leak for each in grown))]
+    ]
+    print_table(("process", "grew", "count", ""), counts)
+    return usage.objectives(watcher.samples, grown, disk_factor=watcher.disk_factor)
+
+
+def _report_features(cluster: SoakCluster) -> Objective:
+    steps = cluster.steps()
+    totals = steps.succeeded + steps.failed
+    rows = [
+        (name, f"{total:,}", f"{steps.failed[name]:,}", steps.last_failures.get(name, "")[:150])
+        for name, total in sorted(totals.items())
+    ]
+    print_table(("feature", "steps", "failed", "last failure"), rows)
+    share = max(steps.failed[name] / total for name, total in totals.items())
+    return Objective("highest share of failed steps of a feature", share, FAILED_SHARE_MAX)
 
 
 @click.command()
 @click.option(
     "--minutes",
     type=click.FloatRange(min=1),
-    default=20.0,
+    default=120.0,
     show_default=True,
-    help="Duration of the load.",
+    help="Duration of the load. In a short run, tables that are still filling count as leaks.",
 )
+@click.option("--full-bounds", is_flag=True, help="Keep the bounds that nodes have in production.")
+@click.option("--leak", is_flag=True, help="Plant a leak in node 1, which the study must find.")
+@click.option("--first-port", type=int, help="Use the first free ports from this one upwards.")
 @directory_option
-def main(minutes: float, directory: Path | None) -> None:
+def main(
+    *, minutes: float, full_bounds: bool, leak: bool, first_port: int | None, directory: Path | None
+) -> None:
     """Run four nodes under a mixed load, and report resource growth and lost writes."""
-    raise SystemExit(run_study(lambda: _study(minutes, directory)))
+    with cluster_directory(directory) as path:
+        cluster = SoakCluster(path, first_port, Variant(is_shrunk=not full_bounds, has_leak=leak))
+        raise SystemExit(run_study(partial(_study, cluster, minutes * 60)))
 
 
 if __name__ == "__main__":

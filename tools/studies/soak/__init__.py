@@ -1,0 +1,1 @@
+"""A soak test on real nodes, which looks for leaks and lost writes."""
