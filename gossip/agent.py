@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -240,6 +240,15 @@ class Agent:
     def set_seeds(self, seeds: Sequence[str]) -> None:
         """Replace the seed addresses that are used to find the cluster."""
         self._swim.set_seeds(seeds)
+
+    def set_removed(self, nodes: Container[bytes]) -> None:
+        """Name the nodes that will never be members again, so that they are forgotten for good.
+
+        Such a node is not added to the member table unless it is alive. Otherwise, a node that
+        starts would learn of it from the others, keep it for another ``forget_after_s``, and pass
+        it on to the next node that starts.
+        """
+        self._swim.set_removed(nodes)
 
     def set_sites(self, by_node: Mapping[bytes, str]) -> None:
         """Name the site, such as the datacentre, of each member, including this node.

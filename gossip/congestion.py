@@ -96,6 +96,10 @@ class Congestion:
         """Discard a member's round trips, for example because its connection was lost."""
         self._measured.pop(node, None)
 
+    def forget_pings(self, node: bytes) -> None:
+        """Discard the unanswered pings of a member that has been removed from the table."""
+        self._sent_at = {ping: at for ping, at in self._sent_at.items() if ping[0] != node}
+
 
 def _measure(round_trip_s: float, before: _Measured | None) -> _Measured:
     if before is None:  # One round trip cannot tell distance from overload, so assume overload.

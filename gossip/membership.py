@@ -22,7 +22,7 @@ declare the other side's members down.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -71,6 +71,8 @@ class Membership:
         self.queue = UpdateQueue(config.queue_max)
         self.sites = Sites(me.node, {})
         self.machines = Machines({})
+        self.removed: Container[bytes] = ()
+        """The nodes that will never be members again (see `Agent.set_removed`)."""
         self._partners = Partners(self.table, config.partners)
         self.congestion = Congestion(config)
         self._far_config = far_config(config)
@@ -227,6 +229,7 @@ class Membership:
             # The addresses of another site are needed to find it again, however long that takes.
             if not self.sites.is_far(node):
                 self._forget(node)
+        self.table.drop_forgotten(self.removed)
 
     # --- this node ----------------------------------------------------------------------
 
@@ -456,6 +459,8 @@ class Membership:
         """Return whether a new member can be added, evicting a down or left member if necessary."""
         if self.table.is_forgotten(member):
             return False
+        if member.state is not State.ALIVE and member.node in self.removed:
+            return False
         if self.table.is_full:
             gone = self.table.gone_before(now)
             if not gone:
@@ -467,6 +472,8 @@ class Membership:
     def _forget(self, node: bytes) -> None:
         for queue in (self.queue, *self._far_queues.values()):
             queue.discard_node(node)
+        self.congestion.forget(node)
+        self.congestion.forget_pings(node)
         self._changes.append(MemberChanged(self.table.forget(node), None))
 
     def _check(self) -> None:

@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -447,6 +447,10 @@ class Swim:
     def set_seeds(self, seeds: Sequence[str]) -> None:
         """Replace the seed addresses that are used to find the cluster."""
         self._seeds, self._unreached = tuple(seeds), None
+
+    def set_removed(self, nodes: Container[bytes]) -> None:
+        """Replace the nodes that will never be members again."""
+        self._membership.removed = nodes
 
     def _on_link_made(self, now: float, address: str) -> None:
         """Immediately contact a node that was cut off or restarted, now that it is connected."""

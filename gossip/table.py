@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from .members import Member, State, fingerprint
 
@@ -124,6 +124,10 @@ class MemberTable:
         if len(self._forgotten) > self._members_max:
             del self._forgotten[next(iter(self._forgotten))]
         return member
+
+    def drop_forgotten(self, nodes: Container[bytes]) -> None:
+        """Discard the kept incarnations of ``nodes``, because the caller rejects their records."""
+        self._forgotten = {node: at for node, at in self._forgotten.items() if node not in nodes}
 
     def is_forgotten(self, member: Member) -> bool:
         """Return whether this record must be ignored, because its member was already removed.

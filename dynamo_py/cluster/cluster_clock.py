@@ -144,7 +144,9 @@ class ClusterClock:
         return int(now_s * 1000 + self._latest_ms)
 
     def on_view(self, view: ClusterView) -> None:
-        """Learn which members share a machine."""
+        """Learn which members share a machine, and discard the clocks of removed nodes."""
+        self._others = view.members.without_removed(self._others)
+        self._hybrid = view.members.without_removed(self._hybrid)
         self._machines = {node: n.machine_id for node, n in view.nodes.items() if n.machine}
         self._own_machine = self._machines.get(view.me, "")
 

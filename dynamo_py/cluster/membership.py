@@ -196,7 +196,7 @@ class Membership:
         self._payload_version = 0
         self._published: dict[int, bytes] = {}
         """The last payload that this process has published, by topic."""
-        self._remembered = remembered
+        self._remembered = dict(remembered)
         self._handshake_addresses: dict[bytes, tuple[str, int]] = {}
         """For each node, the address from `record_address`, and the version of the addresses that
         the node had published at that time."""
@@ -230,7 +230,7 @@ class Membership:
         self._sites: dict[bytes, str] = {}
         self._catch_ups, self._catch_up_lock = 0, trio.Lock()
         self._is_fetching_remote = False
-        self._set_sites()
+        self._on_members()
         self.view = self._build()
         self._set_machines()
         state.on_change.subscribe(self._on_state)
@@ -390,7 +390,7 @@ class Membership:
 
     def remember(self, node: bytes, address: str) -> None:
         """Use this peer address for ``node`` until the node publishes its own."""
-        self._remembered = {**self._remembered, node: address}
+        self._remembered[node] = address
         self._rebuild()
 
     def set_roster(self, roster: RosterSnapshot) -> None:
@@ -704,7 +704,8 @@ class Membership:
     def _on_state(self, before: Placement) -> None:
         self.is_placing = self.state.placement is not before
         has_other_members = self.state.members is not self.view.members
-        self._set_sites()
+        if has_other_members:
+            self._on_members()
         self._publish_digest()
         self._rebuild()
         if self.is_placing:
@@ -712,6 +713,15 @@ class Membership:
         self.is_placing = False
         if has_other_members:
             self._set_machines()
+
+    def _on_members(self) -> None:
+        """Pass a new member map to gossip, and discard what is known about removed nodes."""
+        self._set_sites()
+        members = self.state.members
+        self._agent.set_removed(members.removed)
+        self._remembered = members.without_removed(self._remembered)
+        self._handshake_addresses = members.without_removed(self._handshake_addresses)
+        self._last_levels = members.without_removed(self._last_levels)
 
     def _set_machines(self) -> None:
         """Tell gossip which members of this region fail together."""
@@ -763,10 +773,11 @@ class Membership:
             case gossip.MemberChanged(before, after):
                 if after is not None:
                     self._log_change(before, after)
+                    self._remembered.pop(after.node, None)
                 elif before is not None and (address := self.view.address_of(before.node)):
                     # Gossip has forgotten the member.
                     # The member may still return with an empty disk, and is known by its address.
-                    self._remembered = {**self._remembered, before.node: address}
+                    self._remembered[before.node] = address
                 self._is_view_outdated = True
 
     def _log_change(self, before: gossip.Member | None, after: gossip.Member) -> None:

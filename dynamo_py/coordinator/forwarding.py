@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import trio
 
+from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import (
@@ -106,6 +107,10 @@ class Forwarding:
     def expect_slow(self, node: bytes) -> None:
         """Wait longer for a coordinator that has missed `FORWARD_S`, but cannot be replaced."""
         self._slow_s.setdefault(node, FORWARD_S)
+
+    def forget_removed(self, members: MemberMap) -> None:
+        """Discard the latencies of removed nodes."""
+        self._slow_s = members.without_removed(self._slow_s)
 
     def _measure(self, node: bytes, began_s: float) -> None:
         """Remember the node's latency if it is too high for the usual timeout, `FORWARD_S`."""

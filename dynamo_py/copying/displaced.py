@@ -96,6 +96,8 @@ class DisplacedPrimaries:
             # A change of other partitions may arrive before the handover takes effect.
             if is_displaced and before.digest(partition) != view.placement.digest(partition):
                 self._add(partition, nodes)
+        left = {at: frozenset(filter(self._may_vote, of)) for at, of in self._successors.items()}
+        self._successors = {at: nodes for at, nodes in left.items() if nodes}
         self._save()
         self._work.set()
 

@@ -82,7 +82,12 @@ class StoredReports:
             self._stored[node] = progress
 
     def _evict(self) -> None:
-        """Drop the surplus reports: those of former partners first, and the oldest among them."""
+        """Drop the surplus reports: those of former partners first, and the oldest among them.
+
+        The reports of removed nodes are always dropped, because such a node never starts again.
+        """
+        for node in self._stored.keys() & self._membership.view.members.removed:
+            del self._stored[node]
         if len(self._stored) > STORED_MAX:
             partners = self._membership.regular_partners()
             partners_last = sorted(self._stored, key=lambda node: node in partners)

@@ -25,6 +25,9 @@ from dynamo_py.wire.handshake import PEER
 if TYPE_CHECKING:
     from dynamo_py.security.node_security import NodeSecurity
 
+NAMES_MAX = 4096
+"""Maximum number of IP addresses whose host names are kept. The oldest lookup is dropped first."""
+
 log = get_logger(__name__)
 
 
@@ -64,7 +67,8 @@ class SecureTransport:
             return found
         # Replace the IP addresses that were remembered for this name.
         others = {other: name for other, name in self._names.items() if name != address}
-        self._names = others | dict.fromkeys(map(numeric_address, found), address)
+        names = others | dict.fromkeys(map(numeric_address, found), address)
+        self._names = dict(list(names.items())[-NAMES_MAX:])
         return found
 
     async def _connect_tls(self, address: str) -> TlsConnection:

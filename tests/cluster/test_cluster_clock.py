@@ -8,6 +8,7 @@ import pytest
 
 from dynamo_py.causality import timestamp_at
 from dynamo_py.cluster.cluster_clock import CONFIRMED_S, KEPT_S, TOLERATED_MS, ClusterClock
+from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.view import NodeView
 from dynamo_py.testing.machines.older_release import OlderClock
 
@@ -217,7 +218,7 @@ def test_a_hybrid_timestamp_that_stands_still_since_its_clock_was_ahead_tells_no
 def test_a_machine_with_most_of_the_nodes_has_one_clock(member, me, ahead_ms):
     clocks = {"a1": ahead_ms, "a2": ahead_ms, "a3": ahead_ms, "b1": 0, "c1": 0}
     nodes = {n.encode(): NodeView(n.encode(), n, "", 1, "member", machine=n[0]) for n in clocks}
-    member.clock.on_view(SimpleNamespace(me=me.encode(), nodes=nodes))
+    member.clock.on_view(SimpleNamespace(me=me.encode(), nodes=nodes, members=MemberMap()))
     member.ahead_ms = clocks.pop(me)
     member.hear(**clocks)
     assert member.errors_ms == (0, 0)

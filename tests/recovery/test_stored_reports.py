@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.recovery import stored_reports
 from dynamo_py.recovery.stored_reports import StoredReports
 from dynamo_py.storage.engine import RowChange, Space
@@ -15,7 +16,7 @@ def members(**progress):
     by_id = {name.encode(): count for name, count in progress.items()}
     return SimpleNamespace(
         reports=SimpleNamespace(stored={}, take_senders=lambda: list(by_id)),
-        view=SimpleNamespace(local_nodes={b"a", b"b", b"c"}),
+        view=SimpleNamespace(local_nodes={b"a", b"b", b"c"}, members=MemberMap()),
         progress_of=by_id.get,
         regular_partners=lambda: {b"a"},
     )

@@ -328,11 +328,17 @@ class Pool:
     def _stop_sharing(self, seconds: float) -> None:
         self._unshared_until_s = max(self._unshared_until_s, self.monotonic() + seconds)
 
-    def keep(self, addresses: Iterable[str], limits: DemandLimits | None = None) -> None:
-        """Close the idle links to all addresses except ``addresses``, and apply ``limits``."""
+    def keep(
+        self,
+        addresses: Iterable[str],
+        limits: DemandLimits | None = None,
+        *,
+        spare: Iterable[str] = (),
+    ) -> None:
+        """Close the idle links to all but ``addresses`` and ``spare``, and apply ``limits``."""
         self._limits = limits
         self._idle_check_at = math.inf if limits is None else 0.0
-        wanted = set(addresses)
+        wanted = {*addresses, *spare}
         for address in [each for each in list(self._destinations) if each not in wanted]:
             self._drop_idle(self._destinations.pop(address))
 

@@ -14,7 +14,7 @@ therefore sends a few *trial* requests to the other primaries, and repeats a tri
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 from dynamo_py.net.links.latencies import PEERS_MAX, SLOW_S, Latencies
 
@@ -143,7 +143,7 @@ class Distances(Latencies[str]):
 
     def _compare(self) -> None:
         """Recompute the lowest floor and the set of far nodes from the floors of all nodes."""
-        self._lowest_s = min(node.floor_s for node in self._floors.values())
+        self._lowest_s = min((node.floor_s for node in self._floors.values()), default=math.inf)
         bound_s = _far_above_s(self._lowest_s)
         self.far = frozenset(
             name
@@ -158,6 +158,12 @@ class Distances(Latencies[str]):
             if node is not None and node.floor_s >= SLOW_S:
                 self._floors[name] = _Floor(node.asked_s)
                 self._compare()
+
+    def forget(self, names: Container[str]) -> None:
+        """Like `Latencies.forget`. The other nodes are no longer compared with these nodes."""
+        super().forget(names)
+        self._floors = {name: node for name, node in self._floors.items() if name not in names}
+        self._compare()
 
     def floor_s(self, name: str) -> float:
         """Return the lowest recent latency of a node, or infinity if it has never replied."""

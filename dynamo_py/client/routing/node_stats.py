@@ -9,7 +9,7 @@ the process.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Set
 from random import Random
 from threading import get_ident
 from weakref import WeakValueDictionary
@@ -40,6 +40,10 @@ class LockedDistances(Distances):
     def discard_slow_floors(self, names: Iterable[str]) -> None:
         with self._lock:
             super().discard_slow_floors(names)
+
+    def forget(self, names: Container[str]) -> None:
+        with self._lock:
+            super().forget(names)
 
     def trial(self, first: str, others: Iterable[str], now: float) -> str | None:
         with self._lock:
@@ -72,6 +76,14 @@ class NodeStats:
         """Discard the latencies, because an interrupted call may have left them half updated."""
         self.gets = self._new_latencies()
         self.puts = self._new_latencies()
+
+    def forget(self, addresses: Set[str]) -> set[str]:
+        """Discard the stats of ``addresses``. Return those that still have requests in flight."""
+        busy = {at for at in addresses if self.gets.in_flight(at) or self.puts.in_flight(at)}
+        self.gets.forget(addresses)
+        self.puts.forget(addresses)
+        self.avoid_until = {at: s for at, s in self.avoid_until.items() if at not in addresses}
+        return busy
 
 
 _by_owner: WeakValueDictionary[tuple[int, int], NodeStats] = WeakValueDictionary()

@@ -7,7 +7,7 @@ lead to a different region with every connection.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.wire.client.cluster import Ring
@@ -59,6 +59,13 @@ class RegionGuard:
             text = f"{address} is in region {region}, but this client stays in {self.name}"
             raise NodeUnavailable(text, outcome="not_applied")
         self._accepted.add(address)
+
+    def keep(self, addresses: Set[str]) -> None:
+        """Discard the handshakes of all other addresses."""
+        # Change both in place, because another thread may be recording a handshake.
+        self._accepted.difference_update(self._accepted - addresses)
+        for address in set(self._rejected) - addresses:
+            self._rejected.pop(address, None)
 
     def mismatch(self, addresses: Iterable[str]) -> WrongState | None:
         """Return an error if one of the addresses has only led to another region."""

@@ -226,6 +226,8 @@ class Router:
         self._set_here: dict[str, BucketEntry] = {}
         """Bucket properties that this client has set, and that no fetched ring has included yet."""
         self._stats = stats or NodeStats()
+        self._departed: set[str] = set()
+        """The addresses that have left the ring, but still had requests in flight."""
         self._turn = 0
         self._use_properties()
 
@@ -245,8 +247,13 @@ class Router:
         # Ignore the node's time, which differs in every reply.
         routed_by = (replace(ring, now_ms=0), self._stats.salt)
         if routed_by != self._routed_by:  # Otherwise keep the routes that have been computed.
+            before = self.addresses
             self.routing = Routing(ring, self._stats.salt, self._given)
             self._routed_by = routed_by
+            # Other clients may share the stats and use another cluster, so name the addresses that
+            # have left, and not those that remain.
+            if departed := self._departed.union(before).difference(self.addresses):
+                self._departed = self._stats.forget(departed)
         # A large ring is costly to send, so it is fetched less often.
         self.refresh_factor = max(1.0, len(ring.nodes) / SMALL_RING_NODES)
         self.digest = ring.digest

@@ -51,7 +51,12 @@ class Discovery:
     @property
     def addresses(self) -> tuple[str, ...]:
         """The addresses at which gossip looks for members when no other member is up."""
-        return tuple(self._others((*self._seeds.addresses, *self._book.addresses.values())))
+        return tuple(self._others((*self._seeds.addresses, *self._stored_addresses())))
+
+    def _stored_addresses(self) -> list[str]:
+        """Return the addresses in the address book, except for those of removed nodes."""
+        stored = self._book.addresses.items()
+        return [address for node, address in stored if not self._removal.is_removed(node)]
 
     def _without_aliases(self, view: ClusterView) -> tuple[str, ...]:
         """Return the `addresses`, except for the seeds at which a live member has answered.
@@ -61,7 +66,7 @@ class Discovery:
         """
         found_at = self._handshakes.last_found_at
         seeds = [each for each in self._seeds.addresses if found_at(each) not in view.up]
-        return tuple(self._others((*seeds, *self._book.addresses.values())))
+        return tuple(self._others((*seeds, *self._stored_addresses())))
 
     def _others(self, addresses: Iterable[str]) -> dict[str, None]:
         """Return the addresses that are not this node's own, as an ordered set."""
@@ -81,14 +86,11 @@ class Discovery:
 
     def _keep_links(self, view: ClusterView) -> None:
         """Allow links to the members, the seeds and the stored addresses, and close all others."""
-        stored = [
-            address
-            for node, address in self._book.addresses.items()
-            if not self._removal.is_removed(node)
-        ]
-        kept = self._others([*view.peer_addresses.values(), *self._seeds.addresses, *stored])
+        members = self._others([*view.peer_addresses.values(), *self._stored_addresses()])
+        seeds = self._others(self._seeds.addresses)
+        kept = members | seeds
         # In a large cluster, the limits make the links open only on demand.
-        self._links.keep(kept, limits_of_node(len(view.nodes)))
+        self._links.keep(members, limits_of_node(len(view.nodes)), spare=seeds)
         # These two keep results by address, and can now discard those of the other addresses.
         self._handshakes.keep(kept)
         self._removal.keep(kept)
@@ -104,11 +106,12 @@ class Discovery:
         own host name is resolved if another node has reached it at an IP address instead, to check
         whether the name stands for several nodes.
 
-        Once links are opened on demand, seeds at which a live member has answered are no longer
-        passed to gossip (see `_without_aliases`).
+        Gossip gets the current `addresses`, so that it stops looking at those of past members. Once
+        links are opened on demand, seeds at which a live member has answered are left out (see
+        `_without_aliases`).
         """
-        # The result of `_without_aliases` that gossip has, or None if gossip has all addresses.
         gossip_seeds: tuple[str, ...] | None = None
+        omits_aliases = False
         while True:
             if name := self._ports.unverified_name:
                 # If the lookup fails, the name stays unverified and is tried again in the next
@@ -124,16 +127,13 @@ class Discovery:
                 before = self._seeds.addresses
                 await self._seeds.refresh()
                 if self._seeds.addresses != before:
-                    membership.set_seeds(self.addresses)
                     self._keep_links(membership.view)
-                    gossip_seeds = None
 
-            are_links_on_demand = limits_of_node(len(membership.view.nodes)) is not None
-            if gossip_seeds is not None or are_links_on_demand:
-                addresses = self._without_aliases(membership.view)
-                if addresses != gossip_seeds:
-                    gossip_seeds = addresses
-                    membership.set_seeds(gossip_seeds)
+            omits_aliases |= limits_of_node(len(membership.view.nodes)) is not None
+            addresses = self._without_aliases(membership.view) if omits_aliases else self.addresses
+            if addresses != gossip_seeds:
+                gossip_seeds = addresses
+                membership.set_seeds(gossip_seeds)
             await self._certify_address(membership)
             await trio.sleep(LOOK_UP_S)
 

@@ -51,6 +51,7 @@ class Named(Protocol):
 
 
 T = TypeVar("T", bound=Named)
+V = TypeVar("V")
 
 
 class MemberMap:
@@ -63,6 +64,7 @@ class MemberMap:
         "has_shared_holds",
         "has_transactions",
         "regions",
+        "removed",
         "spreads_over_zones",
     )
 
@@ -79,6 +81,8 @@ class MemberMap:
         self._by_node: Mapping[bytes, MemberEntry] = {
             entry.node: entry for entry in sorted(entries)
         }
+        self.removed = frozenset(n for n, entry in self._by_node.items() if entry.state == REMOVED)
+        """The ids of the removed nodes."""
         self.spreads_over_zones = spreads_over_zones
         self.regions = regions
         self.has_transactions = has_transactions
@@ -148,8 +152,11 @@ class MemberMap:
 
     def is_removed(self, node: bytes) -> bool:
         """Return whether ``node`` was removed. False for an unknown node, which may be new."""
-        entry = self._by_node.get(node)
-        return entry is not None and entry.state == REMOVED
+        return node in self.removed
+
+    def without_removed(self, by_node: Mapping[bytes, V]) -> dict[bytes, V]:
+        """Return a copy of ``by_node`` without the entries of removed nodes."""
+        return {node: value for node, value in by_node.items() if node not in self.removed}
 
     def named(self, name: str) -> MemberEntry | None:
         """Return the member with this name or hex id, or None. Removed nodes are ignored.

@@ -23,7 +23,7 @@ This module is pure: the caller passes in the current time, in seconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Container, Hashable, Iterable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 SLOW_FACTOR = 3.0
@@ -138,6 +138,11 @@ class Latencies(Generic[Name]):
             peer.measure(took_s, now)
         elif peer.own_s(took_s) > peer.latency_s:
             peer.measure(took_s, now)
+
+    def forget(self, names: Container[Name]) -> None:
+        """Discard the measurements of the peers in ``names`` that have no request in flight."""
+        peers = self._peers.items()
+        self._peers = {name: peer for name, peer in peers if peer.in_flight or name not in names}
 
     def _add(self, name: Name) -> _Peer:
         if len(self._peers) >= PEERS_MAX:

@@ -6,7 +6,8 @@ runs them in asyncio. `dynamo_py.net.links.dialing` decides when to dial, and wh
 address and port) of an address to try.
 
 Each address has one task that runs `_keep_connected`. The task dials, runs the link until it is
-lost, and then dials again. One more task fails the requests that have timed out.
+lost, and then dials again. One more task fails the requests that have timed out. An address that
+belongs to no member is not dialed again after a failure, until the next message for it.
 
 In a large cluster, an address has a link and a task only while it is in use. See
 `dynamo_py.net.links.on_demand`.
@@ -99,6 +100,9 @@ class OutgoingLinks(Generic[L]):
         """The destinations that are linked or being dialed, and how to cancel the task of each."""
         self._limits: DemandLimits | None = None
         """None unless links are opened on demand."""
+        self._members: Collection[str] | None = None
+        """The addresses of the members, or None until `keep` has named them."""
+        self._spare: Collection[str] = ()
         self._far: Collection[str] = ()
         self._idle_check_at = 0.0
         self._next_test_at = -math.inf
@@ -233,13 +237,21 @@ class OutgoingLinks(Generic[L]):
 
     # --- addresses -------------------------------------------------------------------------------
 
-    def keep(self, addresses: Iterable[str], limits: DemandLimits | None = None) -> None:
-        """Close the links to all other addresses.
+    def keep(
+        self,
+        addresses: Iterable[str],
+        limits: DemandLimits | None = None,
+        *,
+        spare: Iterable[str] = (),
+    ) -> None:
+        """Close the links to all addresses except the members' ``addresses`` and ``spare``.
 
-        With ``limits``, links are opened on demand from now on. Otherwise, all ``addresses`` are
-        dialed now, and stay connected.
+        With ``limits``, links are opened on demand from now on. Otherwise, all of them are dialed
+        now, and the members stay connected. A ``spare`` address, such as a seed, may belong to a
+        node that has left for good. It is retried in the background only while no member is linked.
         """
-        wanted = dict.fromkeys(addresses)
+        self._members, self._spare = dict.fromkeys(addresses), dict.fromkeys(spare)
+        wanted = {**self._members, **self._spare}
         if limits != self._limits:
             self._limits = limits
             # The limits decide when the sweep closes idle links and fails waiting messages.
@@ -471,8 +483,7 @@ class OutgoingLinks(Generic[L]):
         destination.failed(error)
         # A destination stays new if its node was only too busy. Its messages then keep waiting.
         if not destination.is_new:
-            # With limits, links open on demand, so there is no retry in the background.
-            if self._limits is not None:
+            if not self._is_retried(destination.address):
                 self._stop(destination)  # The next message starts another attempt.
             destination.record_failure()
             self._notify_change()
@@ -484,6 +495,14 @@ class OutgoingLinks(Generic[L]):
         self._on_lost(destination.address)
         if destination.refusal is not None:
             self._on_refused(destination.address, error)
+
+    def _is_retried(self, address: str) -> bool:
+        """Return whether a failed dial is repeated in the background, without a message for it."""
+        if self._limits is not None:  # Links open on demand.
+            return False
+        if self._members is None or address in self._members:
+            return True
+        return address in self._spare and not any(map(self.is_connected, self._members))
 
     def _on_dialed(self, destination: Destination[L], link: L) -> None:
         """Start to use a new link: send the waiting messages, and notify the owner."""

@@ -1,0 +1,158 @@
+"""Nodes and clients neither dial nor remember the members that a cluster once had."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+import pytest
+import trio
+
+from dynamo_py.gossip import GossipConfig
+from dynamo_py.net.links.outgoing_links import OutgoingLinks
+from dynamo_py.testing import Simulation
+from dynamo_py.testing.object_graph import reachable
+
+FORGET_S = 8
+
+ALLOWED = (
+    # A removal is permanent, so the member map keeps the entry.
+    "MemberMap.",
+    "Ports.other_machines",
+    # The lists of the previous ring, which the next change replaces.
+    "PreferenceList.primaries",
+    # The answers of the members that the process has asked at its start.
+    "MemberAnswers.",
+    # The senders of the latest transfer, which the next transfer drops.
+    "TransferReceiver._busy_s",
+)
+
+
+@pytest.fixture
+def short_memory(monkeypatch):
+    """Shorten the times for which nodes and clients remember a member on purpose."""
+    config = partial(GossipConfig, forget_after_s=FORGET_S)
+    monkeypatch.setattr("dynamo_py.gossip.GossipConfig", config)
+    monkeypatch.setattr("gossip.swim.FORGET_INTERVAL_S", 1)
+    monkeypatch.setattr("dynamo_py.copying.history.KEEP_S", FORGET_S)
+    monkeypatch.setattr("dynamo_py.client.routing.requests.RING_AGE_S_MAX", FORGET_S)
+
+
+@pytest.fixture
+def failed_dials(monkeypatch):
+    """Count the failed connection attempts of all nodes and clients, by address."""
+    failed, on_dial_failed = Counter(), OutgoingLinks._on_dial_failed
+
+    def count(links, destination, error):
+        failed[destination.address] += 1
+        on_dial_failed(links, destination, error)
+
+    monkeypatch.setattr(OutgoingLinks, "_on_dial_failed", count)
+    return failed
+
+
+async def use(store):
+    """Send the kinds of requests for which nodes and clients measure other nodes."""
+    plain, strong = store.bucket("plain"), store.bucket("strong/keys")
+    for number in range(12):
+        for bucket in (plain, strong):
+            await bucket.update(f"k{number}", lambda _: b"value")
+    assert await plain.count() == 12
+    await store.admin.status()
+
+
+async def joined(sim):
+    number = sim.add()
+    await trio.sleep(2)
+    await sim.wait_converged()
+    return number
+
+
+async def leave(sim, number):
+    await sim.store.admin.leave(f"n{number}")
+    while not sim.host(number).is_retired:  # noqa: ASYNC110
+        await trio.sleep(0.5)
+
+
+def addresses_of(host):
+    return {host.config.listen, host.config.peer_listen}
+
+
+def traces_of(host):
+    node = host.node.view.me
+    return {node, node.hex(), host.name, *addresses_of(host)}
+
+
+def holders(root, traces):
+    return {at for at, found in reachable(root) if type(found) in (str, bytes) and found in traces}
+
+
+@pytest.mark.slow
+def test_no_trace_remains_of_members_that_left_were_removed_or_moved(short_memory):
+    async def main(sim):
+        admin = sim.store.admin
+        async with sim.client("idle") as idle:
+            leaver, dead, mover = await joined(sim), await joined(sim), await joined(sim)
+            for store in (sim.store, idle):
+                await use(store)
+            traces = traces_of(sim.host(leaver)) | traces_of(sim.host(dead))
+            traces |= addresses_of(sim.host(mover))
+            assert "Membership._last_levels" in holders(sim.nodes[1], traces)
+            assert "Distances._floors" in holders(idle, traces)
+            sim.host(2).restart_gracefully()  # It now starts with the stored addresses.
+            await trio.sleep(3)
+
+            sim.crash(mover)
+            sim.host(mover).move("elsewhere", 8800)
+            sim.restart(mover)
+            await sim.wait_converged()
+            await leave(sim, leaver)
+            sim.host(dead).retire()
+            await use(sim.store)
+            await sim.wait_converged()
+            await admin.remove(f"n{dead}")
+            await sim.wait_converged()
+            await use(sim.store)
+            await trio.sleep(3 * FORGET_S)
+
+            for number in (1, 2, 3):  # The other node has the departed members as seeds.
+                found = holders(sim.nodes[number], traces)
+                assert {holder for holder in found if not holder.startswith(ALLOWED)} == set()
+            assert not holders(sim.store, traces)
+            assert not holders(idle, traces)
+
+    Simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.slow
+def test_restarts_do_not_keep_a_departed_member_in_gossip(short_memory, failed_dials):
+    async def main(sim):
+        await leave(sim, await joined(sim))
+        # No process lives long enough to forget a member that it has learned of at its start.
+        for number in (1, 2, 3) * 3:
+            await trio.sleep(FORGET_S / 4)
+            sim.host(number).restart_gracefully()
+        await trio.sleep(2)
+        assert failed_dials["n4:7701"]
+        failed_dials.clear()
+        await trio.sleep(3)
+        assert not failed_dials
+
+    Simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.slow
+def test_only_gossip_probes_the_seeds_of_departed_members(short_memory, failed_dials):
+    async def main(sim):
+        for number in (1, 2):  # They now have all nodes as seeds, as the client has.
+            sim.host(number).restart_gracefully()
+            await trio.sleep(3)
+        await leave(sim, 3)
+        await leave(sim, 4)
+        await trio.sleep(2 * FORGET_S)
+        failed_dials.clear()
+        await trio.sleep(20)
+        assert 0 < failed_dials.total() <= 2 * 21
+        assert not any(address.endswith(":7700") for address in failed_dials)
+
+    Simulation(nodes=4, replicas=2, partitions=8).run(main)
