@@ -480,6 +480,7 @@ class HttpConnection:
                 self._streaming.cancel()
             self._outbound.clear()
             self._waiting.clear()
+            self._parser.close()
             self._outbound_bytes = 0
             self._written.set()
             self.resumed.set()

@@ -135,7 +135,8 @@ class RequestParser:
                 if not self.is_ended:  # Ignore data that follows `Connection: close`.
                     self.is_ended = True
                     # httptools wraps the errors of callbacks, so `_refuse` has saved its own.
-                    found.append(self._refusal or _refusal_of(error))
+                    # Its traceback leads back to `found`, which would be a reference cycle.
+                    found.append((self._refusal or _refusal_of(error)).with_traceback(None))
             else:
                 break
         # httptools reports a header only when it is complete, so limit an endless one here.
@@ -144,7 +145,13 @@ class RequestParser:
             if self._unfinished_bytes > TARGET_BYTES_MAX + HEADER_BYTES_MAX and not self.is_ended:
                 self.is_ended = True
                 found.append(HttpError(431, "this request has a head without an end"))
+        self._found = []  # An idle connection must not keep the bodies of its last requests.
         return found
+
+    def close(self) -> None:
+        """Ignore all further input, and let the parser be freed without a garbage collection."""
+        self.is_ended = True
+        self._parser = HttpRequestParser(None)  # The first one refers to this object's methods.
 
     @property
     def held_bytes(self) -> int:
