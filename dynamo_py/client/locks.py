@@ -46,6 +46,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.process_id import process_id
+from dynamo_py.wire.keys import routing_key, short_key
 from dynamo_py.wire.locks import LOCKS, Claim, decode_claim, encode_claim
 
 if TYPE_CHECKING:
@@ -81,24 +82,25 @@ class ClaimAges:
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._seen: dict[str, tuple[str, float]] = {}
+        self._seen: dict[bytes, tuple[str, float]] = {}
 
     def held_s(self, name: str, write: str) -> float:
         """Return the seconds since this store first saw the write ``write`` of the lock
         ``name``."""
         now = self._monotonic()
+        key = short_key(routing_key(LOCKS, name))
         # Remove the entry and insert it again below, so that the dict stays in order of use.
-        previous_write, since = self._seen.pop(name, ("", now))
+        previous_write, since = self._seen.pop(key, ("", now))
         if previous_write != write:
             since = now
         if len(self._seen) >= TRACKED_LOCKS_MAX:
             self._seen.pop(next(iter(self._seen)), None)  # Evict the least recently seen lock.
-        self._seen[name] = write, since
+        self._seen[key] = write, since
         return now - since
 
     def discard(self, name: str) -> None:
         """Stop tracking a lock."""
-        self._seen.pop(name, None)
+        self._seen.pop(short_key(routing_key(LOCKS, name)), None)
 
 
 class _PollingPace:

@@ -9,6 +9,8 @@ from itertools import islice
 SLOW_S = 0.05
 """A request that takes at least this long is remembered as slow."""
 KEYS_MAX = 1024
+KEYS_BYTES_MAX = 1024 * 1024
+"""Maximum total size of the remembered keys."""
 
 
 class Timeline:
@@ -62,22 +64,26 @@ class SlowRequests:
     def __init__(self) -> None:
         self._recent: deque[tuple[Sequence[bytes], Timeline]] = deque()
         """The keys of each slow group of requests and its timeline, oldest first."""
-        self._keys_count = 0
+        self._keys_count = self._keys_bytes = 0
 
     def record(self, keys: Sequence[bytes], timeline: Timeline) -> None:
         """Remember the timeline of the finished requests for ``keys``, if they were slow.
 
-        This has to be O(1), because nearly all requests are slow while thousands of values are
+        This has to be cheap, because nearly all requests are slow while thousands of values are
         being stored concurrently.
         """
         if timeline.took_s < SLOW_S:
             return
         self._recent.append((keys, timeline))
         self._keys_count += len(keys)
+        self._keys_bytes += sum(map(len, keys))
         # Drop the oldest timelines, but keep the newest even if it alone has too many keys.
-        while self._keys_count > KEYS_MAX and len(self._recent) > 1:
+        while len(self._recent) > 1 and (
+            self._keys_count > KEYS_MAX or self._keys_bytes > KEYS_BYTES_MAX
+        ):
             dropped, _ = self._recent.popleft()
             self._keys_count -= len(dropped)
+            self._keys_bytes -= sum(map(len, dropped))
 
     def find(self, key: bytes) -> Timeline | None:
         """Return the timeline of the last slow request for ``key``, if any. O(`KEYS_MAX`)."""
@@ -89,4 +95,6 @@ class SlowRequests:
 
     def _check(self) -> None:
         assert self._keys_count == sum(len(keys) for keys, _ in self._recent)
+        assert self._keys_bytes == sum(len(key) for keys, _ in self._recent for key in keys)
         assert self._keys_count <= KEYS_MAX or len(self._recent) == 1
+        assert self._keys_bytes <= KEYS_BYTES_MAX or len(self._recent) == 1

@@ -22,6 +22,7 @@ from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import to_see_the_status
 from dynamo_py.observability import output
 from dynamo_py.observability.histogram import Histogram
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.runtime import process_limits
 
 Histograms = dict[str, dict[str, Histogram]]
@@ -91,10 +92,10 @@ class Health(Resource):
         exposition = await node.environment.offload(_exposition)
         metrics = node.metrics() | self.server.metrics()
         metrics |= process_limits.metrics() | output.metrics()
-        return exposition(metrics, node.histograms())
+        return exposition(metrics, node.histograms(), node.table_usage())
 
 
-def _exposition() -> Callable[[dict[str, float], Histograms], HttpResponse]:
+def _exposition() -> Callable[[dict[str, float], Histograms, list[TableUsage]], HttpResponse]:
     from dynamo_py.http.metrics import exposition
 
     return exposition

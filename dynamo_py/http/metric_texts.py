@@ -115,6 +115,8 @@ METRIC_TEXTS = {
     "slow_probes_total": "Requests sent to a slow node to test whether it is still slow.",
     "scrubbed_rows_total": "Stored rows that scrubs have verified.",
     "stored_bytes": "Bytes stored on this node.",
+    "table_limit": "Bound of a cache or table in the node's memory.",
+    "table_used": "Current size of a cache or table in the node's memory.",
     "tokens": "Tokens on the ring that this node owns.",
     "tombstones_collected_total": "Keys that tombstone collection has purged completely.",
     "partitions_listed": "Partitions whose purges need this node.",

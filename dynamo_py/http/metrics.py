@@ -5,7 +5,7 @@ This module is imported lazily, because the Prometheus library is slow to load.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
@@ -20,18 +20,22 @@ from prometheus_client.registry import Collector
 from dynamo_py.http.metric_texts import METRIC_TEXTS
 from dynamo_py.http.protocol.exchange import HttpResponse
 from dynamo_py.observability.histogram import BOUNDS_S, Histogram
+from dynamo_py.observability.table_usage import TableUsage
 
 PREFIX = "dynamo_"
 """The prefix of every metric name."""
 
 
 def exposition(
-    metrics: Mapping[str, float], histograms: Mapping[str, Mapping[str, Histogram]]
+    metrics: Mapping[str, float],
+    histograms: Mapping[str, Mapping[str, Histogram]],
+    tables: Sequence[TableUsage],
 ) -> HttpResponse:
-    """Return the ``/metrics`` response for these metrics and per-operation histograms."""
+    """Return the ``/metrics`` response for these metrics, histograms and tables."""
     registry = CollectorRegistry()
     registry.register(_Metrics(metrics))
     registry.register(_Histograms(histograms))
+    registry.register(_Tables(tables))
     return HttpResponse(200, generate_latest(registry), {"Content-Type": CONTENT_TYPE_LATEST})
 
 
@@ -70,3 +74,21 @@ class _Histograms(Collector):
                 buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
                 metric.add_metric([operation] if labels else [], buckets, histogram.sum_s)
             yield metric
+
+
+class _Tables(Collector):
+    """A Prometheus collector for the sizes and the bounds of a node's caches and tables."""
+
+    def __init__(self, tables: Sequence[TableUsage]) -> None:
+        self._tables = tables
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield two gauges with the same labels, so that a query can divide them."""
+        used, limit = (
+            GaugeMetricFamily(PREFIX + name, METRIC_TEXTS[name], labels=["table", "unit"])
+            for name in ("table_used", "table_limit")
+        )
+        for each in self._tables:
+            used.add_metric([each.table, each.unit], each.used)
+            limit.add_metric([each.table, each.unit], each.limit)
+        yield from (used, limit)

@@ -96,6 +96,8 @@ class BucketMeter:
                     counted.sizes[bucket] += added
                 except KeyError:
                     _add(counted.sizes, bucket, added)
+                if added < 0 and counted.sizes.get(bucket) == 0:
+                    del counted.sizes[bucket]
 
     def note_run(self, run: RecordRun, sign: int) -> None:
         """Update the sizes, after a run was added (1) or removed (-1).
@@ -224,3 +226,5 @@ def _add(sizes: dict[bytes, int], bucket: bytes, added: int) -> None:
     if bucket not in sizes and len(sizes) >= BUCKETS_MAX:
         drop_lower_half(sizes, abs)
     sizes[bucket] = sizes.get(bucket, 0) + added
+    if not sizes[bucket]:  # Past buckets leave nothing behind.
+        del sizes[bucket]

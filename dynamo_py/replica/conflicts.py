@@ -17,7 +17,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable
 from dynamo_py.observability.rankings import drop_lower_half
 from dynamo_py.replica.changes import RecordChange
-from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.keys import SEPARATOR, SHORT_KEY_BYTES_MAX, short_key
 
 WARNING_INTERVAL_MS = 3_600_000
 """Minimum time between two warnings about the same key."""
@@ -29,6 +29,8 @@ LOGGED_KEY_BYTES_MAX = 100
 KEYS_MAX = 1000
 """Maximum number of keys that `Conflicts` tracks. At the limit, the half with the fewest values
 is dropped."""
+KEYS_BYTES_MAX = 1024 * 1024
+"""Total size of the tracked keys from which a further long key has the same effect."""
 
 log = get_logger(__name__)
 
@@ -58,10 +60,19 @@ class Conflicts:
         if count < 2:
             self.values.pop(key, None)
             return
-        if key not in self.values and len(self.values) >= KEYS_MAX:
+        while key not in self.values and not self._has_room_for(key):
             # Keep the keys with the most values.
             drop_lower_half(self.values, int)
         self.values[key] = count
+
+    def _has_room_for(self, key: bytes) -> bool:
+        if len(self.values) < 2:  # `drop_lower_half` would drop nothing.
+            return True
+        # Adding up the sizes is O(n), and the limit on the number is enough for short keys.
+        is_short = len(key) <= SHORT_KEY_BYTES_MAX
+        return len(self.values) < KEYS_MAX and (
+            is_short or sum(map(len, self.values)) < KEYS_BYTES_MAX
+        )
 
     def _check(self) -> None:
         assert len(self.values) <= KEYS_MAX
@@ -84,15 +95,16 @@ class SiblingWarnings:
         """Count a put that left ``key`` with many siblings, and log a rate-limited warning."""
         self.warned += 1
         now_ms = self._wall_ms()
-        if key not in self._warned_ms and len(self._warned_ms) >= WARNED_KEYS_MAX:
+        short = short_key(key)
+        if short not in self._warned_ms and len(self._warned_ms) >= WARNED_KEYS_MAX:
             self._drop_before(now_ms - WARNING_INTERVAL_MS)
-        warned_ms = self._warned_ms.get(key)
+        warned_ms = self._warned_ms.get(short)
         # Stay silent if too many keys, or this key, have been logged within the interval.
         if warned_ms is None and len(self._warned_ms) >= WARNED_KEYS_MAX:
             return
         if warned_ms is not None and warned_ms <= now_ms < warned_ms + WARNING_INTERVAL_MS:
             return
-        self._warned_ms[key] = now_ms
+        self._warned_ms[short] = now_ms
         log.warning(
             "many siblings: do its writers pass the context that they have read?",
             key=shown_key(key),

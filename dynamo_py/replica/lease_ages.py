@@ -17,10 +17,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dynamo_py.causality import Dot, decode_outline
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.wire.locks import Claim, decode_claim
 
 TIMED_LOCKS_MAX = 10_000
 """Maximum number of locks that are timed individually."""
+KEYS_BYTES_MAX = 2 * 1024 * 1024
+"""Maximum total size of their keys."""
 
 _Writes = tuple[tuple[Dot, bytes], ...]
 """The writes that identify a record's values. A new Paxos ballot does not change them."""
@@ -46,6 +49,7 @@ class LeaseAges:
         self._copy_of = copy_of
         self._timed: OrderedDict[bytes, _Timed] = OrderedDict()
         """The individually timed locks by key, oldest first."""
+        self._keys_bytes = 0
         self._others_since_s = monotonic()
 
     def observe(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
@@ -55,7 +59,8 @@ class LeaseAges:
         earlier_writes = _writes_in(before) if timed is None else timed.writes
         if writes == earlier_writes:
             return
-        self._timed.pop(key, None)
+        if self._timed.pop(key, None):
+            self._keys_bytes -= len(key)
         # Without any value, the lock has been released and needs no entry.
         if writes:
             now_s = self._monotonic()
@@ -64,10 +69,12 @@ class LeaseAges:
             is_renewal = claim and earlier.claim and claim.id == earlier.claim.id
             acquired_s = earlier.acquired_s if is_renewal else now_s
             self._timed[key] = _Timed(writes, now_s, claim, acquired_s)
+            self._keys_bytes += len(key)
         # Evict the oldest entry. No lock outside the table has changed after it, so its time
         # becomes the bound for all of them.
-        if len(self._timed) > TIMED_LOCKS_MAX:
-            _, evicted = self._timed.popitem(last=False)
+        while len(self._timed) > TIMED_LOCKS_MAX or self._keys_bytes > KEYS_BYTES_MAX:
+            evicted_key, evicted = self._timed.popitem(last=False)
+            self._keys_bytes -= len(evicted_key)
             self._others_since_s = evicted.since_s
 
     def advance(self, seconds: float) -> None:
@@ -77,6 +84,7 @@ class LeaseAges:
     def reset(self) -> None:
         """Reset all ages to zero. Call this if records may have changed without `observe`."""
         self._timed.clear()
+        self._keys_bytes = 0
         self._others_since_s = self._monotonic()
 
     def age_s(self, partition: int, key: bytes, record: bytes) -> float:
@@ -107,6 +115,10 @@ class LeaseAges:
         if timed.claim is None or now_s - timed.since_s >= timed.claim.ttl_s:
             return None
         return timed.claim.holder, now_s - timed.acquired_s
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return the number of locks that are timed individually."""
+        return [TableUsage("lock_leases", "entries", len(self._timed), TIMED_LOCKS_MAX)]
 
     def _untimed(self, record: bytes | None) -> _Timed:
         return _Timed((), self._others_since_s, _claim_in(record), self._others_since_s)

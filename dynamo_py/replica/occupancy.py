@@ -7,6 +7,7 @@ first scan of each bucket looks into every partition, until a list of buckets ha
 
 from __future__ import annotations
 
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.wire.keys import SEPARATOR
 
 TRACKED_BUCKETS_MAX = 2048
@@ -82,6 +83,10 @@ class Occupancy:
         self.seen, self._unknown = {}, {}
         self.untracked = _EVERYWHERE
         self.explored.clear()
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return the number of buckets with their own bitmaps."""
+        return [TableUsage("bucket_bitmaps", "entries", len(self.seen), TRACKED_BUCKETS_MAX)]
 
     def _track(self, bucket: bytes) -> None:
         """Give a bucket its own bitmaps. At the limit, the oldest bucket joins the shared one."""

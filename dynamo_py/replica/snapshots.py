@@ -14,6 +14,7 @@ from functools import partial
 from itertools import chain
 
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.replica import Replica
 from dynamo_py.storage.engine import KeyRange, RowPage, with_prefix
@@ -338,6 +339,14 @@ class Snapshots:
     @property
     def _size_bytes(self) -> int:
         return sum(each.size_bytes for each in self.by_cut.values())
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return the size of the old versions for backups, and of those for programs."""
+        found = []
+        for table, is_exact in (("backup_versions", False), ("snapshot_versions", True)):
+            used = sum(each.size_bytes for each in self.of_kind(is_exact=is_exact).values())
+            found.append(TableUsage(table, "bytes", used, BYTES_MAX))
+        return found
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics by name."""

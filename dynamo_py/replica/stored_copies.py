@@ -11,10 +11,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from dynamo_py.causality import HybridClock, Minter, decode_record
+from dynamo_py.causality import HybridClock, decode_record
 from dynamo_py.causality.intents import adds_no_value, pending_write_in
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.replica.change_log.log import ChangeLog
 from dynamo_py.replica.changes import RecordChange
 from dynamo_py.replica.eraser import Eraser
@@ -22,6 +23,7 @@ from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
+from dynamo_py.replica.metered_minter import MeteredMinter
 from dynamo_py.replica.replica import DerivedState, Replica
 from dynamo_py.replica.runs import (
     RecordRun,
@@ -107,9 +109,10 @@ class StoredCopies:
         self.snapshots = Snapshots()
         self.watermarks = Watermarks(self.store)
         self.on_damage.subscribe(self.snapshots.lose_partition)
+        self._minter = MeteredMinter(random.Random(environment.random.getrandbits(64)))
         self.replica = Replica(
             self.store,
-            Minter(random.Random(environment.random.getrandbits(64))),
+            self._minter,
             clock,
             wall_ms=wall_ms,
             on_damage=self.on_damage,
@@ -176,6 +179,11 @@ class StoredCopies:
         self.replica.on_stored.subscribe(log.add)
         self.replica.on_purged.subscribe(log.add_purged)
         return log
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return how full the large tables of the store and of its derived state are."""
+        owners = self.store, self._minter, self.snapshots, self.lease_ages, self.replica.occupancy
+        return [table for owner in owners for table in owner.table_usage()]
 
     def is_empty(self) -> bool:
         """Return whether the node has no records and no hints, either committed or pending."""

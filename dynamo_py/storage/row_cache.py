@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable
 
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.storage.engine import FoundRecords, KeyAddress, RowChange, Space
 
 CACHE_BYTES_MAX = 32 * 1024 * 1024
@@ -24,8 +25,8 @@ class RowCache:
     Each call takes O(1) per row.
     """
 
-    def __init__(self, *, bytes_max: int = CACHE_BYTES_MAX) -> None:
-        self._bytes_max = bytes_max
+    def __init__(self, *, bytes_max: int | None = None) -> None:
+        self._bytes_max = CACHE_BYTES_MAX if bytes_max is None else bytes_max
         self._partitions: defaultdict[int, OrderedDict[bytes, bytes]] = defaultdict(OrderedDict)
         """The rows of each partition, by key. Keys are spread evenly, so a partition's oldest row
         is roughly as old as the oldest row overall. A single dict would take 30 ms to resize."""
@@ -105,6 +106,10 @@ class RowCache:
             self.size_bytes -= sum(map(len, rows)) + sum(map(len, rows.values()))
             self.size_bytes -= len(rows) * ROW_OVERHEAD_BYTES
             rows.clear()
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return how full the cache is."""
+        return [TableUsage("row_cache", "bytes", self.size_bytes, self._bytes_max)]
 
     def _evict(self, growing: OrderedDict[bytes, bytes]) -> None:
         """Evict rows until the cache is within its limit.

@@ -6,12 +6,15 @@ Nodes hash the routing key to find its partition, and store the key's record und
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import blake2b
 
 from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, without_frames
 from dynamo_py.observability.printable import excerpt
 
 SEPARATOR = b"\0"
+SHORT_KEY_BYTES_MAX = 128
+"""Maximum size of the result of `short_key`."""
 
 
 def routing_key(bucket: str, key: str | bytes) -> bytes:
@@ -42,6 +45,17 @@ def prefixed_key(prefix: bytes, key: str | bytes) -> bytes:
     if not 0 < len(raw) <= KEY_BYTES_MAX:
         raise InvalidRequest(f"a key has 1 to {KEY_BYTES_MAX} bytes; this one has {len(raw)}")
     return prefix + raw
+
+
+def short_key(key: bytes) -> bytes:
+    """Return a routing key unchanged, or its digest if it is long.
+
+    A table that never lists its keys uses this, so that a limit on its entries also limits its
+    memory. A digest starts with a NUL byte, which no routing key does.
+    """
+    if len(key) <= SHORT_KEY_BYTES_MAX:
+        return key
+    return SEPARATOR + blake2b(key, digest_size=16).digest()
 
 
 def key_bytes(key: str | bytes) -> bytes:

@@ -23,7 +23,7 @@ async def families(tmp_path):
             tx.write(node.store.bucket("strong/b"), "k", b"v")
 
         await node.store.transaction(write)
-        response = exposition(node.node.metrics(), node.node.histograms())
+        response = exposition(node.node.metrics(), node.node.histograms(), node.node.table_usage())
         return list(text_string_to_metric_families(response.body.decode()))
 
 

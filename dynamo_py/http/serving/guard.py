@@ -26,6 +26,8 @@ _READ_METHODS = ("GET", "HEAD", "OPTIONS")
 _FORWARDED = ("forwarded", "x-forwarded-for", "via")
 """Headers that proxies add. A proxy on this machine can make remote requests appear local. Some
 proxies add none of these headers. In that case, set ``http.read_only`` to reject all writes."""
+CACHED_HOST_MAX = 260
+"""Maximum length of a ``Host`` header whose verdict is cached. No domain name is longer."""
 _PRIVATE_SUFFIXES = (
     *(".localhost", ".localdomain", ".local", ".internal", ".lan", ".home.arpa", ".svc", ".test"),
     *(".corp", ".home"),
@@ -67,7 +69,7 @@ class Guard:
 
         An HTTP/1.0 request may have no such header, and is then accepted.
         """
-        if _is_private(host):
+        if _is_private_cached(host) if len(host) <= CACHED_HOST_MAX else _is_private(host):
             return
         name = _name_in(host)
         if name not in self._names():
@@ -115,11 +117,13 @@ def _is_loopback(remote: str) -> bool:
     return address.is_loopback
 
 
-@lru_cache(256)
 def _is_private(host: str) -> bool:
     """Return whether this ``Host`` header is an IP address or a name that cannot be public."""
     name = _name_in(host)
     return "." not in name or name.endswith(_PRIVATE_SUFFIXES) or _ip_address(name) is not None
+
+
+_is_private_cached = lru_cache(256)(_is_private)
 
 
 def _name_in(host: str) -> str:

@@ -9,6 +9,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.histogram import Histogram
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.clients.client_requests import ClientRequests
@@ -79,6 +80,10 @@ class NodeApi(Protocol):
 
     def metrics(self) -> dict[str, float]:
         """Return the current metrics by name, without the ``dynamo_`` prefix."""
+        ...
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return how full the node's large caches and tables are."""
         ...
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dynamo_py.diagnosis.rules.clients import HOT_GROUP_PER_S, HOT_GROUP_SHARE
 from dynamo_py.diagnosis.rules.data import GROUP_ADVICE, LARGE_GROUP_KEYS
 from dynamo_py.observability.log import get_logger
-from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.keys import SEPARATOR, short_key
 
 WARNED_MAX = 1000
 """Maximum number of warnings. Each is remembered, so that it is logged only once."""
@@ -48,9 +48,10 @@ class GroupWarnings:
                 self._warn("a group has most requests of this node", group, per_second=round(per_s))
 
     def _warn(self, what: str, group: bytes, **stats: int) -> None:
-        if (what, group) in self._warned or len(self._warned) >= WARNED_MAX:
+        warning = what, short_key(group)
+        if warning in self._warned or len(self._warned) >= WARNED_MAX:
             return
-        self._warned.add((what, group))
+        self._warned.add(warning)
         bucket, _, name = group.partition(SEPARATOR)
         names = {"bucket": bucket.decode(), "group": name.decode(errors="replace")}
         log.warning(what, **names, **stats, advice=ADVICE)

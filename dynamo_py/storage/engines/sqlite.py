@@ -41,6 +41,7 @@ from zlib import crc32
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.observability.printable import excerpt
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import (
@@ -71,6 +72,7 @@ from dynamo_py.storage.engines.sqlite_file import (
     translated_in_use,
     version_of,
 )
+from dynamo_py.storage.engines.sqlite_memory import page_cache_usage
 from dynamo_py.storage.engines.sqlite_prefetch import ReaderPool
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 from dynamo_py.storage.engines.sqlite_rows import (
@@ -354,6 +356,10 @@ class SqliteTables:
             self.has_large_to_move = bool(moving)
             """Whether older records may still have large values stored inline in their rows."""
             opened.pop_all()
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return how full the page caches are."""
+        return page_cache_usage()
 
     @property
     def sequence(self) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.storage.engine import (
     Address,
     EngineStats,
@@ -38,6 +39,9 @@ class SortedTables(Protocol):
     @property
     def spare_bytes(self) -> int:
         """The free disk space that the tables need to reorganize their files."""
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return how full the caches and write buffers in memory are."""
 
     def total(self, space: Space) -> tuple[int, int]:
         """Return the number of rows in a space, and the size of their keys and values."""

@@ -23,6 +23,7 @@ from typing import Literal
 from dynamo_py.causality.intents import Intent
 from dynamo_py.causality.write_ids import strong_sequence_of
 from dynamo_py.replica.writes import Write
+from dynamo_py.wire.keys import short_key
 
 READERS_MAX = 128
 """Maximum number of commits that hold one key for reading."""
@@ -86,15 +87,16 @@ class ReaderTurns:
 
     def __init__(self) -> None:
         self._streaks: dict[bytes, _Streak] = {}
-        """By key. A streak that begins in the future marks the end of a turn."""
+        """By `short_key`. A streak that begins in the future marks the end of a turn."""
 
     def left_s(self, key: bytes, now_s: float) -> float:
         """Return the remaining time of the readers' turn, or 0."""
-        streak = self._streaks.get(key)
+        streak = self._streaks.get(short_key(key)) if self._streaks else None
         return 0.0 if streak is None else max(0.0, streak.began_s - now_s)
 
     def on_accepted(self, key: bytes, now_s: float) -> None:
         """Count a reader that holds the key."""
+        key = short_key(key)
         streak = self._streaks.get(key)
         if streak is None:
             return
@@ -108,6 +110,7 @@ class ReaderTurns:
         """Count a reader that was refused. ``value`` identifies the value that it had read."""
         if self.left_s(key, now_s):
             return
+        key = short_key(key)
         streak = self._streaks.pop(key, None)
         if streak is None or now_s - streak.last_s > STREAK_GAP_S_MAX:
             streak = _Streak(now_s, now_s)

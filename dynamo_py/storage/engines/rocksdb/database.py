@@ -30,6 +30,7 @@ from typing import Literal
 import rocksdict
 
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.runtime.process_limits import explanation, files_max
 from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, KeyRange
@@ -144,6 +145,7 @@ class RocksDatabase:
             self.path.mkdir(mode=0o700, exist_ok=True)
             buffer_bytes = write_buffer_bytes(shutil.disk_usage(self.path).total)
             self._options = _options(self._cache, buffer_bytes)
+            self._buffers_bytes_max = 2 * buffer_bytes
             if mode == "rebuild":
                 self._synced_path.unlink(missing_ok=True)
                 (self.path / "MANIFEST-000000").touch()  # RocksDB rejects an empty directory.
@@ -363,6 +365,14 @@ class RocksDatabase:
         except OSError as error:
             raise StorageError(f"{self.path} could not be read ({error.strerror})") from error
         return disk.total, disk.free, self._number("live-sst-files-size")
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return how full the block cache and the two memtables are."""
+        buffered_bytes = self._number("cur-size-all-mem-tables")
+        return [
+            TableUsage("rocksdb_blocks", "bytes", self._cache.get_usage(), BLOCK_CACHE_BYTES),
+            TableUsage("rocksdb_memtables", "bytes", buffered_bytes, self._buffers_bytes_max),
+        ]
 
     def _number(self, name: str) -> int:
         return self._db.property_int_value(f"rocksdb.{name}") or 0

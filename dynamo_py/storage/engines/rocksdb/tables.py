@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.observability.printable import excerpt
+from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     SCAN_BYTES_MAX,
@@ -187,6 +188,9 @@ class RocksTables:
     @property
     def closed_at(self) -> int:
         return self._head.closed_at
+
+    def table_usage(self) -> list[TableUsage]:
+        return self.database.table_usage()
 
     @property
     def spare_bytes(self) -> int:
