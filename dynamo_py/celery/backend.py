@@ -207,7 +207,8 @@ class ResultBackend(KeyValueStoreBackend):
         """
         group_id, members = header_result_args
         members = list(members)
-        _check_distinct(members)
+        task_ids = list(_task_ids(members))
+        _check_distinct(task_ids)
         chord = self._retried(lambda: self._chord(group_id))
         if self._retried(lambda: self._needs_next_run(chord, body)):
             self._retried(chord.start_next_run)
@@ -217,7 +218,7 @@ class ResultBackend(KeyValueStoreBackend):
         body.options[RUN_OPTION] = chord.found.run
         shape = self.app.GroupResult(group_id, members).as_tuple()
         self._retried(lambda: self._write_for_chord(chord.key_of("shape"), shape, ""))
-        self._retried(lambda: chord.expect_shape(_identity(body)))
+        self._retried(lambda: chord.expect_shape(_identity(body), len(task_ids)))
 
     def _needs_next_run(self, chord: ChordTracker, callback: Any) -> bool:
         """Return whether a chord that is being sent must leave an earlier run behind."""
@@ -392,10 +393,9 @@ def _paced(check_parents: Callable[[], object], deadline_s: float) -> Callable[[
     return check_if_due
 
 
-def _check_distinct(members: list[Any]) -> None:
+def _check_distinct(task_ids: list[str]) -> None:
     """Reject a repeated task ID, which would count as a redelivery and keep the chord waiting."""
-    counts = Counter(_task_ids(members))
-    for task_id, count in counts.items():
+    for task_id, count in Counter(task_ids).items():
         if count > 1:
             raise ChordError(
                 f"{count} tasks of the chord's header have the ID {task_id}:"

@@ -78,13 +78,16 @@ class ChordSummary(msgspec.Struct):
     """The token of the worker that sends the callback. Empty until the chord has finished."""
     callback_id: str | None = None
     """Identifies the callback of this run. None if the run has failed."""
+    size_min: int = 0
+    """The number of tasks in the saved header. Celery 5.3 gives a nested group the ID of the chord,
+    and so announces the smaller size of that group too, before or after the chord's own."""
 
     @property
     def is_complete(self) -> bool:
         """Whether all tasks have returned."""
         # ``size`` does not include the tasks from ``add_to_chord``, so subtract them.
         count = sum(returned - added for returned, added in self.counts.values())
-        return self.size is not None and count >= self.size
+        return self.size is not None and count >= max(self.size, self.size_min)
 
 
 Parent = TypeVar("Parent", _Shard, ChordSummary)
@@ -126,9 +129,11 @@ class ChordTracker:
         """Record the number of tasks in the chord's header."""
         self._change(lambda summary: msgspec.structs.replace(summary, size=size), self._ttl_s)
 
-    def expect_shape(self, callback_id: str | None) -> None:
-        """Record the callback, and that the order and nesting of the header have been saved."""
-        started = partial(msgspec.structs.replace, has_shape=True, callback_id=callback_id)
+    def expect_shape(self, callback_id: str | None, tasks_count: int) -> None:
+        """Record the callback, and that a header with ``tasks_count`` tasks has been saved."""
+        started = partial(
+            msgspec.structs.replace, has_shape=True, callback_id=callback_id, size_min=tasks_count
+        )
         self._change(started, self._ttl_s)
 
     def add(self, task_id: str) -> None:

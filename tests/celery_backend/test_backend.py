@@ -224,6 +224,19 @@ def test_a_worker_repeats_a_chord_for_each_run_of_the_chord_around_it(app, sent,
     assert sent == [[0], [1]]
 
 
+@pytest.mark.parametrize("sizes", [(3, 2), (2, 3), (2,)])
+def test_the_size_of_a_nested_group_does_not_hasten_the_callback(app, sent, sizes):
+    app.conf.result_chord_join_timeout = 0.01
+    first, second, last = (app.AsyncResult(f"g-{position}") for position in range(3))
+    members = [app.GroupResult("g", [first, second]), last]
+    app.backend.apply_chord(("g", members), app.signature("callback", task_id="callback"))
+    for size in sizes:
+        app.backend.set_chord_size("g", size)
+    for position in range(3):
+        finish(app, position)
+    assert sent == [[[0, 1], 2]]
+
+
 def test_a_task_id_that_is_repeated_in_a_nested_group_is_rejected(app):
     twin = app.AsyncResult("twin")
     members = [twin, app.GroupResult("a", [app.GroupResult("b", [twin])])]
