@@ -149,3 +149,21 @@ def test_a_removal_settles_although_a_different_member_is_down_at_each_moment():
         assert one not in sim.nodes
 
     Simulation(nodes=6, partitions=8, is_formed=True).run(main)
+
+
+@pytest.mark.slow
+def test_the_digests_of_a_removed_member_are_discarded():
+    async def main(sim):
+        ids = await switch(sim)
+
+        def is_remembered():
+            services = (node.background.neighbourhoods for node in sim.nodes.values())
+            return any(ids[4] in service._sharing._shared for service in services)
+
+        assert is_remembered()
+        sim.host(4).retire()
+        await until(lambda: ids[4] not in sim.nodes[1].view.up)
+        await sim.store.admin.remove("n4")
+        await until(lambda: not is_remembered())
+
+    Simulation(nodes=4, partitions=8).run(main)

@@ -168,6 +168,7 @@ class RosterSharing:
         """Pass each change on, until cancelled."""
         while True:
             await trio.sleep(SPREAD_S)
+            self._shared = self._membership.view.members.without_removed(self._shared)
             await for_each(self._partners_behind(), self._share_with, at_once=ASKED_MAX)
             with trio.move_on_after(RETRY_S if self._partners_behind() else math.inf):
                 await self._work.wait()
