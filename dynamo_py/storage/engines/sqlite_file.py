@@ -161,11 +161,15 @@ def _connect(path: Path, *, mode: str, statements_cached: int) -> LockKeepingCon
         cached_statements=statements_cached,
     )
     try:
-        connection.execute(f"PRAGMA cache_size = {-CACHE_BYTES // 1024}")  # This reads the schema.
+        _limit_cache(connection)  # This reads the schema.
     except UnicodeDecodeError as error:  # SQLite's message quotes the damaged text.
         connection.close()
         raise DamagedStore(f"{path} is damaged: check its disk (malformed schema)") from error
     return connection
+
+
+def _limit_cache(connection: sqlite3.Connection) -> None:
+    connection.execute(f"PRAGMA cache_size = {-CACHE_BYTES // 1024}")
 
 
 def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> None:
@@ -177,6 +181,7 @@ def _prepare(writer: sqlite3.Connection, path: Path, opens_malformed: bool) -> N
     check_schema(writer, path, SCHEMA)
     if is_new:
         writer.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        _limit_cache(writer)  # SQLite has converted the limit into a number of smaller pages.
         writer.execute("PRAGMA auto_vacuum = INCREMENTAL")
     (journal_mode,) = writer.execute("PRAGMA journal_mode = WAL").fetchone()
     if journal_mode != "wal":

@@ -11,7 +11,7 @@ from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.storage.engines import sqlite_file
 
 _STATUS_PAGECACHE_OVERFLOW = 2
-"""From sqlite3.h: the bytes of all cached pages that are on the heap, which by default is all."""
+"""From sqlite3.h: the bytes of all cached pages, except the first 20 or so of each connection."""
 
 
 @cache
