@@ -52,3 +52,15 @@ async def test_a_histogram_has_all_steps_their_number_and_their_sum(families):
             assert steps == sorted(steps)
             assert parts["+Inf"] == parts["_count"] >= 1
             assert parts["_sum"] > 0
+
+
+async def test_each_large_table_has_its_size_and_its_limit(families):
+    used, limit = (
+        {sample.labels["table"]: sample for sample in family.samples}
+        for name in ("dynamo_table_used", "dynamo_table_limit")
+        for family in families
+        if family.name == name
+    )
+    assert [each.labels for each in used.values()] == [each.labels for each in limit.values()]
+    assert (used["actors"].value, used["actors"].labels["unit"]) == (1, "entries")
+    assert 0 < used["commit_log"].value < limit["commit_log"].value

@@ -222,3 +222,23 @@ def test_no_table_of_a_node_keeps_many_long_keys():
         held = Simulation(1, regions={"a": 1, "b": 1}, partitions=2).run(main)
     assert held["RowCache._partitions"] or held["SlowRequests._recent"], "long keys are found"
     assert {name: number for name, number in held.items() if number > keys // 2} == {}
+
+
+@pytest.mark.slow
+def test_each_long_key_has_one_actor_until_it_is_purged():
+    keys = ["k" * 1000 + end for end in "ab"]
+
+    async def main(sim):
+        def actors():
+            return {each.table: each.used for each in sim.nodes[1].table_usage()}["actors"]
+
+        bucket = sim.store.bucket("b")
+        await bucket.overwrite_many(dict.fromkeys(keys, b"new"))
+        await bucket.overwrite(keys[0], b"replacement")
+        await bucket.put(keys[1], b"sibling")
+        assert actors() == 2
+        await bucket.delete_many(keys)
+        await trio.sleep(REST_S)
+        assert actors() == 0
+
+    Simulation(1, 1, partitions=2, forget_after_s=5).run(main)

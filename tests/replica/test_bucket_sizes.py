@@ -83,3 +83,12 @@ def test_many_small_buckets_do_not_hide_a_growing_one():
     found = rows.sizes.report(HELD, 1, 1000)
     assert len(found) <= BUCKETS_MAX
     assert (found[0].bucket, found[0].growth_bytes) == ("log", rows.totals()["log"])
+
+
+def test_a_bucket_without_records_leaves_no_entry():
+    rows = Rows()
+    rows.sizes.sample(HELD)
+    rows.store(0, b"past\0k", b"v")
+    assert rows.sizes.of_partition(0) == {b"past": 7}
+    rows.store(0, b"past\0k", None)
+    assert rows.sizes.of_partition(0) == {}
