@@ -37,7 +37,6 @@ from dynamo_py.errors import StorageError
 from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import SyncFile
-from dynamo_py.storage.checkpoints import LOG_BYTES_MAX
 from dynamo_py.storage.durable_files import sync_data
 from dynamo_py.storage.engine import (
     ALL_KEYS,
@@ -274,9 +273,8 @@ class LoggedEngine:
         return self._hint_bytes
 
     def table_usage(self) -> list[TableUsage]:
-        """Return the size of the log, whose rows are also in memory, and of the tables' caches."""
-        logged = TableUsage("commit_log", "bytes", self.log_bytes, LOG_BYTES_MAX)
-        return [logged, *self._tables.table_usage()]
+        """Return how full the tables' caches are."""
+        return self._tables.table_usage()
 
     @property
     def log_bytes(self) -> int:
