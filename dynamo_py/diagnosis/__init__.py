@@ -4,6 +4,7 @@ The steps follow Dhalion (Floratou et al., VLDB 2017). Only the first one does I
 
     examination.py   collects the nodes' measurements in a `Situation`
     rules/           turns symptoms into findings, each with a culprit and a remedy
+    symptoms.py      decides whether clients suffer, for `rules/suffering.py`, which runs last
     diagnose.py      hides the findings that another finding explains, and sorts the rest
     condensing.py    merges the findings that many nodes of a large cluster have in common
     summary.py       writes the console's headline

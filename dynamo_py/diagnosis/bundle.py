@@ -10,6 +10,7 @@ import msgspec
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.wire.client.activity import ErrorCount
 from dynamo_py.wire.client.cluster import Sync
+from dynamo_py.wire.client.vitals import ClientProblem
 from dynamo_py.wire.keys import SEPARATOR
 
 
@@ -28,6 +29,9 @@ def inputs_of(found: Situation, salt: bytes) -> dict[str, object]:
                 return f"{bucket}/#{hmac.digest(salt, value, 'sha256')[:6].hex()}"
             case ErrorCount():
                 return {"kind": value.kind, "errors": value.errors, "age_ms": value.age_ms}
+            case ClientProblem():
+                fields = value._asdict() | {"key": value.key or None}
+                return plain({name: each for name, each in fields.items() if name != "example"})
             # A large cluster has thousands of replica pairs, so the equal ones are only counted.
             case Sync():
                 differing = [pair for pair in value.pairs if pair.problem]

@@ -7,15 +7,19 @@ from collections.abc import Sequence
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import rendered
 from dynamo_py.diagnosis.rules import (
+    addresses,
     clients,
     data,
     disks,
+    instability,
+    large_values,
     links,
     members,
     outages,
     progress,
     security,
     settings,
+    suffering,
 )
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import listed
@@ -24,10 +28,13 @@ _RULES = (
     disks.findings,
     outages.findings,
     members.findings,
+    instability.findings,
+    addresses.findings,
     links.findings,
     progress.findings,
     data.findings,
     clients.findings,
+    large_values.findings,
     security.findings,
     settings.findings,
 )
@@ -43,7 +50,9 @@ _CAUSES = {
     Code.NOT_SERVING: {*_OUTAGES, Code.NODE_DRAINED},
     Code.NO_MAJORITY: {*_BAD_STORES, Code.NOT_SERVING, Code.STUCK_CHANGE},
     Code.NOT_EXAMINED: {*_BAD_LINKS, Code.CERTIFICATE_REJECTED},
-    Code.NODE_BUSY: {*_HOT_SPOTS, Code.NOISY_CLIENT, Code.TOMBSTONE_SCANS},
+    Code.NODE_BUSY: {*_HOT_SPOTS, Code.NOISY_CLIENT, Code.TOMBSTONE_SCANS, Code.LARGE_VALUES},
+    Code.NODE_FLAPPING: {*_BAD_LINKS, Code.NODE_PAUSES, Code.LARGE_VALUES},
+    Code.UNUSABLE_ADDRESS: {*_OUTAGES, *_BAD_LINKS, Code.FILE_LIMIT, Code.NODE_PAUSES},
 }
 """The causes that hide each symptom. If a symptom lists nodes, its causes must cover them all."""
 
@@ -53,6 +62,7 @@ def diagnose(found: Situation) -> list[Finding]:
     findings = [finding for rule in _RULES for finding in rule(found)]
     explained = {symptom: _explained_nodes(codes, findings) for symptom, codes in _CAUSES.items()}
     causes = [each for each in findings if not _is_explained(each, explained.get(each.code))]
+    causes += list(suffering.findings(found, causes))
     causes.sort(key=lambda each: each.rank)
     return [rendered(_with_waiting_work(cause, found)) for cause in causes]
 

@@ -25,6 +25,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     Overloaded,
     ProtocolError,
+    stated_cause,
 )
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.fan_out import fan_out
@@ -42,6 +43,7 @@ from dynamo_py.wire.client.members import GetLoss
 from dynamo_py.wire.client.regions import GetRegions, Regions
 from dynamo_py.wire.client.vitals import GetVitals, NodeVitals, Vitals
 from dynamo_py.wire.messages import Message, Request
+from dynamo_py.wire.reasons.kinds import Cause
 
 WATCH_S = 2.0
 """How long the nodes measure their clients' requests for an examination."""
@@ -54,7 +56,9 @@ LARGE_POLL_S = 1.1
 DIRECT_S = 2.0
 """Timeout for a request to one particular node, which may wait up to 1.5 s for other nodes."""
 SECOND_PROBE_S = 1.0
-"""Pause before a probe that has to confirm a slow disk."""
+"""Pause before a probe that has to confirm a slow disk or an unusable address."""
+ADDRESSES_MAX = 128
+"""Maximum number of client addresses that are tried, because each needs a connection."""
 _UNANSWERED = (DeadlineExceeded, NodeUnavailable, Overloaded, ProtocolError)
 """The errors of nodes that hang, are busy, or run a release without the report."""
 
@@ -78,6 +82,8 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
     watched_until_s = trio.current_time() + WATCH_S
     probe = partial(vitals_of_all, requests, status.nodes, timeout_s, PROBE_S)
     vitals = await _with_second_opinion(probe)
+    direct, unusable = await _try_addresses(requests, status.nodes, vitals)
+    vitals = [_with_recent_past(each, direct.get(each.node, each)) for each in vitals]
     await trio.sleep_until(watched_until_s)
     addresses = {node.name: node.address for node in status.nodes}
     best_first = sorted(vitals, key=partial(_isolation, Machines(status.nodes)))
@@ -93,13 +99,65 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
 
     with suppress(*_UNANSWERED):  # The first status is several seconds old by now.
         status = await ask(GetStatus())
-    if damaged := {node.name for node in status.nodes if node.is_damaged}:
-        # The examination's own reads may have found the damage after the probes had ended.
+    vitals = await _with_late_vitals(status, vitals, ask)
+    return replace(await situation_with(status, vitals, ask), unusable=unusable)
+
+
+async def _with_late_vitals(
+    status: Status, vitals: list[NodeVitals], ask: ReportSource
+) -> list[NodeVitals]:
+    """Ask again for the nodes that have started, resumed or found damage since the probes."""
+    known = {each.node: each for each in vitals}
+    late = {
+        node.name
+        for node in status.nodes
+        if node.is_damaged or (node.name not in known and node.keys >= 0)  # It has sent stats.
+    }
+    if late:
         with suppress(*_UNANSWERED):
-            reply = await ask(GetVitals())
-            latest = {each.node: each for each in reply.nodes if each.node in damaged}
-            vitals = [latest.get(each.node, each) for each in vitals]
-    return await situation_with(status, vitals, ask)
+            known |= {n.node: n for n in (await ask(GetVitals())).nodes if n.node in late}
+    return [known[name] for name in sorted(known)]
+
+
+def _with_recent_past(vitals: NodeVitals, direct: NodeVitals) -> NodeVitals:
+    """Take the fields from a node's direct reply that a node of release 0.5 does not pass on."""
+    return vitals._replace(clients=direct.clients, pauses=direct.pauses, outages=direct.outages)
+
+
+async def _try_addresses(
+    requests: Requests, nodes: Sequence[NodeStatus], vitals: Sequence[NodeVitals]
+) -> tuple[dict[str, NodeVitals], dict[str, str]]:
+    """Use each running member at its client address.
+
+    Returns the replies, and the reasons for the failures, both by name.
+    """
+    running = {each.node for each in vitals}
+    members = [n for n in nodes if n.name in running and n.address and n.membership == "member"]
+    replies: dict[str, NodeVitals] = {}
+    reasons: dict[str, str] = {}
+
+    async def use(node: NodeStatus) -> None:
+        reasons.pop(node.name, None)
+        asked = GetVitals(is_local=True)
+        try:
+            reply = await requests.ask_at(node.address, asked, timeout_s=DIRECT_S)
+        except DynamoError as error:
+            if stated_cause(error)[0] != Cause.UNKNOWN_ADDRESS:  # It is in another region, or new.
+                reasons[node.name] = error.message
+        else:
+            for other in reply.nodes if isinstance(reply, Vitals) else ():
+                replies[other.node] = other
+                if other.node != node.name:
+                    reasons[node.name] = f"{other.node} answers there"
+
+    if len(nodes) > 1:  # A client of a single node uses the address that it was given.
+        # The first nodes of all machines come first, because a wrong host affects all their nodes.
+        first = {machine.nodes[0] for machine in Machines(members).all}
+        await fan_out(use, sorted(members, key=lambda node: node not in first)[:ADDRESSES_MAX])
+    if reasons:  # A node may just have restarted, or been busy.
+        await trio.sleep(SECOND_PROBE_S)
+        await fan_out(use, [node for node in members if node.name in reasons])
+    return replies, reasons
 
 
 def _isolation(machines: Machines, vitals: NodeVitals) -> tuple[int, int, int]:

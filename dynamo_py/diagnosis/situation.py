@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from dynamo_py.cluster.failure_units import FailureUnits
@@ -50,6 +50,8 @@ class Situation:
     activity: Sequence[NodeActivity] = ()
     unanswered: Sequence[str] = ()
     """The names of the requests for these reports that have failed."""
+    unusable: Mapping[str, str] = field(default_factory=dict)
+    """For each node that could not be used at its client address, the reason."""
 
     @property
     def region(self) -> str:

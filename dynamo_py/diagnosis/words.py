@@ -31,6 +31,11 @@ def span(seconds: float) -> str:
     return f"{round(seconds)} s"
 
 
+def ago(age_ms: int) -> str:
+    """Format the age of an event, such as ``40 s ago``."""
+    return f"{span(age_ms / 1000)} ago"
+
+
 def counted(count: int, noun: str, plural: str = "") -> str:
     """Format a count with its noun, such as ``1 write`` or ``2,000 writes``."""
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"

@@ -27,7 +27,7 @@ from dynamo_py.embedded.inline.requests import (
     fetch_many_inline,
 )
 from dynamo_py.embedded.inline.sources import RecordSource
-from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, WrongState
+from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, WrongState, with_cause
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -37,6 +37,7 @@ from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.reasons.kinds import Cause
 
 _NO_CONTACT = (
     "worker processes cannot connect to an embedded store: use scan(values=True), or open the node"
@@ -148,7 +149,8 @@ class EmbeddedRequests:
 
     async def ask_at(self, address: str, message: Message, *, timeout_s: float) -> Message:
         """Raise `NodeUnavailable`, because an embedded store sends everything to its own node."""
-        raise NodeUnavailable(f"this store has no connection to {address}", outcome="not_applied")
+        error = NodeUnavailable(f"this store has no connection to {address}", outcome="not_applied")
+        raise with_cause(error, Cause.UNKNOWN_ADDRESS)
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""

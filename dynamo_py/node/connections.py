@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -27,16 +28,18 @@ from dynamo_py.net.links.listener import (
     Listener,
 )
 from dynamo_py.net.links.trio_link import Handle, Link
+from dynamo_py.node.connection_problems import ConnectionProblems
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.callbacks import ignore
-from dynamo_py.runtime.environment import Environment, Listening
+from dynamo_py.runtime.environment import Connection, Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, files_max
 from dynamo_py.security.exposure import hosts_of_cluster
 from dynamo_py.security.node_security import NodeSecurity, refuse_plain
 from dynamo_py.server.access.access_control import access_control_of
+from dynamo_py.server.clients.recent_problems import RecentProblems
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import CLIENT, process_name
@@ -95,6 +98,9 @@ class Connections:
         process = process_name(self.process)
         self.handshakes = Handshakes(config, storage, self.removal, self.ports, process)
         self.links = self._outgoing_links(storage.node_id)
+        self.problems = RecentProblems(environment.clock.monotonic)
+        """The requests and connections of clients that have recently failed or were slow."""
+        self._rejections = ConnectionProblems(self.problems)
         self._listeners: dict[str, Listener] = {}
         self.http_server: HttpServer | None = None
         self._view: ClusterView | None = None
@@ -170,16 +176,19 @@ class Connections:
     def _listener_for(self, role: str, listening: Listening, owner: LinkOwner) -> Listener:
         """Construct the listener for the client port or the peer port. Only clients log in."""
         log_in = None
+        check: Callable[[Connection, str], None] = self.security.check
         if role == CLIENT:
             connections_max = self._config.server.client_connections_max
+            check = partial(self._rejections.check, check)
+            self.security.observe_failures(listening, self._rejections.tls_failed)
             if self.access_control is not None:
-                log_in = self.access_control.log_in
+                log_in = partial(self._rejections.log_in, self.access_control)
         else:
             connections_max = CONNECTIONS_MAX
             # This sets how long the TLS handshakes of other nodes may wait for their turn.
             self.security.mark_as_peer_port(listening)
         checks = HandshakeChecks(
-            check_connection=self.security.check,
+            check_connection=check,
             on_hello=self.handshakes.on_hello,
             is_removed=self.removal.is_removed,
             log_in=log_in,
@@ -218,6 +227,8 @@ class Connections:
         """Apply the memory limit and the certificate checks to the HTTP server's connections
         too."""
         self.http_server = server
+        server.on_failure.subscribe(self.problems.record)
+        self.security.observe_failures(self.ports.listening["http"], self._rejections.tls_failed)
 
     # --- closing connections ----------------------------------------------------------------------
 
@@ -328,6 +339,13 @@ class Connections:
         """Return the known hosts of the cluster's nodes."""
         members = () if self._view is None else self._view.nodes.values()
         return hosts_of_cluster(self._config, [each.peer_address for each in members])
+
+    def sample_rejections(self) -> None:
+        """Add the rejections that only the ports have counted to `problems`."""
+        ports = (self._listeners.get(CLIENT), self.http_server)
+        for port in ports:
+            if port is not None:
+                self._rejections.sample(port.metrics())
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics for connections, certificates and authentication, by name."""

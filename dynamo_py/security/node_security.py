@@ -26,7 +26,7 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.config import SecurityConfig
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import DynamoError, InvalidRequest, WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening, Offload
 from dynamo_py.security.exposure import exposure, remedy
@@ -125,6 +125,15 @@ class NodeSecurity:
             from dynamo_py.security.secure_transport import mark_as_peer_port
 
             mark_as_peer_port(listening)
+
+    def observe_failures(
+        self, listening: Listening, observer: Callable[[str, DynamoError], None]
+    ) -> None:
+        """Call ``observer`` with the address and the error of each rejected TLS handshake."""
+        if self._keys is not None:
+            from dynamo_py.security.secure_transport import observe_failures
+
+            observe_failures(listening, observer)
 
     def check(self, connection: Connection, role: str) -> None:
         """Raise `WrongState` if a connection to the port for ``role`` must be rejected.

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from dynamo_py.config import has_host_name
-from dynamo_py.errors import NodeUnavailable, ProtocolError, WrongState, stated_cause, with_cause
+from dynamo_py.errors import (
+    DynamoError,
+    NodeUnavailable,
+    ProtocolError,
+    WrongState,
+    stated_cause,
+    with_cause,
+)
 from dynamo_py.net.tcp.sockets import numeric_address
 from dynamo_py.net.tls.connection import (
     PEER_QUEUE_S,
@@ -108,6 +115,12 @@ def mark_as_peer_port(listening: Listening) -> None:
     """Let the TLS handshakes of this port, if it has any, queue for up to `PEER_QUEUE_S`."""
     if isinstance(listening, _SecureListening):
         listening.turns.queue_s = PEER_QUEUE_S
+
+
+def observe_failures(listening: Listening, observer: Callable[[str, DynamoError], None]) -> None:
+    """See `NodeSecurity.observe_failures`."""
+    if isinstance(listening, _SecureListening):
+        listening.turns.on_rejected.subscribe(observer)
 
 
 class _SecureListening:

@@ -66,10 +66,11 @@ def to_message(error: DynamoError) -> Failure:
     if cause:
         facts = facts | {CAUSE: cause, SUBJECT: shortened(subject, MESSAGE_CHARACTERS_MAX)}
     # A message can have grown since its error was created.
-    return Failure(_public_name(type(error)), one_line(error.message), error.outcome, facts)
+    return Failure(public_name(type(error)), one_line(error.message), error.outcome, facts)
 
 
-def _public_name(kind: type[DynamoError]) -> str:
+def public_name(kind: type[DynamoError]) -> str:
+    """Return the name under which a client sees errors of this class."""
     return next(name for each in kind.__mro__ if (name := each.__name__) in vars(errors))
 
 

@@ -10,19 +10,19 @@ import pytest
 import trio
 
 from dyn_cli.cluster.repair import _check
-from dynamo_py.config import SecurityConfig
+from dynamo_py.config import SIBLINGS_MAX, SecurityConfig
 from dynamo_py.diagnosis import stopping
 from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.examination import examine
 from dynamo_py.diagnosis.findings import Severity
-from dynamo_py.errors import DynamoError, ProtocolError, WrongState
+from dynamo_py.errors import DynamoError, ProtocolError, TooManySiblings, WrongState
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.server.admin.administration import Administration
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.scrub import Integrity, StorePart
 from dynamo_py.testing import Simulation
-from dynamo_py.wire.client.vitals import RecordBackup
+from dynamo_py.wire.client.vitals import RECENT_S, RecordBackup
 from dynamo_py.wire.keys import routing_key
 
 pytestmark = pytest.mark.slow
@@ -99,7 +99,10 @@ def test_a_fault_gives_one_finding_that_ends_with_it(fault, code, culprit, is_id
             if not host.is_running:
                 sim.restart(number)
         await trio.sleep(70)
-        assert await warnings(sim) == []
+        if past := [each for each in await findings(sim) if each.severity > Severity.NOTE]:
+            assert all("most recently 1 min ago" in each.evidence for each in past)
+            await trio.sleep(RECENT_S - 60)
+            assert await warnings(sim) == []
 
     simulation(nodes=3, partitions=8).run(main)
 
@@ -284,7 +287,8 @@ def test_a_wiped_node_beside_a_dead_one_is_critical_and_the_remedy_works(nodes):
             assert f"`dyn-cli cluster remove n{dead} --force`" in finding.remedy
             await sim.store.admin.remove(f"n{dead}", force=True)
         await trio.sleep(20)
-        assert await warnings(sim) == []
+        # The gets that have failed before the remedy are still recent.
+        assert {code for code, _ in await warnings(sim)} <= {"requests_failing"}
         assert not await failing()
 
     simulation(nodes=nodes, partitions=32, is_formed=True).run(main)
@@ -398,3 +402,83 @@ def test_fewer_partitions_than_replicas_are_not_blamed_on_the_number_of_nodes():
         assert "too_few_nodes" not in codes
 
     simulation(nodes=3, partitions=2).run(main)
+
+
+def test_a_node_that_freezes_half_of_the_time_is_named_between_its_pauses():
+    async def main(sim):
+        for _ in range(3):
+            sim.pause(3)
+            await trio.sleep(3)
+            sim.resume(3)
+            await trio.sleep(3)
+        assert await warnings(sim) == [("node_pauses", "node n3")]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_node_that_keeps_crashing_is_named_while_it_runs():
+    async def main(sim):
+        for _ in range(2):
+            sim.crash(3)
+            await trio.sleep(15)
+            sim.restart(3)
+            await trio.sleep(10)
+        assert await warnings(sim) == [("node_flapping", "node n3")]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_node_that_accepts_no_further_client_is_named():
+    async def main(sim):
+        await sim.store.admin.set_config("n3", {"server.client_connections_max": 1})
+        assert await warnings(sim) == []  # This client has its connection.
+        async with sim.client("doctor") as store:
+            first, *_ = diagnose(await examine(store.low_level.requests, 5))
+        assert first[:3] == ("unusable_address", Severity.WARNING, "node n3")
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_transaction_that_starves_beside_a_fast_writer_names_the_key():
+    async def main(sim):
+        bucket = sim.store.bucket("strong/s")
+
+        async def slow_increment(transaction):
+            await transaction.read(bucket, "k")
+            await trio.sleep(0.3)
+            transaction.write(bucket, "k", b"slow")
+
+        async def write():
+            async with sim.client("writer") as store:
+                while True:
+                    await store.bucket("strong/s").overwrite("k", b"fast")
+                    await trio.sleep(0.2)
+
+        async with background() as nursery:
+            nursery.start_soon(write)
+            for _ in range(2):
+                with pytest.raises(DynamoError):
+                    await sim.store.transaction(slow_increment, timeout=5)
+        assert await warnings(sim) == [("contended_key", "key strong/s/k")]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_writer_at_the_sibling_limit_is_counted_but_normal_outcomes_are_not():
+    async def main(sim):
+        bucket, strong = sim.store.bucket("b"), sim.store.bucket("strong/s")
+        await strong.put("k", b"v")
+        for _ in range(5):
+            await bucket.get("missing")
+            with pytest.raises(WrongState):
+                await strong.put("k", b"v", if_absent=True)
+            await trio.sleep(1)
+        for _ in range(SIBLINGS_MAX):
+            await bucket.put("k", b"v")
+        with pytest.raises(TooManySiblings):
+            await bucket.put("k", b"v")
+        found = await examine(sim.store.low_level.requests, 5)
+        (problem,) = (each for node in found.vitals for each in node.clients.problems)
+        assert (problem.kind, problem.bucket, sum(problem.counts)) == ("TooManySiblings", "b", 1)
+
+    simulation(nodes=3, partitions=8).run(main)

@@ -96,7 +96,7 @@ def test_a_join_should_not_be_committed_beside_a_dead_machine(replaced, advice):
         ),
         (LARGE, {"a": {"ahead_ms": 60_000}}, "warning wrong_clock: machine a"),
         (LARGE, {"a": {"state": "drained"}}, "warning node_drained: machine a"),
-        (LARGE, {"a": {"release": "0.4", "keys": -1}}, "note not_examined: machine a"),
+        (LARGE, {"a": {"release": "0.4", "keys": -1}}, "warning not_examined: machine a"),
     ],
 )
 def test_states(sizes, changes, expected):

@@ -185,7 +185,7 @@ def test_activity(fields, expected):
 def test_an_older_node_is_judged_by_its_status():
     nodes = [*THREE[:2], member("n3", release="0.4", disk_full=True)]
     found = lines(nodes, [report("n1"), report("n2")])
-    assert found == "critical disk_full: disk of n3; note not_examined: node n3"
+    assert found == "critical disk_full: disk of n3; warning not_examined: node n3"
 
 
 def test_one_isolated_node_among_300_is_one_finding():
@@ -232,7 +232,7 @@ def test_a_network_partition_is_one_finding_and_critical_without_a_majority(side
 def test_the_warning_of_an_older_node_is_not_reduced_to_a_note():
     nodes = [*THREE[:2], member("n3", release="0.4")]
     found = lines(nodes, [report("n1"), report("n2")], warnings=["n3: fsync failed"])
-    assert found == "warning node_warning: node n3; note not_examined: node n3"
+    assert found == "warning node_warning: node n3; warning not_examined: node n3"
 
 
 def test_the_old_locks_of_leaders_do_not_hide_a_stuck_lock():

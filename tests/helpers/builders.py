@@ -26,6 +26,7 @@ from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.security.node_security import NodeSecurity
 from dynamo_py.server.access.authentication import Authentication
 from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.recent_problems import RecentProblems
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
@@ -115,7 +116,7 @@ def build_committer(*args: Any, **given: Any) -> Committer:
 
 def build_activity_meter(*args: Any, **given: Any) -> ActivityMeter:
     stand_ins = {"name_of": bytes.hex, "conflicts": {}, "largest_groups": lambda count: []}
-    return ActivityMeter(*args, **stand_ins | given)
+    return ActivityMeter(*args, problems=RecentProblems(args[0]), **stand_ins | given)
 
 
 def idle_prefetcher() -> Prefetcher:

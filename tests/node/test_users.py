@@ -8,6 +8,7 @@ import shutil
 import pytest
 
 import dynamo_py
+from certificates import new_authority, write_pair
 from dyn_cli.security.files import SecurityFiles
 from dynamo_py.cluster.maps.access import first_admin
 from dynamo_py.config import SecurityConfig
@@ -195,3 +196,25 @@ async def test_a_name_that_no_user_can_have_is_refused_with_its_limits(secure):
         for name in ("", "a" * 65):
             with pytest.raises(InvalidRequest, match="1 to 64 characters"):
                 await store.admin.add_user(name)
+
+
+@pytest.mark.slow
+async def test_a_node_remembers_who_was_turned_away_but_no_unknown_name(secure, tmp_path):
+    await secure.cluster.start_many(1)
+    address, tls = secure.cluster.runs["n1"].addresses["client"], str(secure.files / "ca.crt")
+    stranger = write_pair(tmp_path / "stranger.pem", new_authority().sign_user("root"))
+    async with secure.admin_at("n1") as store:
+        await store.admin.add_user("ann", password="password")
+    for credential in ("ann:password", "ann:wrong", "secret:ann", f"cert:{stranger}"):
+        with pytest.raises(DynamoError):
+            async with dynamo_py.connect(address, tls=tls, credential=credential) as store:
+                await store.bucket("carts").get("k")
+    (node,) = secure.cluster.nodes
+
+    def problems():
+        found = node.client_service.problems().problems
+        return {(each.operation, each.user, each.bucket) for each in found}
+
+    expected = {("get", "ann", "carts"), ("login", "ann", ""), ("login", "", ""), ("tls", "", "")}
+    await secure.cluster.wait_for(lambda: problems() >= expected)
+    assert {user for _, user, _ in problems()} == {"ann", ""}

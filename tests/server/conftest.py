@@ -108,7 +108,8 @@ class FakeLink:
     def __init__(self) -> None:
         self.replies: dict[int, tuple[Message, int]] = {}
         self.errors: dict[int, Exception] = {}
-        self.lost = None
+        self.lost = self.login = None
+        self.node = b""
         self.connection = SimpleNamespace(remote="10.0.0.7:5000")
         self.calls = 0
 

@@ -14,11 +14,15 @@ from typing import NamedTuple
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.markup import code, command
+from dynamo_py.diagnosis.rules.instability import is_pausing
+from dynamo_py.diagnosis.rules.large_values import heavy_senders, is_queued
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import NAMED_MAX, listed, share, span
 
 CONNECTING_MS = 5000
 """A node that has started more recently may not have its links yet."""
+PROBED_MS = 20_000
+"""A node that has paused more recently may have missed pings of the latest probe."""
 LOST_MIN = 5
 LOST_SHARE_MIN = 0.02
 """A link is lossy if it has lost at least `LOST_MIN` packets, and this share of them."""
@@ -195,9 +199,15 @@ def _faults(found: Situation) -> dict[Pair, _Fault]:
     running = found.status_of.keys() - {node.name for node in found.down}
     running -= found.rejected.keys()  # Their certificates are at fault, and not the network.
     running -= {name for name, each in reports.items() if each.uptime_ms < CONNECTING_MS}
+    running -= {
+        name
+        for name, each in reports.items()
+        if is_pausing(each.pauses) and each.pauses.age_ms < PROBED_MS
+    }
+    has_large_values = bool(heavy_senders(found))
     seen: defaultdict[Pair, list[_Fault]] = defaultdict(list)
     for name in sorted(running & reports.keys()):
-        for peer, fault in _faults_seen_by(name, found):
+        for peer, fault in _faults_seen_by(name, found, has_large_values):
             if peer in running and peer != name:
                 seen[tuple(sorted((name, peer)))].append(fault)
     return {pair: _worst(seen[pair]) for pair in sorted(seen)}
@@ -209,12 +219,15 @@ def _worst(faults: list[_Fault]) -> _Fault:
     return _Fault(worst, ", and ".join(each.evidence for each in faults if each.code is worst))
 
 
-def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]:
+def _faults_seen_by(
+    name: str, found: Situation, has_large_values: bool
+) -> Iterator[tuple[str, _Fault]]:
     """Yield each peer to which the node ``name`` reports a bad link, with the fault."""
     vitals = found.vitals_of[name]
     for peer in vitals.unreachable:
         yield peer, _Fault(Code.BROKEN_LINK, f"{name} cannot reach {peer}")
-    for peer, round_trip_ms, packets, lost in vitals.links:
+    for link in vitals.links:
+        peer, round_trip_ms, packets, lost, _ = link
         if peer in vitals.unreachable:
             continue
         if lost >= max(LOST_MIN, LOST_SHARE_MIN * packets):
@@ -224,7 +237,8 @@ def _faults_seen_by(name: str, found: Situation) -> Iterator[tuple[str, _Fault]]
         elif peer in found.vitals_of and _is_local((name, peer), found):
             # A round trip includes the waits for both event loops, which are no fault of the link.
             lag_ms = vitals.lag_ms + found.vitals_of[peer].lag_ms
-            if round_trip_ms >= max(SLOW_MS, LAG_FACTOR * lag_ms):
+            is_own_queue = has_large_values and is_queued(link)
+            if round_trip_ms >= max(SLOW_MS, LAG_FACTOR * lag_ms) and not is_own_queue:
                 evidence = f"a round trip from {name} to {peer} takes {round_trip_ms:,} ms"
                 yield peer, _Fault(Code.SLOW_LINK, evidence)
 

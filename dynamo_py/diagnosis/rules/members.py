@@ -23,7 +23,7 @@ from dynamo_py.diagnosis.words import (
 )
 from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, unreserved_files
 from dynamo_py.wire.client.cluster import NodeStatus
-from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
+from dynamo_py.wire.levels import LEVEL_WITH_PROBLEMS, LEVEL_WITH_VITALS, is_release_known_to_lack
 
 BUSY_LAG_MS = 250
 """The lag of the event loop from which a node counts as busy."""
@@ -177,18 +177,28 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
     if older:
         evidence = "releases before 0.5 do not measure their disks, links and clients"
         remedy = f"upgrade {machines.listed(older)}"
-        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, machines.named(older), evidence, remedy)
+        yield Finding(Code.NOT_EXAMINED, Severity.WARNING, machines.named(older), evidence, remedy)
+    if partly := [
+        node.name
+        for node in found.nodes
+        if node.name in found.vitals_of
+        and is_release_known_to_lack(node.release, LEVEL_WITH_PROBLEMS)
+    ]:
+        evidence = "release 0.5 reports neither its pauses nor its clients' recent problems"
+        remedy = f"upgrade {machines.listed(partly)}; until then, {command('top')} shows the errors"
+        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, machines.named(partly), evidence, remedy)
     if silent:
         culprit, evidence = machines.named(silent), "no measurements have arrived in time"
         names = machines.listed(silent)
         remedy = f"run {command('doctor')} again, and check the load and the log of {names}"
-        # If no node has reported, and old releases do not explain that, nothing was examined.
-        severity = warning_if(not found.vitals and not older)
+        # A node that is just joining or leaving may not have a process that could answer.
+        are_settled = (found.status_of[name].membership == "member" for name in silent)
+        severity = warning_if(any(are_settled) or not found.vitals)
         yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
     elif found.unanswered:
         evidence = f"no node has answered {listed(found.unanswered)} in time"
         remedy = f"run {command('doctor --timeout 60')}, because findings may be missing"
-        yield Finding(Code.NOT_EXAMINED, Severity.NOTE, "cluster", evidence, remedy)
+        yield Finding(Code.NOT_EXAMINED, Severity.WARNING, "cluster", evidence, remedy)
 
 
 def _own_warnings(found: Situation) -> Iterator[Finding]:

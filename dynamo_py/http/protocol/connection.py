@@ -22,7 +22,7 @@ from typing import Any
 import trio
 
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.protocol.identification import log_request
 from dynamo_py.http.protocol.parser import ParsedRequest, RequestParser, Stage
@@ -81,6 +81,9 @@ class HttpConnection:
     chunk_bytes = 0
     """The size of the latest chunk of a streamed response."""
     _blocked_since_s: float | None = None
+
+    refusal: HttpError | None = None
+    """The error for a request that could not be read, after which the connection closes."""
 
     def __init__(
         self,
@@ -262,6 +265,7 @@ class HttpConnection:
 
     def _refuse(self, error: HttpError) -> None:
         """Respond with ``error`` to a request that cannot be read, and ignore all further input."""
+        self.refusal = without_frames(error)
         self._parser.is_ended = True
         self._waiting.clear()
         self._closes_at_s = self.sweep_at_s = self._monotonic() + LINGER_S

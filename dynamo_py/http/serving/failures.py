@@ -1,9 +1,10 @@
-"""Maps errors to HTTP responses."""
+"""Maps errors to HTTP responses, and to the problems that the diagnosis counts."""
 
 from __future__ import annotations
 
 import math
 
+from dynamo_py.config import BUCKET_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,
     CursorExpired,
@@ -20,8 +21,12 @@ from dynamo_py.errors import (
     WriteExpired,
     WrongState,
 )
-from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpResponse
+from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.observability.printable import one_line
+from dynamo_py.server.clients.client_loads import client_at
+from dynamo_py.server.clients.recent_problems import Source
+from dynamo_py.server.clients.request_problems import RECORDED_BY_HTTP
+from dynamo_py.wire.failures import public_name
 
 _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (InvalidRequest, 400),
@@ -39,6 +44,29 @@ _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (WriteExpired, 503),
 )
 """The HTTP status for each error class. The first match is used, and the default is 500."""
+_NORMAL_STATUSES = (404, 412)
+_OF_OPERATORS = ("console", "health", "ping", "status", "favicon.ico")
+"""The first path segments of the routes whose errors are no problem of an application."""
+
+
+def problem_of(request: HttpRequest, error: Exception) -> Source | None:
+    """Describe a failed request. Return None if it is normal, or is recorded elsewhere."""
+    if isinstance(error, HttpError):
+        if error.status < 400 or error.status in _NORMAL_STATUSES:
+            return None
+        kind = f"HTTP {error.status}"
+    elif isinstance(error, RECORDED_BY_HTTP):
+        kind = public_name(type(error))
+    elif isinstance(error, DynamoError):
+        return None
+    else:
+        kind = "HTTP 500"
+    if "".join(request.segments[:1]) in _OF_OPERATORS:
+        return None
+    names = (request.parameters.get(name, "") for name in ("type", "bucket"))
+    bucket = "/".join(name for name in names if name not in ("", "default"))
+    client = client_at(request.user, request.remote)
+    return Source(kind, "HTTP request", *client, one_line(bucket[:BUCKET_BYTES_MAX]))
 
 
 def response_to(error: DynamoError | HttpError) -> HttpResponse:

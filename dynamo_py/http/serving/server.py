@@ -24,13 +24,15 @@ from dynamo_py.http.protocol.responses import (
     takes_gzip,
 )
 from dynamo_py.http.serving.event_streams import EventStreams, is_event_source, reconnect_response
-from dynamo_py.http.serving.failures import response_to
+from dynamo_py.http.serving.failures import problem_of, response_to
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.observability.deferred_log import deferring_logger
 from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.server.access.access_control import REMOTE
+from dynamo_py.server.clients.recent_problems import Source
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.server.clients.workers import Workers
 
@@ -96,6 +98,8 @@ class HttpServer:
         self._connections_max = connections_max
         self._workers = Workers(self._run_job)
         self.event_streams = EventStreams()
+        self.on_failure: Subscribers[[Source]] = Subscribers()
+        """Gets each failed request that no other part of the node records. See `problem_of`."""
         self._open: dict[HttpConnection, int] = {}
         """The open connections, each with its response count when eviction last considered it."""
         self._closed = 0
@@ -180,6 +184,9 @@ class HttpServer:
         except Exception as error:  # A bug should end only this connection, not the node.
             log.error("connection of %s failed", http.connection.remote, exc_info=error)
         finally:
+            if http.refusal is not None:
+                request = HttpRequest("", (), remote=http.connection.remote)
+                self._record_failure(request, http.refusal)
             self._open.pop(http, None)
             http.close()
             with trio.CancelScope(shield=True):
@@ -278,6 +285,8 @@ class HttpServer:
         self, http: HttpConnection, request: HttpRequest, answer: HttpResponse | Exception
     ) -> None:
         """Send a handler's response or error to the client, compressing the body if possible."""
+        if not isinstance(answer, HttpResponse):
+            self._record_failure(request, answer)
         response = answer if isinstance(answer, HttpResponse) else _response_to(answer, request)
         body = response.body
         assert isinstance(body, bytes), "whole"
@@ -290,6 +299,10 @@ class HttpServer:
             http.respond(compressed(response))
         else:
             self._workers.start(_Job(http, request, partial(self._compress, response)))
+
+    def _record_failure(self, request: HttpRequest, error: Exception) -> None:
+        if (source := problem_of(request, error)) is not None:
+            self.on_failure(source)
 
     async def _compress(self, response: HttpResponse, request: HttpRequest) -> HttpResponse:
         return await self._offload(partial(compressed, response))

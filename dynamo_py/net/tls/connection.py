@@ -20,6 +20,7 @@ from dynamo_py.net.tls.core import HANDSHAKE, REFUSAL, TlsSession
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Offload, PathStats, Transport
 from dynamo_py.runtime.loop.event_loop import event_loop
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.handshake import HANDSHAKE_S
 
 log = get_logger(__name__)
@@ -80,6 +81,8 @@ class HandshakeTurns:
         self._monotonic = monotonic
         self._offload = offload
         self.queue_s = QUEUE_S
+        self.on_rejected: Subscribers[[str, DynamoError]] = Subscribers()
+        """Gets the other side's address and the error, if either side rejects a handshake."""
         self._steps = trio.Lock()
         self._first_steps = trio.Lock()
         """Lets only one new handshake at a time compete with the handshakes in progress."""
@@ -473,6 +476,7 @@ class AcceptedConnection:
             if isinstance(error, NodeUnavailable):
                 raise
             log.info("connection refused", remote=self.remote, reason=error.message)
+            self._turns.on_rejected(self.remote, error)
             # `NodeUnavailable` makes the listener close the connection without a reply of its own.
             raise NodeUnavailable(error.message) from error
         if limit.cancelled_caught:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
+from operator import attrgetter, itemgetter
 
 import trio
 
@@ -201,8 +202,11 @@ class LinkMeter:
             # Rank by loss, and then by latency. A link to another region is expected to be slow.
             local_ms = took_ms if seen.node in local else 0
             rank = (loss, local_ms)
-            ranked.append((rank, LinkVitals(seen.name, took_ms, recent.packets, recent.lost)))
-        return sorted(each for _, each in sorted(ranked)[-REPORTED_MAX:])
+            network_ms = round(recent.round_trip_s * 1000) if recent.round_trip_s else None
+            found = LinkVitals(seen.name, took_ms, recent.packets, recent.lost, network_ms)
+            ranked.append(((*rank, seen.name), found))
+        ranked.sort(key=itemgetter(0))
+        return sorted((each for _, each in ranked[-REPORTED_MAX:]), key=attrgetter("peer"))
 
     def metrics(self) -> dict[str, float]:
         """Return the figures of the worst links by name. They need no probe."""

@@ -16,11 +16,16 @@ from dynamo_py.node.parts import LocalParts, MemberParts
 from dynamo_py.node.vitals.disk import DiskMeter
 from dynamo_py.node.vitals.last_backup import LastBackup
 from dynamo_py.node.vitals.links import LinkMeter
+from dynamo_py.node.vitals.outages import OutageMeter
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.runtime.loop.timers import LoopLag
 from dynamo_py.wire.client.vitals import (
+    RECENT_S,
+    ClientProblems,
     ExpiringCertificate,
     GetVitals,
     NodeVitals,
+    Pauses,
     RecordBackup,
     RejectedPeer,
     Vitals,
@@ -51,6 +56,7 @@ class VitalsMeter:
         why_not_serving: Callable[[], str],
         why_rejected: Callable[[], str],
         notes: Callable[[], list[str]],
+        problems: Callable[[], ClientProblems],
     ) -> None:
         self._store = local.copies.store
         self._connections = local.connections
@@ -62,6 +68,10 @@ class VitalsMeter:
         self._why_not_serving = why_not_serving
         self._why_rejected = why_rejected
         self._notes = notes
+        self._problems = problems
+        self._loop_lag = local.timers.lag
+        self._outages = OutageMeter(local.clock.monotonic)
+        member.membership.observe(self._outages.on_view)
         self._disk = DiskMeter(self._store, local.storage.own_directory)
         self._links = LinkMeter(local.connections.links, member.view)
         self._backup = LastBackup(self._store)
@@ -179,6 +189,9 @@ class VitalsMeter:
             settings={name: json.dumps(value) for name, value in settings.items()},
             open_files=open_files,
             open_files_max=open_files_max,
+            clients=self._problems(),
+            pauses=recent_pauses(self._loop_lag, now_s),
+            outages=self._outages.report(),
         )
 
     def _own_rejection(self) -> list[RejectedPeer]:
@@ -228,6 +241,20 @@ class VitalsMeter:
             "backup_age_seconds_max": self._config().backup_age_s_max,
             **self._links.metrics(),
         }
+
+
+def recent_pauses(lag: LoopLag, now_s: float) -> Pauses:
+    """Add up the pauses of the last `RECENT_S`."""
+    spans = [each for each in lag.paused if now_s - each.last_s < RECENT_S]
+    if not spans:
+        return Pauses()
+    seconds = (
+        sum(each.total_s for each in spans),
+        max(each.longest_s for each in spans),
+        sum(each.length_s for each in spans),
+        now_s - spans[-1].last_s,
+    )
+    return Pauses(sum(each.pauses for each in spans), *(max(0, round(s * 1000)) for s in seconds))
 
 
 async def _event_loop_lag_s() -> float:

@@ -16,6 +16,7 @@ import heapq
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import trio
 
@@ -30,6 +31,20 @@ LAG_KEPT_S = 60.0
 _LAG_SPAN_S = 10.0
 LAG_KEPT_S_MAX = LAG_KEPT_S + _LAG_SPAN_S
 """Maximum time for which a lag is reported."""
+PAUSE_S = 0.1
+"""A lag of at least this length counts as a pause."""
+PAUSE_SPANS_MAX = 19
+"""Maximum number of intervals of `_LAG_SPAN_S` whose pauses are kept. They cover three minutes."""
+
+
+class PausedSpan(NamedTuple):
+    """The pauses that have ended in one interval of ``length_s``."""
+
+    last_s: float
+    pauses: int
+    total_s: float
+    longest_s: float
+    length_s: float = _LAG_SPAN_S
 
 
 class LoopLag:
@@ -42,6 +57,8 @@ class LoopLag:
     def __init__(self) -> None:
         self._spans: deque[tuple[int, float]] = deque(maxlen=int(LAG_KEPT_S / _LAG_SPAN_S) + 1)
         """The index and the largest lag of each interval of `_LAG_SPAN_S` that has a sample."""
+        self.paused: deque[PausedSpan] = deque(maxlen=PAUSE_SPANS_MAX)
+        """The latest intervals that had pauses, oldest first."""
 
     def record(self, late_s: float, now_s: float) -> None:
         """Record that a task woke up ``late_s`` after it was due. Waking early counts as 0.
@@ -52,6 +69,11 @@ class LoopLag:
             self._spans.append((span, max(0.0, late_s)))
         elif late_s > self._spans[-1][1]:
             self._spans[-1] = (span, late_s)
+        if late_s >= PAUSE_S:
+            is_known = self.paused and self.paused[-1].last_s // _LAG_SPAN_S == span
+            old = self.paused.pop() if is_known else PausedSpan(now_s, 0, 0.0, 0.0)
+            longest_s = max(old.longest_s, late_s)
+            self.paused.append(PausedSpan(now_s, old.pauses + 1, old.total_s + late_s, longest_s))
 
     def largest_s(self, now_s: float) -> float:
         """Return the largest lag of roughly the last minute, or 0 if there is no sample.

@@ -1,6 +1,6 @@
 """Collects live statistics about this node's client requests, for administrators.
 
-Errors are always counted, and every few seconds the node records how many requests it has answered.
+Problems are always counted, and every few seconds the node records its number of requests.
 All other statistics are collected only while someone keeps requesting reports, and for 5 s of every
 minute in order to warn about busy groups. At other times, the cost per request is one check of
 `ActivityMeter.is_watched`. Requests are attributed to clients only for reports, but the writers of
@@ -32,6 +32,8 @@ from dynamo_py.server.clients.client_loads import (
     main_clients,
 )
 from dynamo_py.server.clients.group_warnings import GroupWarnings
+from dynamo_py.server.clients.recent_problems import RecentProblems
+from dynamo_py.server.clients.request_problems import RequestProblems
 from dynamo_py.wire.client.activity import (
     PAST_STEP_S,
     PAST_STEPS_MAX,
@@ -45,7 +47,7 @@ from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.transactions import KEYS_MAX as COMMIT_KEYS_MAX
 from dynamo_py.wire.client.transactions import Commit
-from dynamo_py.wire.client.values import Fetched, Get, Put, Scan
+from dynamo_py.wire.client.values import Copy, Fetched, Get, Put, Scan
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
 
@@ -122,6 +124,7 @@ class ActivityMeter:
         name_of: Callable[[bytes], str],
         conflicts: Mapping[bytes, int],
         largest_groups: Callable[[int], list[tuple[bytes, int]]],
+        problems: RecentProblems,
     ) -> None:
         """``name_of`` returns a node's name, given its id.
 
@@ -133,6 +136,7 @@ class ActivityMeter:
         self._monotonic = monotonic
         self.slow = SlowRequests()
         """The log in which the coordinator records slow requests."""
+        self.problems = RequestProblems(problems, monotonic)
         self._name_of = name_of
         self._conflicts = conflicts
         self._errors: dict[str, tuple[int, str, float]] = {}
@@ -160,6 +164,7 @@ class ActivityMeter:
         gets_before, puts_before = self._answered
         self._answered = (gets, puts)
         self._past.append((gets - gets_before, puts - puts_before))
+        self.problems.advance(gets + puts)
         self._steps += 1
         self._end_expired_watch()
         # Once a minute, sample the requests for one interval, and evaluate them at its end.
@@ -211,13 +216,17 @@ class ActivityMeter:
         if self._monotonic() > self._watched_until_s:
             self.is_watched = self.tracks_clients = False
 
-    def record_client(self, client: Client, message: Get | Put, latency_s: float) -> None:
+    def record_client(
+        self, client: Client, message: Get | Put, outcome: Message | DynamoError, latency_s: float
+    ) -> None:
         """Attribute a finished get or put to ``client``."""
         self._window.clients.count_key(client, message.key)
         load = self._window.clients.of(client, message.key)
         load.busy_ms += latency_s * 1000
         if isinstance(message, Get):
             load.gets += 1
+            if isinstance(outcome, Fetched | Copy):
+                self.problems.moved(client, message, len(outcome.record or b""))
         else:
             load.puts += 1
 

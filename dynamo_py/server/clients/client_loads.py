@@ -25,6 +25,12 @@ Client = tuple[str, str]
 """A user's name and a host, as in `ClientLoad`."""
 
 
+def client_at(user: str | None, remote: str) -> Client:
+    """Return the client at the address ``remote``, which is empty for this process."""
+    host, _, port = remote.rpartition(":")
+    return user or "", host.strip("[]") if host and port.isdigit() else "local"
+
+
 class LoadCounters(msgspec.Struct, gc=False):
     """The figures of a `ClientLoad`, in the same order, while they are being counted."""
 

@@ -18,7 +18,7 @@ from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Phases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.activity import ActivityMeter
-from dynamo_py.server.clients.client_loads import Client
+from dynamo_py.server.clients.client_loads import Client, client_at
 from dynamo_py.server.clients.committed_reads import CommittedReads
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.wire.client.values import Put
@@ -85,8 +85,12 @@ class ClientJob(msgspec.Struct, gc=False):
     def client(self) -> Client:
         """The user and the host that sent the request."""
         remote = self.source if isinstance(self.source, str) else self.source.connection.remote
-        host, _, port = remote.rpartition(":")
-        return self.user or "", host.strip("[]") if host and port.isdigit() else "local"
+        return client_at(self.user, remote)
+
+    @property
+    def sender(self) -> object:
+        """Identifies the sending program. Over HTTP, each request may use a new connection."""
+        return self.client if isinstance(self.source, str) else self.source.connection.remote
 
 
 class SharedTicket(msgspec.Struct, gc=False):

@@ -1,4 +1,4 @@
-"""Vitals: each node's own measurements of its disk, its links and its background work."""
+"""Vitals: each node's own measurements of its disk, links, clients and background work."""
 
 from __future__ import annotations
 
@@ -6,8 +6,20 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from dynamo_py.wire.client.activity import PAST_STEP_S
 from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, part, request
 from dynamo_py.wire.rights import ADMIN_ALL, EVERYTHING, READ_ALL, Rights
+
+RECENT_S = 180
+"""How long a node remembers its clients' problems, its own pauses and other members' outages."""
+PROBLEM_STEPS_MAX = RECENT_S // PAST_STEP_S
+SLOW, SLOW_S = "slow", 1.0
+DELAYED, DELAYED_S = "delayed", 0.25
+LARGE, LARGE_BYTES = "large", 64 * 1024
+STARVED = "starved"
+"""The values of `ClientProblem.kind` that are no errors, with their thresholds."""
+CONNECT, TLS, LOGIN = "connect", "tls", "login"
+"""The values of `ClientProblem.operation` for the steps that open a connection."""
 
 
 class DiskVitals(NamedTuple):
@@ -30,6 +42,7 @@ class DiskVitals(NamedTuple):
     Otherwise empty."""
 
 
+@part(fields_before=(4, 4, 4, 4, 4))
 class LinkVitals(NamedTuple):
     """The quality of the connection that a node has opened to another node."""
 
@@ -41,6 +54,79 @@ class LinkVitals(NamedTuple):
     """The number of packets that were sent in about the last minute, or 0 if unknown."""
     lost: Counter
     """The number of these packets that were lost."""
+    network_ms: Counter | None = None
+    """The kernel's estimate of a round trip, or None if it is unknown. Unlike ``round_trip_ms``, it
+    leaves out the time for which a ping waits behind the nodes' own data."""
+
+
+class ClientProblem(NamedTuple):
+    """The requests of one client that had the same problem in the last three minutes.
+
+    If too many clients have problems, the rarer ones are merged, and lose their names.
+    """
+
+    kind: str
+    """The name of the error, or a status such as ``HTTP 413``. Otherwise ``slow`` for a request
+    that took a second, ``delayed`` for a get or put that took 250 ms, or ``starved`` for a conflict
+    of a client that has kept losing on one key for 2 s. The kind ``large`` is a possible cause of
+    problems: a write of 64 KiB or, while `GetActivity` has the node measure, a get of that size."""
+    operation: str
+    """The kind of request, such as ``get`` or ``feed``. It is ``connect``, ``tls`` or ``login`` if
+    the client could not open a connection."""
+    user: str
+    """The user's name, or empty if it is unknown."""
+    host: str
+    """The client's address as in `ClientLoad`, or empty if it is unknown."""
+    bucket: str
+    """The bucket's name, or empty if it is unknown."""
+    counts: list[Counter]
+    """The number of these requests in each interval of `ClientProblems.answered`."""
+    age_ms: Counter
+    """The time since the latest of them."""
+    longest_ms: Counter = 0
+    """The longest duration among them, or 0 if it was not measured."""
+    key: bytes = b""
+    """Their routing key, if they all had the same. Otherwise empty."""
+    example: str = ""
+    """The latest error message. It is empty for the kinds of errors that can quote a value."""
+    size_bytes: Counter = 0
+    """The total size of the requests of the kind ``large``. Otherwise 0."""
+
+
+class ClientProblems(NamedTuple):
+    """The requests that have failed or were slow on one node in the last three minutes."""
+
+    answered: list[Counter]
+    """The number of all gets and puts in each 5-second interval, oldest first. The last interval
+    has not ended yet. The list is empty if ``problems`` is."""
+    problems: list[ClientProblem]
+    """The most frequent problem comes first."""
+
+
+class Pauses(NamedTuple):
+    """The delays of a node's event loop by 100 ms or more, in the last three minutes."""
+
+    pauses: Counter = 0
+    """The number of these delays."""
+    total_ms: Counter = 0
+    """Their total duration."""
+    longest_ms: Counter = 0
+    """The duration of the longest one."""
+    period_ms: Counter = 0
+    """The total length of the 10-second intervals in which they have ended."""
+    age_ms: Counter = 0
+    """The time since the latest one."""
+
+
+class Outages(NamedTuple):
+    """The outages of another member that a node has seen in the last three minutes."""
+
+    peer: str
+    """The name of the member."""
+    outages: Counter
+    """The number of times that it went down."""
+    age_ms: Counter
+    """The time since it last went down."""
 
 
 class RejectedPeer(NamedTuple):
@@ -139,6 +225,12 @@ class NodeVitals(NamedTuple):
     rejected: list[RejectedPeer] = []
     """The members whose certificate the node has rejected in its latest attempt to connect. The
     node lists itself if it reaches no member, and its certificate lacks its address."""
+    clients: ClientProblems | None = None
+    """The recent problems of the node's clients. It is None if the node is below level 5."""
+    pauses: Pauses = Pauses()
+    """The recent times at which the node's process did not run, or was blocked."""
+    outages: list[Outages] = []
+    """The members that the node has recently seen going down."""
 
 
 @message(217, since=4)

@@ -47,6 +47,8 @@ class Cause(StrEnum):
     """A joining node names no region of the cluster."""
     NO_NODE_ANSWERED = auto()
     """A client could not connect to any node."""
+    UNKNOWN_ADDRESS = auto()
+    """A client was asked to use an address that is not in its ring."""
     UNTRUSTED_CERTIFICATE = auto()
     """This side rejects the other side's certificate. If the certificate lacks the host that was
     dialed, the subject is that host."""

@@ -188,3 +188,14 @@ async def test_a_client_that_reads_no_answer_does_not_hold_up_the_stop():
         await (await connect()).send_all(REQUEST % (b"endless", b""))
         while not server.metrics()["http_connection_bytes"]:  # noqa: ASYNC110  It has no event.
             await trio.sleep(0.001)
+
+
+async def test_failures_that_no_other_part_sees_are_passed_on_for_the_diagnosis():
+    async with serving() as (server, connect):
+        failures, client = [], await connect()
+        server.on_failure.subscribe(failures.append)
+        for page in (b"any", b"no/page", b"busy", b"error", b"broken"):
+            await answer_to(client, page)
+        await answer_to(client, b"any", b"Content-Length: 99999999999\r\n")
+    assert [each.kind for each in failures] == ["HTTP 418", "HTTP 500", "HTTP 413"]
+    assert {each.host for each in failures} == {"127.0.0.1"}

@@ -31,7 +31,13 @@ from dyn_cli.framework.terminal import poll_until, screen
 if TYPE_CHECKING:
     from dynamo_py.client.activity import Kind
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.activity import Activity, KeyClient, NodeActivity, SlowRequest
+    from dynamo_py.wire.client.activity import (
+        Activity,
+        ErrorCount,
+        KeyClient,
+        NodeActivity,
+        SlowRequest,
+    )
 
 MEASURED_S = 2.0
 """Default time for which nodes collect stats before they are shown. Nodes start collecting when
@@ -53,7 +59,7 @@ ROWS_MAX = 10
 def top(settings: Settings, once: bool, interval_s: float, lists_all: bool) -> Answer | None:
     """Show request rates, and the busiest clients and keys.
 
-    It also lists large values, keys with siblings, busy or large groups in sorted buckets, held
+    It also lists the clients' errors, large values, keys with siblings, busy or large groups, held
     locks, the largest buckets, and transactions with the keys that they hold or conflict on.
 
     On a terminal, the display refreshes at every --interval until you press Ctrl-C. Without a
@@ -121,6 +127,16 @@ def _document(found: Activity) -> dict[str, object]:
     nodes = found.nodes
     return {
         "nodes": [_stats(node.node, [node]) for node in nodes],
+        "errors": [
+            {
+                "node": node,
+                "kind": each.kind,
+                "errors": each.errors,
+                "age_s": each.age_ms / 1000,
+                "last": each.last,
+            }
+            for node, each in _latest_errors(nodes)
+        ],
         "busiest": [
             _key_document(key) | {"per_second": round(rate, 2)} for key, rate in busiest(nodes)
         ],
@@ -156,6 +172,12 @@ def _document(found: Activity) -> dict[str, object]:
         "transactions": _transactions_document(nodes),
         "silent": found.silent,
     }
+
+
+def _latest_errors(nodes: Sequence[NodeActivity]) -> list[tuple[str, ErrorCount]]:
+    """Return each node's errors by kind, the most recent first."""
+    errors = ((node.node, each) for node in nodes for each in node.errors)
+    return sorted(errors, key=lambda pair: pair[1].age_ms)
 
 
 def _sources_document(nodes: Sequence[NodeActivity]) -> dict[str, object]:
@@ -303,6 +325,7 @@ def _text(found: Activity, lists_all: bool) -> Iterator[str | TextTable]:
     siblings = highest(node.siblings for node in nodes)
     writers = [node.sibling_writers for node in nodes]
     for title, table in (
+        ("errors since each node's start", _errors(nodes)),
         *_transactions(nodes, is_short),
         ("busiest clients", _clients(nodes)),
         ("busiest keys", _keys_with_clients("requests/s", hot, hot_clients)),
@@ -351,6 +374,14 @@ def _transactions(nodes: Sequence[NodeActivity], is_short: bool) -> Iterator[tup
         for key, age_s in held_keys(nodes)
     )
     yield "keys held by transactions", _keys("held for", held)
+
+
+def _errors(nodes: Sequence[NodeActivity]) -> TextTable:
+    rows = [
+        (f"{each.errors:,}", span(each.age_ms / 1000), node, each.kind, each.last or "-")
+        for node, each in _latest_errors(nodes)
+    ]
+    return TextTable(("errors", "ago", "node", "kind", "last message"), rows[:ROWS_MAX])
 
 
 def _keys(unit: str, found: Iterable[tuple[bytes, object]], what: str = "key") -> TextTable:

@@ -17,7 +17,9 @@ from dynamo_py.runtime import process_limits
 from dynamo_py.sync import open_node
 from tests.diagnosis.test_rules import member
 
-OF_THIS_MACHINE = [f"--ignore={code}" for code in ("disk_filling", "slow_disk", "node_busy")]
+OF_THIS_MACHINE = [
+    f"--ignore={code}" for code in ("disk_filling", "slow_disk", "node_busy", "node_pauses")
+]
 
 
 @pytest.fixture

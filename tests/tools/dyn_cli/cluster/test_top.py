@@ -12,6 +12,7 @@ from dynamo_py.wire.client.activity import (
     Activity,
     BucketUsage,
     ClientLoad,
+    ErrorCount,
     HeldLock,
     KeyClient,
     KeyFigure,
@@ -85,6 +86,7 @@ def test_json_has_every_figure_and_null_for_what_is_not_known(capsys):
     busy = {"per_second": 4.0, "p50_ms": 0.9, "p99_ms": 12.0}
     idle = {**unknown, "per_second": 0.0}
     assert found == {
+        "errors": [],
         "nodes": [
             {"name": "n1", "in_flight": 3, "gets": busy, "puts": idle},
             {"name": "n2", "in_flight": 0, "gets": unknown, "puts": unknown},
@@ -150,3 +152,14 @@ def test_a_large_cluster_shows_its_busiest_and_its_slowest_nodes(admin, capsys):
     assert (len(names), names[0], names[5], names[-1]) == (11, "n98", "n3", "all")
     assert run(["top", "--interval", "0.001", "--all"]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 2 + 99 + 1
+
+
+def test_it_shows_the_clients_errors_with_the_latest_first(admin, capsys):
+    errors = [ErrorCount("Overloaded", 3, "busy", 9000), ErrorCount("DiskFull", 1, "", 2000)]
+    admin.answers["activity"] = [Activity([IDLE._replace(errors=errors)], [])] * 4
+    assert run(["top"]) == 0
+    rows = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert rows[-2:] == ["1 2 s n2 DiskFull -", "3 9 s n2 Overloaded busy"]
+    assert run(["top", "--json"]) == 0
+    last = json.loads(capsys.readouterr().out)["errors"][-1]
+    assert last == {"node": "n2", "kind": "Overloaded", "errors": 3, "age_s": 9, "last": "busy"}

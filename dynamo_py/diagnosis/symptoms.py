@@ -1,0 +1,180 @@
+"""Decides whether clients suffer, from the problems that the nodes have counted.
+
+A *symptom* is a set of problems of one kind that are too many to be chance. The nodes count in
+intervals of five seconds, so a burst is compared with the requests of its own time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from enum import Enum, auto
+from typing import NamedTuple, TypeVar
+
+from dynamo_py.wire.client.vitals import (
+    CONNECT,
+    DELAYED,
+    LARGE,
+    LOGIN,
+    SLOW,
+    STARVED,
+    TLS,
+    ClientProblem,
+    NodeVitals,
+)
+
+PROBLEMS_MIN = 3
+"""Fewer problems of one kind are no symptom, unless they are `_NEVER_NORMAL`."""
+SHARE_MIN = 0.01
+LASTING_STEPS = 4
+"""Clients retry a failed request, and tolerate a rare slow one. So these are a symptom only if they
+are `SHARE_MIN` of the requests of their intervals, or occur in `LASTING_STEPS` intervals."""
+DELAYED_SHARE, DELAYED_STEPS = 0.25, 3
+"""Delays are a symptom if they affect this share of a node's requests in this many intervals."""
+MAIN_SHARE = 2 / 3
+"""A node, client, bucket or key stands out if it has this share of a symptom's problems."""
+_TRANSIENT = frozenset(
+    ("Overloaded", "QuorumNotMet", "NodeUnavailable", "DeadlineExceeded", "WriteExpired")
+)
+_OF_NODES = frozenset(
+    ("StorageError", "DiskFull", "SyncFailed", "Damaged", "DynamoError", "HTTP 500", "HTTP 503")
+)
+_NEVER_NORMAL = frozenset(("CursorExpired", "SnapshotLost", "TooManySiblings"))
+"""The errors that end a reader or a writer, so that it may not repeat them."""
+
+K = TypeVar("K", bound=Hashable)
+
+
+class Suffering(Enum):
+    """The ways in which clients suffer."""
+
+    FAILING = auto()
+    """The cluster could not serve valid requests."""
+    SLOW = auto()
+    STARVED = auto()
+    """Clients keep losing against other writers."""
+    REJECTED = auto()
+    """The requests cannot succeed unless the client, its rights or its data change."""
+    LOCKED_OUT = auto()
+    """Logins or TLS handshakes fail."""
+    REFUSED = auto()
+    """A node has refused connections because of a limit."""
+
+
+class Seen(NamedTuple):
+    """A problem with the node that has counted it."""
+
+    node: str
+    problem: ClientProblem
+    answered: Sequence[int]
+
+    @property
+    def total(self) -> int:
+        """The number of affected requests."""
+        return sum(self.problem.counts)
+
+
+class Symptom(NamedTuple):
+    """The problems that make clients suffer in one way."""
+
+    suffering: Suffering
+    seen: list[Seen]
+
+    @property
+    def total(self) -> int:
+        """The number of affected requests."""
+        return sum(each.total for each in self.seen)
+
+    @property
+    def age_ms(self) -> int:
+        """The time since the latest problem."""
+        return min(each.problem.age_ms for each in self.seen)
+
+    def ranked(self, name_of: Callable[[Seen], K]) -> list[tuple[K, int]]:
+        """Count the affected requests by name, the most frequent first. Skip empty names."""
+        counts: Counter[K] = Counter()
+        for each in self.seen:
+            if name := name_of(each):
+                counts[name] += each.total
+        return counts.most_common()
+
+    def main(self, name_of: Callable[[Seen], K]) -> K | None:
+        """Return the name that has `MAIN_SHARE` of the affected requests, if any."""
+        ranked = self.ranked(name_of)
+        return ranked[0][0] if ranked and ranked[0][1] >= MAIN_SHARE * self.total else None
+
+
+def symptoms_of(vitals: Iterable[NodeVitals], *, has_regions: bool) -> Iterator[Symptom]:
+    """Yield the symptoms. With several regions, a request of 250 ms can be normal."""
+    groups: defaultdict[tuple[Suffering, str], list[Seen]] = defaultdict(list)
+    for node in vitals:
+        answered, problems = node.clients or ((), ())
+        for problem in problems:
+            if problem.kind == LARGE or (problem.kind == DELAYED and has_regions):
+                continue
+            suffering = _suffering_of(problem)
+            # Each kind of rejection has its own remedy.
+            kind = problem.kind if suffering is Suffering.REJECTED else ""
+            groups[suffering, kind].append(Seen(node.node, problem, answered))
+    for (suffering, _), seen in groups.items():
+        if _is_symptom(suffering, seen):
+            yield Symptom(suffering, seen)
+
+
+def _suffering_of(problem: ClientProblem) -> Suffering:
+    if problem.operation in (LOGIN, TLS):
+        return Suffering.LOCKED_OUT
+    if problem.operation == CONNECT:
+        return Suffering.REFUSED
+    if problem.kind in (SLOW, DELAYED):
+        return Suffering.SLOW
+    if problem.kind == STARVED:
+        return Suffering.STARVED
+    is_failure = problem.kind in _TRANSIENT or problem.kind in _OF_NODES
+    return Suffering.FAILING if is_failure else Suffering.REJECTED
+
+
+def _is_symptom(suffering: Suffering, seen: Sequence[Seen]) -> bool:
+    if suffering is Suffering.SLOW:
+        is_slow = _is_frequent([each for each in seen if each.problem.kind == SLOW])
+        return is_slow or _is_often_delayed(seen)
+    if suffering is Suffering.FAILING:
+        lasting = sum(each.total for each in seen if each.problem.kind in _OF_NODES)
+        return lasting >= PROBLEMS_MIN or _is_frequent(seen)
+    is_final = seen[0].problem.kind in _NEVER_NORMAL
+    return is_final or sum(each.total for each in seen) >= PROBLEMS_MIN
+
+
+class _Interval(NamedTuple):
+    node: str
+    steps_ago: int
+    requests: int
+
+
+def _by_interval(seen: Iterable[Seen]) -> Counter[_Interval]:
+    """Count the problems in each interval of each node."""
+    counts: Counter[_Interval] = Counter()
+    for node, problem, answered in seen:
+        for place, count in enumerate(problem.counts):
+            if count:
+                # The last interval may have just begun, so the one before it can raise the figure.
+                requests = max(answered[max(0, place - 1) : place + 1], default=0)
+                counts[_Interval(node, len(answered) - place, requests)] += count
+    return counts
+
+
+def _is_frequent(seen: Iterable[Seen]) -> bool:
+    counts = _by_interval(seen)
+    is_lasting = len({each.steps_ago for each in counts}) >= LASTING_STEPS
+    return is_lasting or counts.total() >= max(
+        PROBLEMS_MIN, SHARE_MIN * sum(each.requests for each in counts)
+    )
+
+
+def _is_often_delayed(seen: Iterable[Seen]) -> bool:
+    bad_intervals = Counter(
+        interval.node
+        for interval, count in _by_interval(seen).items()
+        if count >= DELAYED_SHARE * interval.requests
+    )
+    return max(bad_intervals.values(), default=0) >= DELAYED_STEPS

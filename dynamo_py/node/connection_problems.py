@@ -1,0 +1,77 @@
+"""Records why clients could not connect to this node, for the diagnosis."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from dynamo_py.errors import DynamoError, Overloaded
+from dynamo_py.runtime.environment import Connection
+from dynamo_py.server.access.access_control import AccessControl
+from dynamo_py.server.clients.client_loads import client_at
+from dynamo_py.server.clients.recent_problems import RecentProblems, Source
+from dynamo_py.wire.client.vitals import CONNECT, LOGIN, TLS
+from dynamo_py.wire.handshake import Login
+from dynamo_py.wire.levels import decode_terms
+from dynamo_py.wire.messages import Hello
+
+_COUNTERS = {
+    "client_connections_refused_total": (
+        CONNECT,
+        "a limit on the client port's connections, handshakes or buffers was reached",
+    ),
+    "http_connections_closed_total": (
+        CONNECT,
+        "a limit on the HTTP port's connections, handshakes or buffers was reached",
+    ),
+    "client_requests_held_up_total": ("request", "it had waited for half of its timeout"),
+}
+"""The ports' metrics that count rejections, each with the operation and an explanation."""
+
+
+class ConnectionProblems:
+    """Wraps the checks of new client connections, and follows the ports' counters."""
+
+    def __init__(self, recent: RecentProblems) -> None:
+        self._recent = recent
+        self._recorded = dict.fromkeys(_COUNTERS, 0)
+
+    def check(
+        self, check: Callable[[Connection, str], None], connection: Connection, role: str
+    ) -> None:
+        """Call ``check``, and record its error."""
+        try:
+            check(connection, role)
+        except DynamoError as error:
+            self.tls_failed(connection.remote, error)
+            raise
+
+    def tls_failed(self, remote: str, error: DynamoError) -> None:
+        """Record that a client lacks TLS, or that one side has rejected the other's certificate."""
+        source = Source(type(error).__name__, TLS, *client_at(None, remote))
+        self._recent.record(source, example=error.message)
+
+    async def log_in(
+        self, control: AccessControl, connection: Connection, hello: Hello
+    ) -> Login | None:
+        """Call `AccessControl.log_in`, and record its error."""
+        try:
+            return await control.log_in(connection, hello)
+        except DynamoError as error:
+            shown = connection.certificate
+            name = decode_terms(hello.proof).credential.partition(":")[0]
+            name = name or (shown.name if shown else "")
+            # An unknown name may be a password in the wrong field.
+            user = name if control.users.now.is_user(name) else None
+            source = Source(type(error).__name__, LOGIN, *client_at(user, connection.remote))
+            self._recent.record(source, example=error.message)
+            # The port counts this error too, but here the client is at fault.
+            self._recorded["client_connections_refused_total"] += isinstance(error, Overloaded)
+            raise
+
+    def sample(self, metrics: Mapping[str, float]) -> None:
+        """Record the rejections that the ports' ``metrics`` have gained since the last call."""
+        for name, (operation, example) in _COUNTERS.items():
+            if (new := int(metrics.get(name, 0)) - self._recorded[name]) > 0:
+                self._recorded[name] += new
+                source = Source(Overloaded.__name__, operation)
+                self._recent.record(source, example=example, times=new)

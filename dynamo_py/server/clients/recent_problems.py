@@ -1,0 +1,126 @@
+"""Counts the requests that have failed or were slow in the last few minutes. No I/O.
+
+A request that succeeds in time costs nothing here. The counts are kept in steps of `PAST_STEP_S`,
+and the oldest step is discarded whenever a new one starts, so nothing grows with past clients.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+import msgspec
+
+from dynamo_py.wire.client.vitals import PROBLEM_STEPS_MAX, ClientProblem, ClientProblems
+
+SOURCES_MAX = 64
+"""Maximum number of sources in one step. At the limit, the less frequent half loses its names."""
+REPORTED_MAX = 24
+"""Maximum number of named sources in a report. The other sources are reported without names."""
+EXAMPLE_CHARACTERS_MAX = 300
+
+
+class Source(NamedTuple):
+    """The properties by which problems are counted. See `ClientProblem`."""
+
+    kind: str
+    operation: str
+    user: str = ""
+    host: str = ""
+    bucket: str = ""
+
+    def without_names(self) -> Source:
+        """Return the source without the parts that clients can vary without limit."""
+        return Source(self.kind, self.operation)
+
+
+class _Tally(msgspec.Struct, gc=False):
+    count: int
+    last_s: float
+    longest_s: float
+    key: bytes
+    example: str
+    size_bytes: int
+
+    def add(self, other: _Tally) -> None:
+        self.count += other.count
+        self.size_bytes += other.size_bytes
+        self.longest_s = max(self.longest_s, other.longest_s)
+        if other.key != self.key:
+            self.key = b""
+        if other.last_s >= self.last_s:
+            self.last_s, self.example = other.last_s, other.example
+
+
+class _Step(msgspec.Struct, gc=False):
+    answered_before: int
+    tallies: dict[Source, _Tally] = {}
+
+
+class RecentProblems:
+    """The problems of one node's clients during the last `PROBLEM_STEPS_MAX` steps."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._steps = deque([_Step(0)], maxlen=PROBLEM_STEPS_MAX)
+
+    def record(
+        self,
+        source: Source,
+        *,
+        example: str = "",
+        key: bytes = b"",
+        took_s: float = 0.0,
+        size_bytes: int = 0,
+        times: int = 1,
+    ) -> None:
+        """Count a problem. ``example`` is an error message, which must not quote a value."""
+        tallies = self._steps[-1].tallies
+        if source not in tallies and len(tallies) >= SOURCES_MAX:
+            named = [each for each in tallies if each != each.without_names()]
+            for rare in sorted(named, key=lambda each: tallies[each].count)[: SOURCES_MAX // 2]:
+                _add(tallies, rare.without_names(), tallies.pop(rare))
+        example = example[:EXAMPLE_CHARACTERS_MAX]
+        _add(tallies, source, _Tally(times, self._monotonic(), took_s, key, example, size_bytes))
+
+    def advance(self, answered: int) -> None:
+        """Start a new step. ``answered`` is the number of gets and puts since the node started."""
+        self._steps.append(_Step(answered))
+
+    def report(self, answered: int) -> ClientProblems:
+        """Return the problems, the most frequent first. See `advance` for ``answered``."""
+        totals: dict[Source, _Tally] = {}
+        for source, tally in self._tallies():
+            _add(totals, source, msgspec.structs.replace(tally))
+        if not totals:
+            return ClientProblems([], [])
+        ranked = sorted(totals, key=lambda source: -totals[source].count)
+        shown_as = {source: source.without_names() for source in ranked[REPORTED_MAX:]}
+        shown: dict[Source, _Tally] = {}
+        for source in ranked:
+            _add(shown, shown_as.get(source, source), totals[source])
+        counts = {source: [0] * len(self._steps) for source in shown}
+        for place, step in enumerate(self._steps):
+            for source, tally in step.tallies.items():
+                counts[shown_as.get(source, source)][place] += tally.count
+        now_s = self._monotonic()
+        starts = [step.answered_before for step in self._steps]
+        return ClientProblems(
+            [end - start for start, end in zip(starts, [*starts[1:], answered], strict=True)],
+            [_reported(source, tally, counts[source], now_s) for source, tally in shown.items()],
+        )
+
+    def _tallies(self) -> Iterable[tuple[Source, _Tally]]:
+        return (each for step in self._steps for each in step.tallies.items())
+
+
+def _add(tallies: dict[Source, _Tally], source: Source, tally: _Tally) -> None:
+    if (known := tallies.setdefault(source, tally)) is not tally:
+        known.add(tally)
+
+
+def _reported(source: Source, tally: _Tally, counts: list[int], now_s: float) -> ClientProblem:
+    age_ms, longest_ms = (max(0, round(s * 1000)) for s in (now_s - tally.last_s, tally.longest_s))
+    details = tally.key, tally.example, tally.size_bytes
+    return ClientProblem(*source, counts, age_ms, longest_ms, *details)

@@ -1,0 +1,182 @@
+"""Decides which outcomes of clients' requests are problems, and attributes them. No I/O.
+
+A missing key, a held lock, a long poll and a lost compare-and-set are normal. A node does not learn
+when a client gives up a transaction, but it sees the same client lose on one key again and again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX
+from dynamo_py.errors import (
+    CursorExpired,
+    DeadlineExceeded,
+    DiskFull,
+    DynamoError,
+    InvalidRequest,
+    NodeUnavailable,
+    Overloaded,
+    PermissionDenied,
+    QuorumNotMet,
+)
+from dynamo_py.server.clients.client_loads import Client
+from dynamo_py.server.clients.recent_problems import RecentProblems, Source
+from dynamo_py.wire.client.backups import RestoreMany
+from dynamo_py.wire.client.buckets import CountKeys, SetBucket
+from dynamo_py.wire.client.changes import AwaitChanges, FollowChanges, ReadChanges
+from dynamo_py.wire.client.cuts import OpenSnapshot, RenewCut, TakeCut
+from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.regions import ConfirmEverywhere
+from dynamo_py.wire.client.transactions import Commit
+from dynamo_py.wire.client.values import AskRoom, Get, GetCopy, OverwriteMany, Put, Scan
+from dynamo_py.wire.client.vitals import (
+    DELAYED,
+    DELAYED_S,
+    LARGE,
+    LARGE_BYTES,
+    SLOW,
+    SLOW_S,
+    STARVED,
+)
+from dynamo_py.wire.failures import public_name
+from dynamo_py.wire.key_requests import BULK, OF_ONE_KEY
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.locks import LOCK_PREFIX
+from dynamo_py.wire.messages import Message
+
+STARVED_S, STARVED_LOSSES = 2.0, 3
+"""A client starves if it has lost on one key for this long and this often, without any success."""
+RETRY_GAP_S_MAX = 5.0
+"""A client that has not tried a key again within this time has given up."""
+LOSERS_MAX = 1024
+"""Maximum number of combinations of a client and a key whose lost writes are followed."""
+BULK_SLOW_S = 2.5
+"""Replaces `SLOW_S` for a bulk write, which may have a thousand values."""
+RECORDED_BY_HTTP = (InvalidRequest, PermissionDenied)
+"""The errors that the HTTP server records for its clients, because its routes raise them too."""
+
+_OPERATIONS: dict[type[Message], str] = {
+    **dict.fromkeys((Get, GetCopy), "get"),
+    **dict.fromkeys((Put, AskRoom, ConfirmEverywhere), "put"),
+    **dict.fromkeys((OverwriteMany, RestoreMany), "bulk write"),
+    **dict.fromkeys((ReadChanges, AwaitChanges, FollowChanges), "feed"),
+    **dict.fromkeys((TakeCut, OpenSnapshot, RenewCut), "snapshot"),
+    Commit: "commit",
+    Scan: "scan",
+    CountKeys: "count",
+    Find: "find",
+    SetBucket: "bucket change",
+}
+"""The requests of applications. An operator sees the errors of the other requests directly."""
+_SLOW_S: dict[type[Message], float] = {
+    **dict.fromkeys((Get, Put, AskRoom, Commit, Scan, Find, ReadChanges), SLOW_S),
+    OverwriteMany: BULK_SLOW_S,
+}
+"""The requests that are not listed wait on purpose, or are paced."""
+_QUOTE_NO_VALUES = (
+    *(CursorExpired, DeadlineExceeded, DiskFull, NodeUnavailable, Overloaded, PermissionDenied),
+    QuorumNotMet,
+)
+"""The errors whose messages may appear in a diagnosis."""
+
+
+class _Losses(NamedTuple):
+    first_s: float
+    last_s: float
+    losses: int
+
+
+class RequestProblems:
+    """Records the failed, slow and starved requests in `recent`."""
+
+    def __init__(self, recent: RecentProblems, monotonic: Callable[[], float]) -> None:
+        self.recent = recent
+        self._monotonic = monotonic
+        self.losers: dict[tuple[object, bytes], _Losses] = {}
+        """The senders whose last write of a key has lost. While there are any, call `won`."""
+
+    def failed(self, client: Client, asked: Message, error: DynamoError) -> None:
+        """Record that a request has ended with an error that is no normal outcome."""
+        example = error.message if isinstance(error, _QUOTE_NO_VALUES) else ""
+        self._record(public_name(type(error)), client, asked, example=example)
+
+    def rejected(self, client: Client, error: DynamoError, times: int = 1) -> None:
+        """Record requests that were rejected before they were decoded."""
+        source = Source(public_name(type(error)), "request", *client)
+        self.recent.record(source, example=error.message, times=times)
+
+    def answered(self, client: Client, asked: Message, took_s: float, *, is_late: bool) -> None:
+        """Record a successful request if it was slow. ``is_late`` means after its timeout."""
+        is_paced = isinstance(asked, Scan) and (asked.patient or asked.deletes)
+        if (slow_s := _SLOW_S.get(type(asked))) is None or is_paced:
+            return
+        if is_late:
+            example = "the reply was ready only after the client's timeout"
+            self._record(DeadlineExceeded.__name__, client, asked, took_s=took_s, example=example)
+        elif took_s >= slow_s:
+            self._record(SLOW, client, asked, took_s=took_s)
+        elif took_s >= DELAYED_S and isinstance(asked, Get | Put):
+            self._record(DELAYED, client, asked, took_s=took_s)
+
+    def moved(self, client: Client, asked: Message, size_bytes: int) -> None:
+        """Record a request or its reply if it is so large that others may wait behind it."""
+        if size_bytes >= LARGE_BYTES and not isinstance(asked, RestoreMany):  # That is paced.
+            self._record(LARGE, client, asked, size_bytes=size_bytes)
+
+    def lost(self, client: Client, sender: object, asked: Put | Commit, key: bytes) -> None:
+        """Record that a write has found ``key`` changed. ``sender`` stands for its connection."""
+        now_s = self._monotonic()
+        before = self.losers.pop((sender, key), None)
+        if before is None or now_s - before.last_s > RETRY_GAP_S_MAX:
+            before = _Losses(now_s, now_s, 0)
+        if len(self.losers) >= LOSERS_MAX:
+            del self.losers[next(iter(self.losers))]
+        losses = self.losers[sender, key] = _Losses(before.first_s, now_s, before.losses + 1)
+        if losses.losses >= STARVED_LOSSES and now_s - losses.first_s >= STARVED_S:
+            self._record(STARVED, client, asked, took_s=now_s - losses.first_s, key=key)
+
+    def won(self, sender: object, key: bytes) -> None:
+        """Record that a write of ``key`` has succeeded."""
+        self.losers.pop((sender, key), None)
+
+    def advance(self, answered: int) -> None:
+        """Start a new step, and forget the clients that have given up."""
+        self.recent.advance(answered)
+        since_s = self._monotonic() - RETRY_GAP_S_MAX
+        self.losers = {who: each for who, each in self.losers.items() if each.last_s >= since_s}
+
+    def _record(
+        self,
+        kind: str,
+        client: Client,
+        asked: Message,
+        *,
+        example: str = "",
+        took_s: float = 0.0,
+        key: bytes = b"",
+        size_bytes: int = 0,
+    ) -> None:
+        if (operation := _OPERATIONS.get(type(asked))) is None:
+            return
+        # A rejected request may have a key of any length.
+        scope = (key or _scope_of(asked))[: BUCKET_BYTES_MAX + 1 + KEY_BYTES_MAX]
+        if scope.startswith(LOCK_PREFIX):
+            operation = "lock"
+        bucket, separator, _ = scope[: BUCKET_BYTES_MAX + 1].partition(SEPARATOR)
+        source = Source(kind, operation, *client, bucket.decode(errors="replace") * len(separator))
+        is_key = bool(key) or isinstance(asked, OF_ONE_KEY)
+        key = scope if is_key else b""
+        self.recent.record(source, example=example, key=key, took_s=took_s, size_bytes=size_bytes)
+
+
+def _scope_of(asked: Message) -> bytes:
+    """Return the routing key or the prefix that a request is about, or nothing."""
+    if isinstance(asked, OF_ONE_KEY):
+        return asked.key
+    if isinstance(asked, BULK):
+        return asked.first_key or b""
+    if isinstance(asked, Scan | ReadChanges | AwaitChanges | FollowChanges):
+        return asked.prefix
+    return asked.bucket if isinstance(asked, Find) else b""
