@@ -19,6 +19,8 @@ SOURCES_MAX = 64
 REPORTED_MAX = 24
 """Maximum number of named sources in a report. The other sources are reported without names."""
 EXAMPLE_CHARACTERS_MAX = 300
+NAMED_KEY_BYTES_MAX = 300
+"""A longer key is not kept."""
 
 
 class Source(NamedTuple):
@@ -81,6 +83,7 @@ class RecentProblems:
             named = [each for each in tallies if each != each.without_names()]
             for rare in sorted(named, key=lambda each: tallies[each].count)[: SOURCES_MAX // 2]:
                 _add(tallies, rare.without_names(), tallies.pop(rare))
+        key = key if len(key) <= NAMED_KEY_BYTES_MAX else b""
         example = example[:EXAMPLE_CHARACTERS_MAX]
         _add(tallies, source, _Tally(times, self._monotonic(), took_s, key, example, size_bytes))
 

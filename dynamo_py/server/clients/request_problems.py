@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import NamedTuple
+from zlib import crc32
 
-from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX
+from dynamo_py.config import BUCKET_BYTES_MAX
 from dynamo_py.errors import (
     CursorExpired,
     DeadlineExceeded,
@@ -94,8 +95,9 @@ class RequestProblems:
     def __init__(self, recent: RecentProblems, monotonic: Callable[[], float]) -> None:
         self.recent = recent
         self._monotonic = monotonic
-        self.losers: dict[tuple[object, bytes], _Losses] = {}
-        """The senders whose last write of a key has lost. While there are any, call `won`."""
+        self.losers: dict[tuple[object, int], _Losses] = {}
+        """The senders whose last write of a key has lost, with a checksum of the key, which may be
+        long. While there are any, call `won`."""
 
     def failed(self, client: Client, asked: Message, error: DynamoError) -> None:
         """Record that a request has ended with an error that is no normal outcome."""
@@ -128,18 +130,19 @@ class RequestProblems:
     def lost(self, client: Client, sender: object, asked: Put | Commit, key: bytes) -> None:
         """Record that a write has found ``key`` changed. ``sender`` stands for its connection."""
         now_s = self._monotonic()
-        before = self.losers.pop((sender, key), None)
+        loser = sender, crc32(key)
+        before = self.losers.pop(loser, None)
         if before is None or now_s - before.last_s > RETRY_GAP_S_MAX:
             before = _Losses(now_s, now_s, 0)
         if len(self.losers) >= LOSERS_MAX:
             del self.losers[next(iter(self.losers))]
-        losses = self.losers[sender, key] = _Losses(before.first_s, now_s, before.losses + 1)
+        losses = self.losers[loser] = _Losses(before.first_s, now_s, before.losses + 1)
         if losses.losses >= STARVED_LOSSES and now_s - losses.first_s >= STARVED_S:
             self._record(STARVED, client, asked, took_s=now_s - losses.first_s, key=key)
 
     def won(self, sender: object, key: bytes) -> None:
         """Record that a write of ``key`` has succeeded."""
-        self.losers.pop((sender, key), None)
+        self.losers.pop((sender, crc32(key)), None)
 
     def advance(self, answered: int) -> None:
         """Start a new step, and forget the clients that have given up."""
@@ -160,8 +163,7 @@ class RequestProblems:
     ) -> None:
         if (operation := _OPERATIONS.get(type(asked))) is None:
             return
-        # A rejected request may have a key of any length.
-        scope = (key or _scope_of(asked))[: BUCKET_BYTES_MAX + 1 + KEY_BYTES_MAX]
+        scope = key or _scope_of(asked)
         if scope.startswith(LOCK_PREFIX):
             operation = "lock"
         bucket, separator, _ = scope[: BUCKET_BYTES_MAX + 1].partition(SEPARATOR)

@@ -86,7 +86,7 @@ class ClientProblem(NamedTuple):
     longest_ms: Counter = 0
     """The longest duration among them, or 0 if it was not measured."""
     key: bytes = b""
-    """Their routing key, if they all had the same. Otherwise empty."""
+    """Their routing key, if they all had the same key of at most 300 bytes. Otherwise empty."""
     example: str = ""
     """The latest error message. It is empty for the kinds of errors that can quote a value."""
     size_bytes: Counter = 0
