@@ -74,7 +74,7 @@ def without_frames(error: E) -> E:
     """Remove the tracebacks from ``error`` and its causes, and return it.
 
     The frames of a traceback keep all their local variables alive, including large values and often
-    the error itself. Such a reference cycle stays in memory for hours (see
+    the error itself. Such a reference cycle stays in memory for up to an hour (see
     `dynamo_py.runtime.loop.garbage`). Call this before you store an error or send it as a reply.
     """
     cause: BaseException | None = error

@@ -234,8 +234,12 @@ async def answer_handshake(
         # The caller's parameters, such as its protocol level, travel in the field `proof`.
         level, process = common_level(message.proof), decode_terms(message.proof).process
         return caller, incoming._replace(level=level, process=process)
-    await connection.send_all(encoded_refusal(refusal))
-    raise refusal
+    try:
+        await connection.send_all(encoded_refusal(refusal))
+        raise refusal
+    finally:
+        # The error's traceback leads to this frame. That cycle would keep the credential in memory.
+        del refusal
 
 
 def encoded_refusal(refusal: DynamoError) -> bytes:

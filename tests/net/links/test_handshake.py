@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
+
 import pytest
 import trio
 import trio.testing
@@ -267,3 +270,24 @@ async def test_a_failure_with_wrong_facts_is_a_protocol_error(new_pair):
     await theirs.send_all(frame_of(failure, flags=REPLY))
     with pytest.raises(ProtocolError):
         await do_handshake(ours, HELLO)
+
+
+async def test_a_refusal_leaves_no_reference_cycle(new_pair, identity):
+    ours, theirs = new_pair()
+    await ours.send_all(frame_of(hello_from_client("another cluster", "shop")))
+    gc.disable()
+    try:
+        try:
+            await answer_handshake(
+                theirs,
+                identity,
+                expected_role=CLIENT,
+                monotonic=trio.current_time,
+                is_removed=lambda node: False,
+                on_hello=lambda hello: None,
+            )
+        except WrongState as error:
+            reference = weakref.ref(error)
+        assert reference() is None
+    finally:
+        gc.enable()
