@@ -27,7 +27,7 @@ HTTP_S = 5.0
 
 
 @dataclass
-class Ticket:
+class SupportCase:
     title: str
     state: str = "open"
     assignee: str = ""
@@ -56,11 +56,12 @@ class Features:
         await carts.overwrite("hot", [number])
 
     async def fields(self, number: int) -> None:
-        tickets = self.store.bucket("tickets", model=Ticket, resolver="fields")
-        await tickets.overwrite("hot", Ticket(f"ticket {number}"))
-        seen = await tickets.get("hot")
-        await tickets.put("hot", replace(seen.one(), state="done"), context=seen)
-        await tickets.put("hot", replace(seen.one(), assignee=str(number)), context=seen)
+        cases = self.store.bucket("cases", model=SupportCase, resolver="fields")
+        case = SupportCase(f"case {number}")
+        await cases.overwrite("hot", case)
+        seen = await cases.get("hot")
+        await cases.put("hot", replace(case, state="done"), context=seen)
+        await cases.put("hot", replace(case, assignee=str(number)), context=seen)
 
     async def data_types(self, number: int) -> None:
         totals = self.store.bucket("totals")
