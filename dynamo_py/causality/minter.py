@@ -18,6 +18,7 @@ import random
 from collections.abc import Sequence
 
 from dynamo_py.causality.version_vector import Actor, Dot, VersionVector
+from dynamo_py.observability.table_usage import TableUsage
 
 REMEMBERED_MIN = 100_000
 """Number of most recently written keys whose actors are always kept in memory. At most twice as
@@ -112,6 +113,11 @@ class Minter:
         """
         self._boot = self._random.getrandbits(64)
         self._recent, self._earlier = {}, {}
+
+    def table_usage(self) -> list[TableUsage]:
+        """Return the number of keys in both generations."""
+        used = len(self._recent) + len(self._earlier)
+        return [TableUsage("actors", "entries", used, 2 * self._remembered_min)]
 
     def _check(self) -> None:
         assert max(len(self._recent), len(self._earlier)) <= self._remembered_min

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from dynamo_py.causality import HybridClock, decode_record
+from dynamo_py.causality import HybridClock, Minter, decode_record
 from dynamo_py.causality.intents import adds_no_value, pending_write_in
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
@@ -23,7 +23,6 @@ from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
-from dynamo_py.replica.metered_minter import MeteredMinter
 from dynamo_py.replica.replica import DerivedState, Replica
 from dynamo_py.replica.runs import (
     RecordRun,
@@ -109,7 +108,7 @@ class StoredCopies:
         self.snapshots = Snapshots()
         self.watermarks = Watermarks(self.store)
         self.on_damage.subscribe(self.snapshots.lose_partition)
-        self._minter = MeteredMinter(random.Random(environment.random.getrandbits(64)))
+        self._minter = Minter(random.Random(environment.random.getrandbits(64)))
         self.replica = Replica(
             self.store,
             self._minter,
