@@ -377,7 +377,9 @@ class NodeSecurity:
         for reason in self._outdated:
             if reason not in before:
                 log.warning("revocation list out of date", reason=reason)
-        for validity in self.keys.validities:
+        in_use = self.keys.validities
+        self._warned = {each: days for each, days in self._warned.items() if each in in_use}
+        for validity in in_use:
             # The thresholds are in descending order, so the last one that was passed is the most
             # urgent.
             passed = [days for days in (*WARNED_DAYS, 0) if validity.days_left(now_s) < days]

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -68,6 +68,11 @@ class AcceptorRequests:
     def silent_for_s(self, node: bytes) -> float:
         """Return the seconds since ``node`` last sent this node a request as a coordinator."""
         return self._monotonic() - self._heard_s.get(tag_of(node), -math.inf)
+
+    def keep_coordinators(self, nodes: Iterable[bytes]) -> None:
+        """Discard the times of the last requests of all coordinators except ``nodes``."""
+        tags = set(map(tag_of, nodes))
+        self._heard_s = {tag: heard_s for tag, heard_s in self._heard_s.items() if tag in tags}
 
     def _on_asked(self, asked: AskPromise, reply: OnReply) -> None:
         partition, proposals = asked.partition, self.proposals

@@ -94,6 +94,7 @@ class Simulation:
     - To inject network faults: `split`, `cut`, `slow` and `heal`.
     - To inject node faults: `crash`, `crash_machine`, `restart`, `pause` and `resume`.
     - To inject faults of whole machines: `power_off`, `wipe` and `power_on`.
+    - To jump over idle time: `skip`.
     - To change the membership: `add` and `add_machine`, and `join`, `leave`, `remove` and `replace`
       on ``store.admin``.
     - To inspect the simulation: `now`, `nodes`, `host` and `numbers_on`.
@@ -285,6 +286,16 @@ class Simulation:
     def resume(self, k: int) -> None:
         """Let the paused node ``k`` continue."""
         self.host(k).resume()
+
+    async def skip(self, seconds: float) -> None:
+        """Jump over ``seconds`` of idle time, as if all machines had been paused together.
+
+        Each timer that falls into this time fires once, at its end. Requests in flight time out.
+        """
+        # A message that arrived after the jump would make its sender's clock appear to be behind.
+        while self.network.events.next_due < self.now + POLL_S:  # noqa: ASYNC110
+            await trio.sleep_until(self.network.events.next_due + POLL_S / 10)
+        self._world.scheduler.skip(seconds)
 
     def add(self, *, is_staged: bool = False, region: str | None = None) -> int:
         """Start a new node that joins the cluster, and return its number.

@@ -10,6 +10,7 @@ import trio
 
 from dynamo_py.gossip import GossipConfig
 from dynamo_py.net.links.outgoing_links import OutgoingLinks
+from dynamo_py.strong.ballots import tag_of
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.object_graph import reachable
 
@@ -80,11 +81,12 @@ def addresses_of(host):
 
 def traces_of(host):
     node = host.node.view.me
-    return {node, node.hex(), host.name, *addresses_of(host)}
+    return {node, node.hex(), tag_of(node), host.name, *addresses_of(host)}
 
 
 def holders(root, traces):
-    return {at for at, found in reachable(root) if type(found) in (str, bytes) and found in traces}
+    names = ((at, found) for at, found in reachable(root) if type(found) in (str, bytes, int))
+    return {holder for holder, found in names if found in traces}
 
 
 @pytest.mark.slow

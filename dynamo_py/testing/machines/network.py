@@ -319,6 +319,11 @@ class Events:
         self._alarm_at = inf
         """The time for which the alarm is set. Adding a later call does not need to change it."""
 
+    @property
+    def next_due(self) -> float:
+        """The time of the next call, or `inf` if there is none."""
+        return self._entries[0][0] if self._entries else inf
+
     def add(self, due: float, action: Callable[[T], None], argument: T) -> None:
         """Call ``action(argument)`` at ``due``, or as soon as possible if that has passed."""
         self._number += 1
@@ -327,7 +332,7 @@ class Events:
             self._set_alarm()
 
     def _set_alarm(self) -> None:
-        self._alarm_at = self._entries[0][0] if self._entries else inf
+        self._alarm_at = self.next_due
         self._alarm.set(self._alarm_at)
 
     def _make_due_calls(self) -> None:

@@ -82,6 +82,7 @@ class SimulatedScrub:
 
     def __init__(self, file: RowFile, files: DiskFiles) -> None:
         self._file, self._files = file, files
+        self.parts_scrubbed = 0
 
     def _verdicts(self) -> dict[tuple[int, int], Integrity]:
         """Return the verdict on each damaged part. Later kinds of damage override earlier ones."""
@@ -107,7 +108,9 @@ class SimulatedScrub:
 
     def step(self, parts: Iterable[StorePart], rows: int) -> list[Integrity]:
         verdicts = self._verdicts()
-        return [verdicts.get(part, Integrity.INTACT) for part in parts]
+        found = [verdicts.get(part, Integrity.INTACT) for part in parts]
+        self.parts_scrubbed += len(found)
+        return found
 
     def is_well_formed(self) -> bool:
         return not self._file.zeroed

@@ -155,6 +155,10 @@ class Scheduler:
         finally:
             _BELONGING.reset(token)
 
+    def skip(self, seconds: float) -> None:
+        """Advance the time at once. The deadlines in between expire together, and late."""
+        self._clock.jump(seconds)
+
     def is_paused(self, host: str) -> bool:
         """Return whether ``host`` is paused."""
         return host in self._withheld
