@@ -215,6 +215,8 @@ class _Life:
         for _ in range(SETTLING_HOURS):
             await self._jump(3600)
             await trio.sleep(10)
+            # A new ring empties the client's caches, so fill them alike before each measurement.
+            await self._workload.check_all(self._sim.store)
         return await sample_of(self._sim)
 
     async def _wait(self, condition: Callable[[], bool]) -> None:
