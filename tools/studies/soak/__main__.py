@@ -46,8 +46,8 @@ from studies.soak.process import CENSUS_SIGNAL
 
 FULL = 3
 """The node whose disk fills up."""
-FULL_FROM, FULL_TO = 0.15, 0.22
-"""Start and end of the period with a full disk, as fractions of the run. It ends well before the
+FULL_FROM, FULL_FOR = 0.15, 0.05
+"""Start and length of the period with a full disk, as fractions of the run. It ends well before the
 compared periods."""
 CENSUSES = 40
 SAMPLES_PER_CENSUS = 30
@@ -111,10 +111,11 @@ async def _operate(cluster: SoakCluster) -> None:
         print_progress(f"{arguments[0]} has exited with {done.returncode}")
 
 
-async def _fill_disk(cluster: SoakCluster, seconds: float) -> None:
+async def _fill_disk(cluster: SoakCluster, turnover: Turnover, seconds: float) -> None:
     await trio.sleep(seconds * FULL_FROM)
-    print_progress(f"the disk of node {FULL} is full")
-    await fill_up(cluster.directory.data_of(cluster.node(FULL)), seconds * (FULL_TO - FULL_FROM))
+    async with turnover.replacing:  # A transfer would wait for free space.
+        print_progress(f"the disk of node {FULL} is full")
+        await fill_up(cluster.directory.data_of(cluster.node(FULL)), seconds * FULL_FOR)
     print_progress(f"the disk of node {FULL} has free space again")
 
 
@@ -149,7 +150,7 @@ async def _study(cluster: SoakCluster, seconds: float) -> tuple[Objective, ...]:
             tasks.start_soon(_operate, cluster)
             async with trio.open_nursery() as until_done:
                 until_done.start_soon(turnover.run, trio.current_time() + seconds)
-                until_done.start_soon(_fill_disk, cluster, seconds)
+                until_done.start_soon(_fill_disk, cluster, turnover, seconds)
                 await watcher.watch(seconds)
         # Print these first, because they remain useful if the final reads fail.
         resources = _report_resources(cluster, watcher)

@@ -13,9 +13,11 @@ import trio
 
 from dyn_cli.cluster.waiting import CONVERGED, TRANSFERS
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.processes import ProcessState
+from dyn_cli.dev.processes import ProcessState, wait_state
+from dyn_cli.dev.temporary import wait_until
 from dyn_cli.framework.failures import Failed, TimedOut
 from dynamo_py.client.bucket import Store
+from dynamo_py.errors import DynamoError
 from studies.objectives import print_progress
 
 RESTART_S = 150.0
@@ -37,6 +39,8 @@ class Turnover:
         self._cluster = cluster
         self._store = store
         self._moments = random.Random(1)
+        self.replacing = trio.Lock()
+        """Hold this lock to postpone replacements."""
         self.restarts = 0
         self.replacements = 0
 
@@ -48,7 +52,8 @@ class Turnover:
                 await self._restart(is_kill=self.restarts % 2 == 0)
                 self.restarts += 1
             else:
-                await self._replace(is_dead=self.replacements % 2 == 0)
+                async with self.replacing:
+                    await self._replace(is_dead=self.replacements % 2 == 0)
                 self.replacements += 1
 
     async def _restart(self, *, is_kill: bool) -> None:
@@ -71,17 +76,32 @@ class Turnover:
 
     async def _replace(self, *, is_dead: bool) -> None:
         """Replace the node by a member with a new name and address, after killing it or not."""
-        cluster, old = self._cluster, self._cluster.nodes[-1]
-        new = await cluster.add(is_staged=True)
+        cluster, admin, old = self._cluster, self._store.admin, self._cluster.nodes[-1]
+
+        async def is_down() -> bool:
+            with suppress(DynamoError):
+                members = (await admin.status()).nodes
+                return any(each.name == old.name and each.state == "down" for each in members)
+            return False
+
+        await self._wait_settled()
+        new = await cluster.add(is_staged=is_dead)
         if is_dead:
             await cluster.kill(old.number)
-            await trio.sleep(DOWNTIME_S)
-        await self._store.admin.replace(old.name, new.name, timeout=SETTLED_S)
-        await cluster.wait_for(CONVERGED, TRANSFERS, within_s=SETTLED_S, poll_s=POLL_S)
-        if cluster.state(old.number) is not ProcessState.STOPPED:
-            await cluster.stop(old.number)
+            await wait_until(is_down, f"{old.name} is up", within_s=SETTLED_S, poll_s=POLL_S)
+            await admin.replace(old.name, new.name, timeout=SETTLED_S)
+        else:
+            await self._wait_settled()
+            await admin.leave(old.name, timeout=SETTLED_S)
+        await self._wait_settled()
+        assert old.process is not None
+        if not await wait_state(old.process, ProcessState.STOPPED, timeout_s=SETTLED_S):
+            raise Failed(f"{old.name} has not exited")
         shutil.rmtree(cluster.directory.data_of(old))
         print_progress(f"{new.name} has replaced {old.name}")
+
+    async def _wait_settled(self) -> None:
+        await self._cluster.wait_for(CONVERGED, TRANSFERS, within_s=SETTLED_S, poll_s=POLL_S)
 
 
 @asynccontextmanager

@@ -18,7 +18,7 @@ from itertools import count
 
 import trio
 
-from dynamo_py import PermissionDenied, Store, Transaction, connect, sync
+from dynamo_py import CursorExpired, PermissionDenied, Store, Transaction, connect, sync
 from dynamo_py.errors import DynamoError
 
 TTL_S = 20
@@ -219,8 +219,13 @@ async def use_every_feature(addresses: Sequence[str]) -> None:
         changes = store.bucket("sessions").changes("now")
 
         async def follow(_: int) -> None:
-            while await changes.poll():
-                pass
+            nonlocal changes
+            try:
+                while await changes.poll():
+                    pass
+            except CursorExpired:
+                changes = store.bucket("sessions").changes("now")
+                raise
 
         await _repeat("follower", follow, interval_s=5)
 
