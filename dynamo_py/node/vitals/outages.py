@@ -20,19 +20,20 @@ class OutageMeter:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._up: Set[bytes] = frozenset()
-        self._outages: deque[tuple[str, float]] = deque(maxlen=OUTAGES_MAX)
+        self._outages: deque[tuple[bytes, str, float]] = deque(maxlen=OUTAGES_MAX)
 
     def on_view(self, view: ClusterView) -> None:
         """Record the members that were up in the previous view, and are now down."""
         for node in sorted(self._up - view.up):
             if node in view.nodes:
-                self._outages.append((view.name_of(node), self._monotonic()))
+                self._outages.append((node, view.name_of(node), self._monotonic()))
         self._up = view.up
+        self._outages = deque((it for it in self._outages if it[0] in view.nodes), OUTAGES_MAX)
 
     def report(self) -> list[Outages]:
         """Return the members with the most outages in the last `RECENT_S`."""
         now_s = self._monotonic()
-        recent = [(name, at_s) for name, at_s in self._outages if now_s - at_s < RECENT_S]
+        recent = [(name, at_s) for _, name, at_s in self._outages if now_s - at_s < RECENT_S]
         latest_s = dict(recent)
         return [
             Outages(name, count, max(0, round((now_s - latest_s[name]) * 1000)))
