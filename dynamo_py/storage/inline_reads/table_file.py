@@ -27,7 +27,7 @@ from dynamo_py.storage.inline_reads.index_file import UNKNOWN, Unknown
 
 CONNECTIONS_MAX = 7
 """Maximum number of connections per store. It is prime, because a thread's id selects one."""
-CACHE_KIB = 4096
+CACHE_BYTES = 4 * 1024 * 1024
 """Maximum size of each connection's page cache."""
 
 _SPACE = Space.RECORDS
@@ -115,8 +115,9 @@ class _Connection:
         """Prepare the connection. If this fails, `version` stays 0."""
         self._sqlite.text_factory = bytes
         self._sqlite.create_function("stray", 0, _fail)
+        cache_kib = CACHE_BYTES // 1024
         # A mapped file would cause SIGBUS when the node shrinks it.
-        self._sqlite.executescript(f"PRAGMA mmap_size = 0; PRAGMA cache_size = -{CACHE_KIB}; BEGIN")
+        self._sqlite.executescript(f"PRAGMA mmap_size = 0; PRAGMA cache_size = -{cache_kib}; BEGIN")
         self.version = version
 
     def look_up(self, partition: int, key: bytes) -> bytes | Unknown | None:
