@@ -244,9 +244,9 @@ class Agent:
     def set_removed(self, nodes: Container[bytes]) -> None:
         """Name the nodes that will never be members again, so that they are forgotten for good.
 
-        Such a node is not added to the member table unless it is alive. Otherwise, a node that
-        starts would learn of it from the others, keep it for another ``forget_after_s``, and pass
-        it on to the next node that starts.
+        Such a node stays in the member table only while it is alive. Otherwise, a node that starts
+        would learn of it from the others, keep it for another ``forget_after_s``, and pass it on to
+        the next node that starts. ``nodes`` may change after this call.
         """
         self._swim.set_removed(nodes)
 

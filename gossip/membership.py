@@ -224,10 +224,14 @@ class Membership:
             suspicion.started_at += seconds
 
     def forget_gone(self, now: float) -> None:
-        """Remove the members that went down or left at least ``forget_after_s`` ago. O(n)."""
-        for node in self.table.gone_before(now - self._config.forget_after_s):
+        """Remove the members that went down or left at least ``forget_after_s`` ago. O(n).
+
+        The members in `removed` do not have to wait that long.
+        """
+        overdue = set(self.table.gone_before(now - self._config.forget_after_s))
+        for node in self.table.gone_before(now):
             # The addresses of another site are needed to find it again, however long that takes.
-            if not self.sites.is_far(node):
+            if (node in overdue or node in self.removed) and not self.sites.is_far(node):
                 self._forget(node)
         self.table.drop_forgotten(self.removed)
 

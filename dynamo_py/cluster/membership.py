@@ -25,7 +25,7 @@ from __future__ import annotations
 import itertools
 import math
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Annotated, Generic, NamedTuple, TypeVar
@@ -402,6 +402,10 @@ class Membership:
         """Tell gossip to look for members at these addresses too."""
         self._agent.set_seeds(seeds)
 
+    def set_removed(self, nodes: Container[bytes]) -> None:
+        """Tell gossip to forget these removed nodes for good."""
+        self._agent.set_removed(nodes)
+
     def set_addresses(self, addresses: Addresses) -> None:
         """Publish new addresses for this node."""
         self._addresses = addresses
@@ -718,7 +722,6 @@ class Membership:
         """Pass a new member map to gossip, and discard what is known about removed nodes."""
         self._set_sites()
         members = self.state.members
-        self._agent.set_removed(members.removed)
         self._remembered = members.without_removed(self._remembered)
         self._handshake_addresses = members.without_removed(self._handshake_addresses)
         self._last_levels = members.without_removed(self._last_levels)

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.gossip import GossipConfig
 from dynamo_py.net.links.outgoing_links import OutgoingLinks
@@ -156,5 +157,30 @@ def test_only_gossip_probes_the_seeds_of_departed_members(short_memory, failed_d
         await trio.sleep(20)
         assert 0 < failed_dials.total() <= 2 * 21
         assert not any(address.endswith(":7700") for address in failed_dials)
+
+    Simulation(nodes=4, replicas=2, partitions=8).run(main)
+
+
+@pytest.mark.slow
+def test_sides_that_removed_each_other_find_out_although_all_nodes_restarted():
+    async def main(sim):
+        for host in sim.hosts:  # No seed leads to the other side.
+            host.config = replace(host.config, seeds=())
+        sim.split([1, 2], [3, 4])
+        await trio.sleep(15)
+        for operator, others in (("a", ("n3", "n4")), ("b", ("n1", "n2"))):
+            sim.network.block([(operator, other) for other in others])
+            async with sim.client(operator) as store:
+                for other in others:
+                    await store.admin.remove(other, force=True)
+        await trio.sleep(3)
+        for number in (1, 2, 3, 4):
+            sim.host(number).restart_gracefully()
+            await trio.sleep(4)
+        assert len(sim.nodes) == 4
+        sim.heal()
+        with trio.fail_after(30):
+            while len(sim.nodes) > 2:  # noqa: ASYNC110
+                await trio.sleep(0.5)
 
     Simulation(nodes=4, replicas=2, partitions=8).run(main)

@@ -10,6 +10,7 @@ import trio
 from dynamo_py.cluster.joining.address_book import AddressBook
 from dynamo_py.cluster.joining.certified_address import CertifiedAddress
 from dynamo_py.cluster.joining.handshakes import Handshakes
+from dynamo_py.cluster.joining.old_removals import OldRemovals
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.removal import Removal
 from dynamo_py.cluster.joining.seeds import Seeds, nodes_at
@@ -38,6 +39,7 @@ class Discovery:
         handshakes: Handshakes,
         removal: Removal,
         address: CertifiedAddress,
+        old_removals: OldRemovals,
     ) -> None:
         self._seeds = seeds
         self._book = book
@@ -46,6 +48,7 @@ class Discovery:
         self._handshakes = handshakes
         self._removal = removal
         self._address = address
+        self._old_removals = old_removals
         self._why_rejected = ""
 
     @property
@@ -79,6 +82,7 @@ class Discovery:
         `AddressBook` also stores each member's last known protocol level.
         """
         self._keep_links(view)
+        self._old_removals.update(view.members)
         self._book.keep(view.peer_addresses)
         # Store `last_levels`, which the members have reported themselves. `NodeView.level` may only
         # be the minimum that the cluster's features imply.
@@ -110,6 +114,7 @@ class Discovery:
         links are opened on demand, seeds at which a live member has answered are left out (see
         `_without_aliases`).
         """
+        membership.set_removed(self._old_removals)
         gossip_seeds: tuple[str, ...] | None = None
         omits_aliases = False
         while True:
@@ -134,6 +139,7 @@ class Discovery:
             if addresses != gossip_seeds:
                 gossip_seeds = addresses
                 membership.set_seeds(gossip_seeds)
+            self._old_removals.update(membership.view.members)
             await self._certify_address(membership)
             await trio.sleep(LOOK_UP_S)
 
