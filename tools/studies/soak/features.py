@@ -221,7 +221,7 @@ async def use_every_feature(addresses: Sequence[str]) -> None:
         async def follow(_: int) -> None:
             nonlocal changes
             try:
-                while await changes.poll():
+                while await changes.poll() is not None:
                     pass
             except CursorExpired:
                 changes = store.bucket("sessions").changes("now")
