@@ -46,4 +46,6 @@ def inputs_of(found: Situation, salt: bytes) -> dict[str, object]:
                 return dict(zip(field_names, items, strict=True)) if field_names else items
         return value
 
-    return {each.name: plain(getattr(found, each.name)) for each in dataclasses.fields(found)}
+    # An ignored culprit is no report, and may name a key.
+    names = [each.name for each in dataclasses.fields(found) if each.name != "ignored"]
+    return {name: plain(getattr(found, name)) for name in names}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_py.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.diagnosis.findings import Code, Finding
 from dynamo_py.diagnosis.markup import rendered
 from dynamo_py.diagnosis.rules import (
     addresses,
@@ -58,13 +58,13 @@ _CAUSES = {
 
 
 def diagnose(found: Situation) -> list[Finding]:
-    """Return the findings, worst first."""
+    """Return the findings, worst first. Ignored findings are included, but hide nothing."""
     findings = [finding for rule in _RULES for finding in rule(found)]
-    explained = {symptom: _explained_nodes(codes, findings) for symptom, codes in _CAUSES.items()}
+    visible = list(filter(found.can_explain, findings))
+    explained = {symptom: _explained_nodes(codes, visible) for symptom, codes in _CAUSES.items()}
     causes = [each for each in findings if not _is_explained(each, explained.get(each.code))]
-    causes += list(suffering.findings(found, causes))
-    causes.sort(key=lambda each: each.rank)
-    return [rendered(_with_waiting_work(cause, found)) for cause in causes]
+    causes = suffering.with_symptoms([_with_waiting_work(each, found) for each in causes], found)
+    return [rendered(each) for each in sorted(causes, key=lambda each: each.rank)]
 
 
 def _with_waiting_work(cause: Finding, found: Situation) -> Finding:
@@ -76,7 +76,7 @@ def _with_waiting_work(cause: Finding, found: Situation) -> Finding:
 
 def _explained_nodes(codes: set[Code], findings: Sequence[Finding]) -> set[str] | None:
     """Return the nodes of the causes with these ``codes``, or None if there is no such cause."""
-    causes = [each for each in findings if each.code in codes and each.severity > Severity.NOTE]
+    causes = [each for each in findings if each.code in codes]
     return {node for each in causes for node in each.nodes} if causes else None
 
 

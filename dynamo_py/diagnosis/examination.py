@@ -17,6 +17,7 @@ import trio
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.machines import Machines
+from dynamo_py.diagnosis.rules.addresses import SLOW_FACTOR, SLOW_MS
 from dynamo_py.diagnosis.rules.disks import SLOW_COMMIT_MS
 from dynamo_py.diagnosis.situation import ALL_IN_SYNC, NO_HINTS, NO_LOSS, NO_TRANSFERS, Situation
 from dynamo_py.errors import (
@@ -56,7 +57,7 @@ LARGE_POLL_S = 1.1
 DIRECT_S = 2.0
 """Timeout for a request to one particular node, which may wait up to 1.5 s for other nodes."""
 SECOND_PROBE_S = 1.0
-"""Pause before a probe that has to confirm a slow disk or an unusable address."""
+"""Pause before a probe that has to confirm a slow disk, or an unusable or slow address."""
 ADDRESSES_MAX = 128
 """Maximum number of client addresses that are tried, because each needs a connection."""
 _UNANSWERED = (DeadlineExceeded, NodeUnavailable, Overloaded, ProtocolError)
@@ -82,7 +83,7 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
     watched_until_s = trio.current_time() + WATCH_S
     probe = partial(vitals_of_all, requests, status.nodes, timeout_s, PROBE_S)
     vitals = await _with_second_opinion(probe)
-    direct, unusable = await _try_addresses(requests, status.nodes, vitals)
+    direct, unusable, round_trips_ms = await _try_addresses(requests, status.nodes, vitals)
     vitals = [_with_recent_past(each, direct.get(each.node, each)) for each in vitals]
     await trio.sleep_until(watched_until_s)
     addresses = {node.name: node.address for node in status.nodes}
@@ -100,7 +101,8 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
     with suppress(*_UNANSWERED):  # The first status is several seconds old by now.
         status = await ask(GetStatus())
     vitals = await _with_late_vitals(status, vitals, ask)
-    return replace(await situation_with(status, vitals, ask), unusable=unusable)
+    found = await situation_with(status, vitals, ask)
+    return replace(found, unusable=unusable, round_trips_ms=round_trips_ms)
 
 
 async def _with_late_vitals(
@@ -126,25 +128,29 @@ def _with_recent_past(vitals: NodeVitals, direct: NodeVitals) -> NodeVitals:
 
 async def _try_addresses(
     requests: Requests, nodes: Sequence[NodeStatus], vitals: Sequence[NodeVitals]
-) -> tuple[dict[str, NodeVitals], dict[str, str]]:
+) -> tuple[dict[str, NodeVitals], dict[str, str], dict[str, int]]:
     """Use each running member at its client address.
 
-    Returns the replies, and the reasons for the failures, both by name.
+    Returns the replies, the reasons for the failures, and the fastest round trips in ms, by name.
     """
     running = {each.node for each in vitals}
     members = [n for n in nodes if n.name in running and n.address and n.membership == "member"]
     replies: dict[str, NodeVitals] = {}
     reasons: dict[str, str] = {}
+    trips_ms: dict[str, int] = {}
 
     async def use(node: NodeStatus) -> None:
         reasons.pop(node.name, None)
         asked = GetVitals(is_local=True)
+        started_s = trio.current_time()
         try:
             reply = await requests.ask_at(node.address, asked, timeout_s=DIRECT_S)
         except DynamoError as error:
             if stated_cause(error)[0] != Cause.UNKNOWN_ADDRESS:  # It is in another region, or new.
                 reasons[node.name] = error.message
         else:
+            trip_ms = round((trio.current_time() - started_s) * 1000)
+            trips_ms[node.name] = min(trip_ms, trips_ms.get(node.name, trip_ms))
             for other in reply.nodes if isinstance(reply, Vitals) else ():
                 replies[other.node] = other
                 if other.node != node.name:
@@ -154,10 +160,12 @@ async def _try_addresses(
         # The first nodes of all machines come first, because a wrong host affects all their nodes.
         first = {machine.nodes[0] for machine in Machines(members).all}
         await fan_out(use, sorted(members, key=lambda node: node not in first)[:ADDRESSES_MAX])
-    if reasons:  # A node may just have restarted, or been busy.
-        await trio.sleep(SECOND_PROBE_S)
-        await fan_out(use, [node for node in members if node.name in reasons])
-    return replies, reasons
+    # The first round trip may have included the handshakes.
+    await fan_out(use, [n for n in members if trips_ms.get(n.name, 0) >= SLOW_MS / SLOW_FACTOR])
+    if doubted := [n for n in members if n.name in reasons or trips_ms.get(n.name, 0) >= SLOW_MS]:
+        await trio.sleep(SECOND_PROBE_S)  # A node may just have restarted, or been busy.
+        await fan_out(use, doubted)
+    return replies, reasons, {name: ms for name, ms in trips_ms.items() if name not in reasons}
 
 
 def _isolation(machines: Machines, vitals: NodeVitals) -> tuple[int, int, int]:

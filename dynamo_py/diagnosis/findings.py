@@ -45,6 +45,7 @@ class Code(StrEnum):
     STUCK_CHANGE = auto()
     SIBLINGS = auto()
     TOMBSTONE_SCANS = auto()
+    UNSELECTIVE_FINDS = auto()
     STUCK_LOCK = auto()
     HELD_KEY = auto()
     CONTENDED_KEY = auto()
@@ -91,6 +92,8 @@ class Finding(NamedTuple):
     """An instruction that makes sense on its own, because the console's headline shows only it."""
     nodes: tuple[str, ...] = ()
     """The nodes whose other symptoms this finding can explain, or that show the symptom."""
+    bucket: str = ""
+    """If set, the finding can explain only the failures in this bucket."""
 
     @property
     def rank(self) -> tuple[int, int]:

@@ -9,6 +9,7 @@ from functools import cached_property
 
 from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.diagnosis.condensing import is_large
+from dynamo_py.diagnosis.findings import Finding, Severity
 from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.wire.client.activity import NodeActivity
 from dynamo_py.wire.client.cluster import (
@@ -52,6 +53,18 @@ class Situation:
     """The names of the requests for these reports that have failed."""
     unusable: Mapping[str, str] = field(default_factory=dict)
     """For each node that could not be used at its client address, the reason."""
+    round_trips_ms: Mapping[str, int] = field(default_factory=dict)
+    """For each node that could be used at its client address, the fastest round trip there."""
+    ignored: Sequence[str] = ()
+    """The codes and culprits of the findings that the user will not see."""
+
+    def is_ignored(self, finding: Finding) -> bool:
+        """Return whether the user will not see ``finding``."""
+        return finding.code in self.ignored or finding.culprit in self.ignored
+
+    def can_explain(self, finding: Finding) -> bool:
+        """Return whether ``finding`` may hide its effects, because the user gets it as a task."""
+        return finding.severity > Severity.NOTE and not self.is_ignored(finding)
 
     @property
     def region(self) -> str:

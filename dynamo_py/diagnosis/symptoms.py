@@ -19,6 +19,7 @@ from dynamo_py.wire.client.vitals import (
     SLOW,
     STARVED,
     TLS,
+    UNSELECTIVE,
     ClientProblem,
     NodeVitals,
 )
@@ -31,14 +32,18 @@ LASTING_STEPS = 4
 are `SHARE_MIN` of the requests of their intervals, or occur in `LASTING_STEPS` intervals."""
 DELAYED_SHARE, DELAYED_STEPS = 0.25, 3
 """Delays are a symptom if they affect this share of a node's requests in this many intervals."""
+UNSELECTIVE_PAGES, UNSELECTIVE_STEPS = 20, 3
+"""Empty pages of finds are a symptom from this number, in this many intervals. One quick query
+over a large bucket is not."""
 MAIN_SHARE = 2 / 3
-"""A node, client, bucket or key stands out if it has this share of a symptom's problems."""
+"""The main node, client, bucket or key of a symptom has this share of its problems."""
 _TRANSIENT = frozenset(
     ("Overloaded", "QuorumNotMet", "NodeUnavailable", "DeadlineExceeded", "WriteExpired")
 )
-_OF_NODES = frozenset(
-    ("StorageError", "DiskFull", "SyncFailed", "Damaged", "DynamoError", "HTTP 500", "HTTP 503")
-)
+OF_DISKS = frozenset(("StorageError", "DiskFull", "SyncFailed", "Damaged"))
+OF_ONE_NODE = frozenset(("DynamoError", "HTTP 500", "HTTP 503"))
+"""The errors that no other node's fault causes."""
+_OF_NODES = OF_DISKS | OF_ONE_NODE
 _NEVER_NORMAL = frozenset(("CursorExpired", "SnapshotLost", "TooManySiblings"))
 """The errors that end a reader or a writer, so that it may not repeat them."""
 
@@ -51,6 +56,8 @@ class Suffering(Enum):
     FAILING = auto()
     """The cluster could not serve valid requests."""
     SLOW = auto()
+    UNSELECTIVE = auto()
+    """Queries read page after page without a match."""
     STARVED = auto()
     """Clients keep losing against other writers."""
     REJECTED = auto()
@@ -90,6 +97,11 @@ class Symptom(NamedTuple):
         """The time since the latest problem."""
         return min(each.problem.age_ms for each in self.seen)
 
+    @property
+    def is_significant(self) -> bool:
+        """Whether the problems are too many to be chance."""
+        return bool(self.seen) and _is_significant(self.suffering, self.seen)
+
     def ranked(self, name_of: Callable[[Seen], K]) -> list[tuple[K, int]]:
         """Count the affected requests by name, the most frequent first. Skip empty names."""
         counts: Counter[K] = Counter()
@@ -117,8 +129,8 @@ def symptoms_of(vitals: Iterable[NodeVitals], *, has_regions: bool) -> Iterator[
             kind = problem.kind if suffering is Suffering.REJECTED else ""
             groups[suffering, kind].append(Seen(node.node, problem, answered))
     for (suffering, _), seen in groups.items():
-        if _is_symptom(suffering, seen):
-            yield Symptom(suffering, seen)
+        if (symptom := Symptom(suffering, seen)).is_significant:
+            yield symptom
 
 
 def _suffering_of(problem: ClientProblem) -> Suffering:
@@ -130,11 +142,17 @@ def _suffering_of(problem: ClientProblem) -> Suffering:
         return Suffering.SLOW
     if problem.kind == STARVED:
         return Suffering.STARVED
+    if problem.kind == UNSELECTIVE:
+        return Suffering.UNSELECTIVE
     is_failure = problem.kind in _TRANSIENT or problem.kind in _OF_NODES
     return Suffering.FAILING if is_failure else Suffering.REJECTED
 
 
-def _is_symptom(suffering: Suffering, seen: Sequence[Seen]) -> bool:
+def _is_significant(suffering: Suffering, seen: Sequence[Seen]) -> bool:
+    if suffering is Suffering.UNSELECTIVE:
+        counts = _by_interval(seen)
+        steps = {each.steps_ago for each in counts}
+        return counts.total() >= UNSELECTIVE_PAGES and len(steps) >= UNSELECTIVE_STEPS
     if suffering is Suffering.SLOW:
         is_slow = _is_frequent([each for each in seen if each.problem.kind == SLOW])
         return is_slow or _is_often_delayed(seen)

@@ -104,6 +104,11 @@ def client(user: str, host: str) -> str:
     return f"user {user} at {host}" if user else f"client at {host}"
 
 
+def bucket_name(routing_key: bytes) -> str:
+    """Return the name of a key's bucket."""
+    return routing_key.partition(b"\0")[0].decode(errors="replace")
+
+
 def key_command(name: str, routing_key: bytes) -> str:
     """Format the command ``name`` for a key. A key that cannot be typed is replaced by KEY."""
     bucket, _, key = routing_key.decode(errors="surrogateescape").partition("\0")

@@ -16,12 +16,21 @@ from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.examination import examine
 from dynamo_py.diagnosis.findings import Severity
-from dynamo_py.errors import DynamoError, ProtocolError, TooManySiblings, WrongState
+from dynamo_py.errors import (
+    ConditionFailed,
+    DynamoError,
+    InvalidRequest,
+    LockLost,
+    ProtocolError,
+    TooManySiblings,
+    WrongState,
+)
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.server.admin.administration import Administration
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.scrub import Integrity, StorePart
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.transactions import Commit, CommitPart
 from dynamo_py.wire.client.vitals import RECENT_S, RecordBackup
 from dynamo_py.wire.keys import routing_key
 
@@ -481,4 +490,106 @@ def test_a_writer_at_the_sibling_limit_is_counted_but_normal_outcomes_are_not():
         (problem,) = (each for node in found.vitals for each in node.clients.problems)
         assert (problem.kind, problem.bucket, sum(problem.counts)) == ("TooManySiblings", "b", 1)
 
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_slow_path_from_the_clients_to_one_node_names_the_node():
+    async def main(sim):
+        machine = sim.host(2).machine
+        sim.network.slow({("doctor", machine): 0.3, (machine, "doctor"): 0.3})
+        async with sim.client("doctor") as store:
+            first, *_ = diagnose(await examine(store.low_level.requests, 5))
+        assert first[:3] == ("unusable_address", Severity.WARNING, "node n2")
+        assert "round trip" in first.evidence
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("renews", [False, True])
+@pytest.mark.parametrize("work_s", [0.5, 2])
+def test_losing_a_lock_is_a_problem_but_waiting_for_it_is_not(work_s, renews):
+    async def main(sim):
+        async def work():
+            for _ in range(3):
+                with suppress(LockLost):
+                    async with sim.store.lock("billing", ttl=1, wait=30) as lease:
+                        await trio.sleep(work_s)
+                        if renews:
+                            await lease.renew()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work)
+            nursery.start_soon(work)
+        assert await warnings(sim) == [("requests_rejected", "lock billing")] * (work_s > 1)
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_finds_that_keep_reading_without_a_match_and_a_missing_index_name_the_bucket(monkeypatch):
+    async def main(sim):
+        bucket = sim.store.bucket("orders", codec="json")
+        await bucket.ensure_index("state")
+        await bucket.overwrite_many({f"k{n}": {"state": "paid", "kind": 1} for n in range(40)})
+        for kind, expected in ((1, []), (2, [("unselective_finds", "bucket orders")])):
+            for _ in range(8):
+                found = [n async for n in bucket.find("state", "paid", where={"kind": kind})]
+                assert len(found) == 40 * (kind == 1)
+                await trio.sleep(2)
+            assert await warnings(sim) == expected
+        for _ in range(3):
+            with pytest.raises(InvalidRequest):
+                await anext(aiter(bucket.find("city", "secret")))
+        rejected = next(each for each in await findings(sim) if each.code == "requests_rejected")
+        assert rejected.evidence.endswith("in bucket orders: orders has no index of city")
+
+    # Shorten the pages, so that a small bucket is enough.
+    monkeypatch.setattr("dynamo_py.coordinator.multi_key.find.EMPTY_PAGES_MAX", 0)
+    monkeypatch.setattr("dynamo_py.coordinator.multi_key.find.LIMIT_MAX", 4)
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_repeated_transactions_for_a_taken_name_are_no_contention():
+    async def main(sim):
+        await sim.store.bucket("strong/names").put("ann", b"v")
+        part = CommitPart(routing_key("strong/names", "ann"), b"", writes=True, value=b"w")
+        requests = sim.store.low_level.requests
+        for _ in range(8):
+            with pytest.raises(ConditionFailed):
+                await requests.writes.commit(requests.ask, Commit([part], b"", 0, 0), 5)
+            await trio.sleep(1)
+        assert await warnings(sim) == []
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_holder_whose_own_writes_race_has_lost_no_lock():
+    async def renew(lease):
+        with suppress(WrongState):  # The release may come first.
+            await lease.renew()
+
+    async def main(sim):
+        for _ in range(6):
+            async with sim.store.lock("billing", ttl=10) as lease:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(lease.renew)
+                    nursery.start_soon(lease.renew)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(renew, lease)
+                    await trio.sleep(0.0001)
+                    await lease.release()
+        assert await warnings(sim) == []
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_set_at_its_size_limit_is_named_with_the_limit(monkeypatch):
+    async def main(sim):
+        for _ in range(3):
+            with pytest.raises(InvalidRequest):
+                await sim.store.bucket("followers").set_of("star").add("secret" * 20)
+        first, *_ = await findings(sim)
+        assert first.culprit == "key followers/star"
+        assert first.evidence.endswith(": a set has at most 100 bytes")
+
+    monkeypatch.setattr("dynamo_py.replica.data_types.STATE_BYTES_MAX", 100)
     simulation(nodes=3, partitions=8).run(main)

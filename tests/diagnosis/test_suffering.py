@@ -9,8 +9,11 @@ import pytest
 from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.node.connection_problems import ConnectionProblems
 from dynamo_py.node.vitals.meter import recent_pauses
 from dynamo_py.runtime.loop.timers import LoopLag
+from dynamo_py.server.clients.recent_problems import RecentProblems
+from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.client.vitals import (
     RECENT_S,
@@ -52,7 +55,10 @@ def with_n3(**fields):
         (suffered("delayed", [250] * 3), "requests_slow: node n3"),
         (suffered("PermissionDenied", [2]), ""),
         (suffered("PermissionDenied", [3]), f"requests_rejected: {ANN}"),
-        (suffered("OfALaterRelease", [3]), f"requests_rejected: {ANN}"),
+        (suffered("OfALaterRelease", [3]), "requests_rejected: node n3"),
+        (suffered("unselective", [50, 50], "find"), ""),
+        (suffered("unselective", [6, 6, 7], "find"), ""),
+        (suffered("unselective", [6, 7, 7], "find"), "unselective_finds: bucket b"),
         (suffered("CursorExpired", [1], "feed"), "requests_rejected: bucket b"),
         (suffered("starved", [3], "commit", key=b"b\0k"), "contended_key: key b/k"),
         (suffered("Overloaded", [3], "login"), f"logins_failing: {ANN}"),
@@ -66,7 +72,7 @@ def test_frequent_problems_are_a_warning(clients, expected):
 @pytest.mark.parametrize(
     ("of_n3", "expected"),
     [
-        ({}, f"requests_slow: {ANN}"),
+        ({}, "requests_slow: cluster"),
         ({"lag_ms": 90}, "requests_slow: node n3"),
         ({"pauses": Pauses(1, 1500, 1500, 10_000)}, "requests_slow: node n3"),
         ({"disk": DiskVitals(400)}, "slow_disk: disk of n3"),
@@ -75,6 +81,117 @@ def test_frequent_problems_are_a_warning(clients, expected):
 def test_slow_requests_on_all_nodes_are_blamed_on_their_cause_or_on_an_outlier(of_n3, expected):
     vitals = [each._replace(clients=suffered("slow", [50])) for each in with_n3(**of_n3)]
     assert lines(THREE, vitals) == f"warning {expected}"
+
+
+def traffic(*loads):
+    """Return the activity of three nodes that each have these loads."""
+    idle = NodeActivity("", 2000, [], [], 0, [], [], [], [], [])
+    return [idle._replace(node=each.name, clients=list(loads)) for each in THREE]
+
+
+def load(user, bucket, gets, tombstones=0):
+    return ClientLoad(user, "h", bucket, gets, 0, 0, tombstones, tombstones, gets, 0, 0)
+
+
+def everywhere(*problems, **of_n3):
+    clients = ClientProblems([1000], [each.problems[0] for each in problems])
+    return [each._replace(clients=clients) for each in with_n3(**of_n3)]
+
+
+@pytest.mark.parametrize(
+    ("problems", "loads", "culprit"),
+    [
+        ([("bob", "b", 50)], [("ann", "b", 900), ("bob", "b", 100)], "user bob at h"),
+        ([("bob", "b", 50)], [("bob", "a", 900), ("bob", "b", 100)], "bucket b"),
+        ([("bob", "b", 50)], [("ann", "a", 900), ("bob", "b", 100)], "bucket b and user bob at h"),
+        ([("bob", "b", 50)], [("ann", "a", 1), ("bob", "b", 999)], "cluster"),
+        ([("bob", "b", 90), ("ann", "a", 10)], [("ann", "a", 100), ("bob", "b", 900)], "cluster"),
+        ([("", "", 50)], [("ann", "a", 500), ("bob", "b", 500)], "cluster"),
+    ],
+)
+def test_a_name_stands_out_only_in_comparison_with_its_traffic(problems, loads, culprit):
+    failures = [suffered("QuorumNotMet", [n], user=user, bucket=b) for user, b, n in problems]
+    activity = traffic(*(load(*each) for each in loads))
+    assert lines(THREE, everywhere(*failures), activity) == f"warning requests_failing: {culprit}"
+    # A lag counts only if nothing else does.
+    expected = f"warning requests_failing: {culprit.replace('cluster', 'node n3')}"
+    assert lines(THREE, everywhere(*failures, lag_ms=34), activity) == expected
+
+
+def test_a_limit_on_all_nodes_outranks_a_lag_and_shed_requests_are_no_further_client():
+    message = "too many (server.client_requests_max)"
+    shed = suffered("Overloaded", [40], user="", example=message)
+    vitals = everywhere(shed, suffered("Overloaded", [30]), lag_ms=34)
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert finding.culprit == "cluster"
+    assert f"from {ANN}, in bucket b: {message}" in finding.evidence
+
+
+def test_a_rejection_is_blamed_on_its_node_or_its_key_and_a_denial_on_its_client():
+    activity = traffic(load("ann", "b", 100), load("ann", "other", 100))
+    read_only = with_n3(clients=suffered("HTTP 403", [50], user="", bucket=""))
+    assert lines(THREE, read_only, activity) == "warning requests_rejected: node n3"
+    for kind, culprit in (("InvalidRequest", "key b/secret"), ("PermissionDenied", ANN)):
+        vitals = with_n3(clients=suffered(kind, [50], key=b"b\0secret"))
+        (finding,) = diagnose(Situation(STATUS, vitals=vitals, activity=activity))
+        assert finding.culprit == culprit
+        assert ("secret" in finding.evidence) == ("secret" in culprit)
+
+
+@pytest.mark.parametrize(
+    ("bucket", "ignored", "is_explained"),
+    [
+        ("b", [], True),
+        ("a", [], False),
+        ("b", ["tombstone_scans"], False),
+        ("b", ["bucket b"], False),
+    ],
+)
+def test_a_warning_takes_over_only_the_failures_that_it_visibly_explains(
+    bucket, ignored, is_explained
+):
+    vitals = everywhere(suffered("Overloaded", [50]))
+    activity = traffic(load("ann", bucket, 0, tombstones=1000))
+    findings = diagnose(Situation(STATUS, vitals=vitals, activity=activity, ignored=ignored))
+    codes = ["tombstone_scans"] + ["requests_failing"] * (not is_explained)
+    assert [each.code for each in findings] == codes
+    assert "150 requests (get) failed with Overloaded" in findings[-1].evidence
+
+
+@pytest.mark.parametrize(("kind", "count"), [("QuorumNotMet", 1), ("HTTP 503", 2)])
+def test_a_bad_node_does_not_explain_the_own_errors_of_another(kind, count):
+    vitals = [report("n1", clients=suffered(kind, [50])), *with_n3(disk=DiskVitals(400))[1:]]
+    assert len(diagnose(Situation(STATUS, vitals=vitals))) == count
+
+
+@pytest.mark.parametrize("ignored", [[], ["node_pauses"]])
+def test_an_ignored_cause_hides_no_other_finding(ignored):
+    vitals = with_n3(pauses=Pauses(1, 3000, 3000, 10_000))
+    found = Situation(STATUS, vitals=vitals, unusable={"n3": "refused"}, ignored=ignored)
+    assert ("unusable_address" in [each.code for each in diagnose(found)]) == bool(ignored)
+
+
+@pytest.mark.parametrize(
+    ("metric", "is_setting"),
+    [("client_connections_refused_total", True), ("http_connections_closed_total", False)],
+)
+def test_only_refusals_of_the_client_port_advise_its_setting(metric, is_setting):
+    recent = RecentProblems(lambda: 0.0)
+    ConnectionProblems(recent).sample({metric: 3})
+    (finding,) = diagnose(Situation(STATUS, vitals=with_n3(clients=recent.report(0))))
+    assert ("client_connections_max" in finding.remedy) == is_setting
+
+
+@pytest.mark.parametrize(
+    ("others_ms", "own_ms", "lag_ms", "is_slow"),
+    [(2, 200, 0, True), (2, 199, 0, False), (160, 600, 0, False), (2, 600, 150, False)],
+)
+def test_a_client_address_is_slow_if_neither_distance_nor_lag_explains_it(
+    others_ms, own_ms, lag_ms, is_slow
+):
+    trips_ms = {"n1": others_ms, "n2": others_ms, "n3": own_ms}
+    found = Situation(STATUS, vitals=with_n3(lag_ms=lag_ms), round_trips_ms=trips_ms)
+    assert [each.culprit for each in diagnose(found)] == ["node n3"] * is_slow
 
 
 def test_the_finding_admits_that_it_knows_no_cause_and_the_inputs_keep_no_message():

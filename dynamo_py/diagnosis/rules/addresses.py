@@ -1,15 +1,22 @@
-"""Running nodes that clients cannot use at the address that the nodes advertise."""
+"""Running nodes whose advertised client address does not work, or is slow."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from statistics import median
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import code, without_code
 from dynamo_py.diagnosis.shared_faults import Affected, by_machine
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.wire.client.cluster import NodeStatus
+
+SLOW_MS, SLOW_FACTOR = 200, 4
+"""A client address is slow if a round trip takes both this long, and this many times the median
+of the other machines."""
+LAGS_PER_ROUND_TRIP = 4
+"""An allowance for the turns of a node's event loop that a request may need."""
 
 
 def findings(found: Situation) -> Iterator[Finding]:
@@ -43,4 +50,24 @@ def findings(found: Situation) -> Iterator[Finding]:
                 (node.name,),
             )
 
-    yield from by_machine(found, unusable)
+    yield from by_machine(found, unusable, _slow)
+
+
+def _slow(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
+    trips_ms, vitals = found.round_trips_ms, found.vitals_of.get(node.name)
+    own = found.machines.of[node.name].names
+    others_ms = [trip_ms for name, trip_ms in trips_ms.items() if name not in own]
+    if node.name not in trips_ms or vitals is None or not others_ms:
+        return
+    network_ms = trips_ms[node.name] - LAGS_PER_ROUND_TRIP * vitals.lag_ms
+    if network_ms >= max(SLOW_MS, SLOW_FACTOR * median(others_ms)):
+        yield Finding(
+            Code.UNUSABLE_ADDRESS,
+            Severity.WARNING,
+            subject.culprit,
+            f"a client's round trip to {node.name} at {node.address} takes"
+            f" {trips_ms[node.name]:,} ms, but {median(others_ms):,.0f} ms to other nodes",
+            f"check the network and any proxy between the clients and {subject.name}, with"
+            f" {code('mtr')}",
+            (node.name,),
+        )

@@ -18,7 +18,7 @@ from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
 from dynamo_py.diagnosis.markup import command
 from dynamo_py.diagnosis.rules.data import GROUP_ADVICE
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import NAMED_MAX, client, key_command, share
+from dynamo_py.diagnosis.words import NAMED_MAX, bucket_name, client, key_command, share
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
@@ -60,12 +60,12 @@ def findings(found: Situation) -> Iterator[Finding]:
     contended = {each.culprit: each for each in _contended_keys(nodes)}
     yield from contended.values()
     # The retries of transactions make a contended key hot, and a cache would not help.
-    retried = {culprit for culprit, each in contended.items() if each.severity > Severity.NOTE}
+    retried = {culprit for culprit, each in contended.items() if found.can_explain(each)}
     hot = [each for each in _hot_keys(nodes) if each.finding.culprit not in retried]
     specific = [*hot, *_tombstone_scans(nodes)]
     yield from (each.finding for each in specific)
     # A client is not also called noisy if a finding already says what it does wrong.
-    explained = {each.sender for each in specific if each.finding.severity > Severity.NOTE}
+    explained = {each.sender for each in specific if found.can_explain(each.finding)}
     yield from (each for each in _noisy_client(nodes) if each.culprit not in explained)
 
 
@@ -103,6 +103,7 @@ def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
                 f" {share(round(rate), round(total))} of the commits on their nodes",
                 f"run fewer concurrent transactions on {shown_key(key)}, or spread it over several"
                 f" keys; {command('top')} shows the effect",
+                bucket=bucket_name(key),
             )
 
 
@@ -132,14 +133,14 @@ def _hot_keys(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
         )
         severity = warning_if(rate >= HOT_KEY_PER_S)
         finding = Finding(Code.HOT_KEY, severity, f"key {shown_key(key)}", evidence, remedy)
-        yield _Attributed(finding, sender)
+        yield _Attributed(finding._replace(bucket=bucket_name(key)), sender)
     for group, rate in _highest(_rates(nodes, lambda node: node.hot_groups)):
         total = _requests_per_s(node for node in nodes if group in dict(node.hot_groups))
         if group not in explained and rate >= max(HOT_GROUP_PER_S, HOT_GROUP_SHARE * total):
             culprit, evidence = f"group {shown_key(group)}", _concentration(rate, total)
             remedy = f"spread the keys of {shown_key(group)} {GROUP_ADVICE}"
             finding = Finding(Code.HOT_GROUP, Severity.WARNING, culprit, evidence, remedy)
-            yield _Attributed(finding, sender="")
+            yield _Attributed(finding._replace(bucket=bucket_name(group)), sender="")
 
 
 def _concentration(rate: float, total: float) -> str:
@@ -169,7 +170,7 @@ def _tombstone_scans(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
                 f" handled, or use the change feed: {command('changes', bucket=bucket)}"
             )
             finding = Finding(Code.TOMBSTONE_SCANS, Severity.WARNING, culprit, evidence, remedy)
-            yield _Attributed(finding, sender)
+            yield _Attributed(finding._replace(bucket=bucket), sender)
 
 
 def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:

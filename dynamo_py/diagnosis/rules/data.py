@@ -11,6 +11,7 @@ from dynamo_py.diagnosis.markup import code, command
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import (
     NAMED_MAX,
+    bucket_name,
     client,
     counted,
     key_command,
@@ -72,6 +73,7 @@ def _siblings(found: Situation) -> Iterator[Finding]:
             f"it has {count} siblings, and puts are rejected beyond {SIBLINGS_MAX}",
             f"merge the siblings that {key_command('get', key)} shows, and make {writer} use"
             f" {code('update')} or pass the context of a get",
+            bucket=bucket_name(key),
         )
 
 
@@ -150,4 +152,5 @@ def _held_keys(found: Situation) -> Iterator[Finding]:
                 f"a transaction has held it for {span(age_ms / 1000)}, so its gets and puts wait",
                 f"repair the nodes that {command('cluster status')} shows as down or full;"
                 f" {shown_key(key)} is released once its transaction's keys accept writes",
+                bucket=bucket_name(key),
             )

@@ -1,31 +1,43 @@
-"""Requests that fail or are slow, if no other finding explains them.
+"""Requests that fail or are slow.
 
-These rules run last, and make sure that a cluster whose clients suffer is never called healthy.
-They know no cause, so they name the node, key, client or bucket that stands out from the others.
+These rules run last, so that every symptom appears in the diagnosis: in the evidence of the warning
+that explains it, or as a warning about the keys, buckets, nodes and clients that stand out.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from statistics import median
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import code, command, without_code
+from dynamo_py.diagnosis.outliers import (
+    STANDS_OUT_FACTOR,
+    bucket_of,
+    client_of,
+    key_of,
+    node_of,
+    outliers,
+)
 from dynamo_py.diagnosis.rules.instability import outages_of
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.symptoms import MAIN_SHARE, Seen, Suffering, Symptom, symptoms_of
+from dynamo_py.diagnosis.symptoms import (
+    OF_DISKS,
+    OF_ONE_NODE,
+    Seen,
+    Suffering,
+    Symptom,
+    symptoms_of,
+)
 from dynamo_py.diagnosis.words import NAMED_MAX, ago, client, counted, listed, nodes_named
-from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.wire.client.vitals import DELAYED_S
 
-STANDS_OUT_FACTOR = 4
-"""A node stands out if its figure is this many times the median of the other nodes."""
 PAUSED_MS_MIN, LAG_MS_MIN = 1000, 30
 """The total of a node's pauses, and the lag of its event loop, from which it can stand out."""
 OUTAGE_MS = 30_000
 """Clients can notice an outage this long before the other nodes declare the node down."""
 
+_CLUSTER = "cluster"
 _BAD_DISKS = {Code.DAMAGE, Code.DISK_FAILED, Code.HUNG_DISK, Code.DISK_FULL, Code.SLOW_DISK}
 _BAD_LINKS = {Code.BROKEN_LINK, Code.LOSSY_LINK, Code.SLOW_LINK, Code.REGION_BEHIND}
 _BAD_NODES = {
@@ -43,9 +55,11 @@ _EXPLAINED_BY = {
     Suffering.STARVED: {Code.CONTENDED_KEY, Code.HELD_KEY},
     Suffering.REFUSED: {Code.FILE_LIMIT, Code.UNUSABLE_ADDRESS},
 }
-"""The warnings that make a finding about the symptom unnecessary."""
+"""The warnings that can cause each kind of suffering. See `_explains`."""
 _SUSPECTS = (Code.NO_MAJORITY, Code.LARGE_VALUES, Code.HELD_KEY, Code.NOISY_CLIENT, Code.HOT_KEY)
 """The notes that may explain failed or slow requests, the likeliest first."""
+_OF_LIMITS = ("Overloaded", "HTTP 503")
+"""The errors whose messages name their cause, which is a limit."""
 _ADVICE = {
     "PermissionDenied": f"grant the right with {command('security grant')}, or correct the client",
     "TooManySiblings": "make the client merge the siblings, and put with the context of its read",
@@ -53,173 +67,199 @@ _ADVICE = {
         f"restart the reader without its cursor, and raise {code('change_log_bytes')} if it falls"
         " behind again"
     ),
-    "HTTP 401": "correct the client's credential",
+    "LockLost": f"give the lock a longer {code('ttl')}, or pass {code('renew=True')}",
     "HTTP 413": "make the client send smaller values",
 }
 
 
-def findings(found: Situation, others: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield a warning for each symptom that no warning among ``others`` explains."""
-    warned = {each.code for each in others if each.severity > Severity.NOTE}
+def with_symptoms(others: Sequence[Finding], found: Situation) -> list[Finding]:
+    """Add each symptom to the warnings among ``others`` that explain it, or as a new warning."""
+    findings = sorted(others, key=lambda each: each.rank)
+    causes = [place for place, each in enumerate(findings) if found.can_explain(each)]
     for symptom in symptoms_of(found.vitals_of.values(), has_regions=bool(found.regions)):
-        if warned & _EXPLAINED_BY.get(symptom.suffering, set()):
-            continue
-        match symptom.suffering:
-            case Suffering.FAILING | Suffering.SLOW:
-                yield _unexplained(symptom, found, others)
-            case Suffering.STARVED:
-                yield _starved(symptom, found)
-            case Suffering.REFUSED:
-                yield _refused(symptom, found)
-            case Suffering.LOCKED_OUT:
-                yield _locked_out(symptom, found)
-            case _ if _kind(symptom.seen[0]) != "TooManySiblings" or Code.SIBLINGS not in warned:
-                yield _rejected(symptom, found)
+        suffering, rest = symptom
+        for place in causes:
+            cause = findings[place]
+            if explained := [each for each in rest if _explains(cause, suffering, each)]:
+                rest = [each for each in rest if not _explains(cause, suffering, each)]
+                effect = _evidence(Symptom(suffering, explained), found)
+                findings[place] = cause._replace(evidence=f"{cause.evidence}; meanwhile, {effect}")
+        if (unexplained := Symptom(suffering, rest)).is_significant:
+            findings.append(_finding(unexplained, found, others))
+    return findings
+
+
+def _explains(cause: Finding, suffering: Suffering, seen: Seen) -> bool:
+    kind = seen.problem.kind
+    # The load on one bucket can slow down the others, but their errors are a problem of their own.
+    if cause.bucket not in ("", seen.problem.bucket) and suffering is not Suffering.SLOW:
+        return False
+    if kind == "TooManySiblings":
+        return cause.code is Code.SIBLINGS
+    if kind in OF_DISKS:
+        return cause.code in _BAD_DISKS
+    if kind in OF_ONE_NODE and seen.node not in cause.nodes:
+        return False
+    return cause.code in _EXPLAINED_BY.get(suffering, ())
+
+
+def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> Finding:
+    culprit = listed(_culprits(symptom, found))
+    match symptom.suffering:
+        case Suffering.FAILING | Suffering.SLOW:
+            return _unexplained(symptom, found, others)
+        case Suffering.UNSELECTIVE:
+            name = Code.UNSELECTIVE_FINDS
+            remedy = (
+                f"make the finds of {culprit} use an index that includes the fields of"
+                f" {code('where')}; {command('bucket ensure-index')} creates one"
+            )
+        case Suffering.STARVED:
+            name = Code.CONTENDED_KEY
+            remedy = (
+                f"run fewer concurrent transactions and updates on {culprit}, make them shorter, or"
+                f" spread them over more keys; {command('top')} shows the effect"
+            )
+        case Suffering.REFUSED:
+            name = Code.CONNECTIONS_REFUSED
+            remedy = (
+                f"read the log of {culprit}, and look for a client that leaks connections with"
+                f" {code('ss -tn')}"
+            )
+            if "HTTP" not in _example(symptom):  # The HTTP port's limit is no setting.
+                remedy += f", or raise {code('server.client_connections_max')}"
+        case Suffering.LOCKED_OUT:
+            name = Code.LOGINS_FAILING
+            remedy = (
+                f"correct the credential or the TLS settings of {culprit}, or block its address"
+            )
+        case Suffering.REJECTED:
+            name = Code.REQUESTS_REJECTED
+            kind = _kind(symptom.seen[0])
+            source = "the evidence" if _example(symptom) else "the client's log"
+            advice = _ADVICE.get(kind, f"see the error's message in {source}")
+            remedy = f"resolve the {kind} errors of {culprit}: {advice}"
+    return Finding(name, Severity.WARNING, culprit, _evidence(symptom, found), remedy)
+
+
+def _culprits(symptom: Symptom, found: Situation) -> list[str]:
+    """Return the names that stand out, among those that can cause this kind of suffering."""
+    if symptom.suffering is Suffering.REFUSED:
+        return [found.machines.named(_nodes(symptom))]
+    if _is_of_identity(symptom):
+        main = symptom.main(client_of)
+        return [main] if main else _names(symptom.ranked(client_of)) or [_CLUSTER]
+    # A starving client is the victim, and any node would have to read the same records.
+    is_of_data = symptom.suffering in (Suffering.STARVED, Suffering.UNSELECTIVE)
+    dimensions = (key_of, bucket_of) if is_of_data else (key_of, bucket_of, node_of, client_of)
+    if names := list(outliers(symptom, found, *dimensions)):
+        return names
+    if symptom.suffering in (Suffering.FAILING, Suffering.SLOW):
+        return [_CLUSTER]
+    # These requests are at fault even if there are no others with which to compare them.
+    return [symptom.main(key_of) or symptom.main(bucket_of) or symptom.main(client_of) or _CLUSTER]
+
+
+def _is_of_identity(symptom: Symptom) -> bool:
+    """Return whether the requests fail because of their sender, whatever they ask for."""
+    return symptom.suffering is Suffering.LOCKED_OUT or symptom.main(_kind) == "PermissionDenied"
 
 
 def _kind(seen: Seen) -> str:
     return seen.problem.kind
 
 
-def _node(seen: Seen) -> str:
-    return seen.node
-
-
-def _client(seen: Seen) -> str:
-    return client(seen.problem.user, seen.problem.host) if seen.problem.host else ""
-
-
-def _bucket(seen: Seen) -> str:
-    return f"bucket {seen.problem.bucket}" if seen.problem.bucket else ""
-
-
-def _key(seen: Seen) -> str:
-    return f"key {shown_key(seen.problem.key)}" if seen.problem.key else ""
-
-
 def _names(ranked: Sequence[tuple[str, int]]) -> list[str]:
     return [name for name, _ in ranked]
 
 
-def _evidence(symptom: Symptom, found: Situation, noun: str, outcome: str) -> str:
-    """Say how many requests had which ``outcome``, when, where, and whose they were."""
+def _nodes(symptom: Symptom) -> list[str]:
+    return _names(symptom.ranked(lambda each: each.node))
+
+
+def _example(symptom: Symptom) -> str:
+    return next(iter(_names(symptom.ranked(lambda each: each.problem.example))), "")
+
+
+def _evidence(symptom: Symptom, found: Situation) -> str:
+    """Say how many requests had which outcome, when, where, and whose they were."""
+    noun, outcome = _outcome(symptom)
     operations = ", ".join(_names(symptom.ranked(lambda each: each.problem.operation))[:NAMED_MAX])
     parts = [
         f"{counted(symptom.total, noun)} ({operations}) {outcome}",
         f"most recently {ago(symptom.age_ms)}",
-        f"on {found.machines.listed(_names(symptom.ranked(_node)))}",
+        f"on {found.machines.listed(_nodes(symptom))}",
     ]
-    for word, name_of in (("from", _client), ("in", _bucket)):
-        if names := _names(symptom.ranked(name_of)):
-            main = symptom.main(name_of) if names[1:] else None
-            parts.append(f"mostly {word} {main}" if main else f"{word} {listed(names)}")
-    examples = symptom.ranked(lambda each: each.problem.example)
-    return ", ".join(parts) + (f": {without_code(examples[0][0])}" if examples else "")
+    # A request that a node sheds may have no user yet, and is no further client beside its host's.
+    shed = {client("", each.problem.host) for each in symptom.seen if each.problem.user}
+    for word, name_of in (("from", client_of), ("in", bucket_of)):
+        main = symptom.main(name_of)
+        if names := [n for n in _names(symptom.ranked(name_of)) if n not in shed]:
+            is_mostly = main in names and len(names) > 1
+            parts.append(f"mostly {word} {main}" if is_mostly else f"{word} {listed(names)}")
+    # A key can be a secret, so it is named only if it can matter.
+    if (key := symptom.main(key_of)) and not _is_of_identity(symptom):
+        parts.append(f"mostly for {key}")
+    example = _example(symptom)
+    return ", ".join(parts) + (f": {without_code(example)}" if example else "")
 
 
-def _failed_with(symptom: Symptom) -> str:
-    return f"failed with {listed(_names(symptom.ranked(_kind)))}"
-
-
-def _longest(symptom: Symptom) -> str:
-    return f"{max(each.problem.longest_ms for each in symptom.seen) / 1000:.1f} s"
-
-
-def _rejected(symptom: Symptom, found: Situation) -> Finding:
-    kind = _kind(symptom.seen[0])
-    # An error about the state of the data says more about the bucket than about the client.
-    is_of_data = kind in ("CursorExpired", "TooManySiblings", "WrongState")
-    order = (_bucket, _client) if is_of_data else (_client, _bucket)
-    culprit = next(filter(None, map(symptom.main, order)), "")
-    culprit = culprit or listed(_names(symptom.ranked(_client))) or "cluster"
-    advice = _ADVICE.get(kind, "look for the error's message in the client's log")
-    evidence = _evidence(symptom, found, "request", _failed_with(symptom))
-    remedy = f"resolve the {kind} errors of {culprit}: {advice}"
-    return Finding(Code.REQUESTS_REJECTED, Severity.WARNING, culprit, evidence, remedy)
-
-
-def _locked_out(symptom: Symptom, found: Situation) -> Finding:
-    culprit = symptom.main(_client) or listed(_names(symptom.ranked(_client))) or "cluster"
-    evidence = _evidence(symptom, found, "connection", "failed")
-    remedy = f"correct the credential or the TLS settings of {culprit}, or block its address"
-    return Finding(Code.LOGINS_FAILING, Severity.WARNING, culprit, evidence, remedy)
-
-
-def _refused(symptom: Symptom, found: Situation) -> Finding:
-    names = _names(symptom.ranked(_node))
-    evidence = _evidence(symptom, found, "connection", "had to be refused or closed")
-    remedy = (
-        f"read the log of {found.machines.listed(names)}, and look for a client that leaks"
-        f" connections with {code('ss -tn')}, or raise {code('server.client_connections_max')}"
-    )
-    culprit = found.machines.named(names)
-    return Finding(Code.CONNECTIONS_REFUSED, Severity.WARNING, culprit, evidence, remedy)
-
-
-def _starved(symptom: Symptom, found: Situation) -> Finding:
-    culprit = symptom.main(_key) or symptom.main(_bucket) or symptom.main(_client) or "cluster"
-    outcome = f"lost again, after their clients had kept losing for up to {_longest(symptom)}"
-    remedy = (
-        f"run fewer concurrent transactions and updates on {culprit}, make them shorter, or spread"
-        f" them over more keys; {command('top')} shows the effect"
-    )
-    evidence = _evidence(symptom, found, "conditional write", outcome)
-    return Finding(Code.CONTENDED_KEY, Severity.WARNING, culprit, evidence, remedy)
+def _outcome(symptom: Symptom) -> tuple[str, str]:
+    """Return the noun for the affected requests, and what has happened to them."""
+    longest = f"{max(each.problem.longest_ms for each in symptom.seen) / 1000:.1f} s"
+    failed = "request", f"failed with {listed(_names(symptom.ranked(_kind)))}"
+    return {
+        Suffering.SLOW: ("request", f"took between {DELAYED_S:g} s and {longest}"),
+        Suffering.UNSELECTIVE: ("page", f"had no record that passed {code('where')}"),
+        Suffering.STARVED: (
+            "conditional write",
+            f"lost again, after their clients had kept losing for up to {longest}",
+        ),
+        Suffering.REFUSED: ("connection", "had to be refused or closed"),
+        Suffering.LOCKED_OUT: ("connection", "failed"),
+    }.get(symptom.suffering, failed)
 
 
 def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> Finding:
     is_slow = symptom.suffering is Suffering.SLOW
-    slow = f"took between {DELAYED_S:g} s and {_longest(symptom)}"
-    evidence = _evidence(symptom, found, "request", slow if is_slow else _failed_with(symptom))
-    culprit, reason = next(_outliers(symptom, found, others), ("cluster", ""))
-    verdict = f"{culprit} stands out, because {reason}" if reason else "nothing stands out"
+    is_at_limit = symptom.main(_kind) in _OF_LIMITS and bool(_example(symptom))
+    reasons = dict(_recent_outages(symptom, found))
+    for name in _culprits(symptom, found):
+        if name != _CLUSTER:
+            reasons.setdefault(name, "it has most of these requests")
+    if not reasons and not is_at_limit:
+        reasons = dict(list(_suspects(found, others))[:1])
+    verdicts = [f"{name} stands out, because {reason}" for name, reason in reasons.items()]
+    verdict = "; ".join(verdicts) or "nothing stands out"
+    culprit = listed(list(reasons))
     remedy = (
         f"find out why requests {'are slow' if is_slow else 'fail'}, starting with"
-        f" {culprit if reason else 'the load'}: run {command('top')}, and read the nodes' logs"
+        f" {'the limit in the message' if is_at_limit else culprit or 'the load'}:"
+        f" run {command('top')}, and read the nodes' logs"
     )
     kind = Code.REQUESTS_SLOW if is_slow else Code.REQUESTS_FAILING
-    evidence += f"; the cause is unknown, and {verdict}"
-    return Finding(kind, Severity.WARNING, culprit, evidence, remedy)
+    evidence = f"{_evidence(symptom, found)}; the cause is unknown, and {verdict}"
+    return Finding(kind, Severity.WARNING, culprit or _CLUSTER, evidence, remedy)
 
 
-def _outliers(
-    symptom: Symptom, found: Situation, others: Sequence[Finding]
-) -> Iterator[tuple[str, str]]:
-    """Yield each culprit that stands out, with the reason. The likeliest comes first."""
-    yield from _unsteady_nodes(symptom, found)
-    for suspect in _SUSPECTS:
-        yield from ((each.culprit, each.evidence) for each in others if each.code is suspect)
-    has_most = "it has most of these requests"
-    if key := symptom.main(_key):
-        yield key, has_most
-    busy_ms: Counter[str] = Counter()
-    buckets = set(_names(symptom.ranked(_bucket)))
-    for load in (each for node in found.activity for each in node.clients if not each.background):
-        busy_ms[client(load.user, load.host)] += load.busy_ms
-        buckets.add(f"bucket {load.bucket}")
-    # A name stands out only if there are others, so the only node, client or bucket comes last.
-    node, sender, bucket = map(symptom.main, (_node, _client, _bucket))
-    if node and len(found.nodes) > 1:
-        yield nodes_named([node]), has_most
-    if len(busy_ms) > 1:
-        ((busiest, its_ms),) = busy_ms.most_common(1)
-        if its_ms >= MAIN_SHARE * busy_ms.total():
-            yield busiest, "it has most of the requests in flight"
-    if bucket and len(buckets) > 1:
-        yield bucket, has_most
-    yield from ((name, has_most) for name in (sender, bucket) if name)
-
-
-def _unsteady_nodes(symptom: Symptom, found: Situation) -> Iterator[tuple[str, str]]:
-    """Yield the nodes that were down at the time, or whose process runs worse than the others."""
+def _recent_outages(symptom: Symptom, found: Situation) -> Iterator[tuple[str, str]]:
+    """Yield the nodes that were down at the time, each with the reason to name it."""
     for name, (_, age_ms) in outages_of(found).items():
         if symptom.age_ms <= age_ms + OUTAGE_MS:
             yield nodes_named([name]), f"it went down {ago(age_ms)}"
+
+
+def _suspects(found: Situation, others: Sequence[Finding]) -> Iterator[tuple[str, str]]:
+    """Yield the possible causes of problems that are spread evenly. The likeliest comes first."""
     vitals = found.vitals_of
     if name := _highest({n: each.pauses.total_ms for n, each in vitals.items()}, PAUSED_MS_MIN):
         yield nodes_named([name]), f"its process has paused for {vitals[name].pauses.total_ms:,} ms"
     if name := _highest({n: each.lag_ms for n, each in vitals.items()}, LAG_MS_MIN):
         yield nodes_named([name]), f"its event loop lags by {vitals[name].lag_ms:,} ms"
+    for suspect in _SUSPECTS:
+        for each in others:
+            if each.code is suspect and not found.is_ignored(each):
+                yield each.culprit, each.evidence
 
 
 def _highest(figures: dict[str, int], least: int) -> str:

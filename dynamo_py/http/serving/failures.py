@@ -25,7 +25,8 @@ from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpR
 from dynamo_py.observability.printable import one_line
 from dynamo_py.server.clients.client_loads import client_at
 from dynamo_py.server.clients.recent_problems import Source
-from dynamo_py.server.clients.request_problems import RECORDED_BY_HTTP
+from dynamo_py.server.clients.request_problems import RECORDED_BY_HTTP, example_of
+from dynamo_py.wire.client.vitals import LOGIN
 from dynamo_py.wire.failures import public_name
 
 _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
@@ -44,29 +45,41 @@ _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (WriteExpired, 503),
 )
 """The HTTP status for each error class. The first match is used, and the default is 500."""
-_NORMAL_STATUSES = (404, 412)
+_NORMAL_STATUSES = (401, 404, 412)
+"""Many clients send their credential only after a 401. A wrong credential is a failed login."""
+_QUOTE_NO_VALUES = (401, 403, 405, 408, 413, 503)
+"""The statuses whose messages may appear in a diagnosis."""
 _OF_OPERATORS = ("console", "health", "ping", "status", "favicon.ico")
 """The first path segments of the routes whose errors are no problem of an application."""
 
 
-def problem_of(request: HttpRequest, error: Exception) -> Source | None:
-    """Describe a failed request. Return None if it is normal, or is recorded elsewhere."""
+def problem_of(
+    request: HttpRequest, error: Exception, *, is_login: bool
+) -> tuple[Source, str] | None:
+    """Describe a failed request, with a message that quotes no value and no credential.
+
+    ``is_login`` means that verifying the request's credential has failed. Returns None if the
+    failure is normal, or is recorded elsewhere.
+    """
     if isinstance(error, HttpError):
-        if error.status < 400 or error.status in _NORMAL_STATUSES:
+        if error.status < 400 or (error.status in _NORMAL_STATUSES and not is_login):
             return None
-        kind = f"HTTP {error.status}"
-    elif isinstance(error, RECORDED_BY_HTTP):
-        kind = public_name(type(error))
+        # The rejection of another site's page quotes its URL, which may contain a secret.
+        is_quotable = error.status in _QUOTE_NO_VALUES and "://" not in error.text
+        kind, example = f"HTTP {error.status}", one_line(error.text) if is_quotable else ""
     elif isinstance(error, DynamoError):
-        return None
+        if not (is_login or isinstance(error, RECORDED_BY_HTTP)):
+            return None
+        kind, example = public_name(type(error)), example_of(error)
     else:
-        kind = "HTTP 500"
+        kind, example = "HTTP 500", ""
     if "".join(request.segments[:1]) in _OF_OPERATORS:
         return None
     names = (request.parameters.get(name, "") for name in ("type", "bucket"))
     bucket = "/".join(name for name in names if name not in ("", "default"))
     client = client_at(request.user, request.remote)
-    return Source(kind, "HTTP request", *client, one_line(bucket[:BUCKET_BYTES_MAX]))
+    operation = LOGIN if is_login else "HTTP request"
+    return Source(kind, operation, *client, one_line(bucket[:BUCKET_BYTES_MAX])), example
 
 
 def response_to(error: DynamoError | HttpError) -> HttpResponse:

@@ -98,7 +98,7 @@ class HttpServer:
         self._connections_max = connections_max
         self._workers = Workers(self._run_job)
         self.event_streams = EventStreams()
-        self.on_failure: Subscribers[[Source]] = Subscribers()
+        self.on_failure: Subscribers[[Source, str]] = Subscribers()
         """Gets each failed request that no other part of the node records. See `problem_of`."""
         self._open: dict[HttpConnection, int] = {}
         """The open connections, each with its response count when eviction last considered it."""
@@ -186,7 +186,7 @@ class HttpServer:
         finally:
             if http.refusal is not None:
                 request = HttpRequest("", (), remote=http.connection.remote)
-                self._record_failure(request, http.refusal)
+                self._record_failure(request, http.refusal, is_login=False)
             self._open.pop(http, None)
             http.close()
             with trio.CancelScope(shield=True):
@@ -245,7 +245,7 @@ class HttpServer:
             await logins.log_in(http, request)
             self._dispatch(http, request)
         except Exception as error:
-            self._respond(http, request, error)
+            self._respond(http, request, error, is_login=request.login is None)
 
     def _dispatch(self, http: HttpConnection, request: HttpRequest) -> None:
         """Pass a request to its handler. Errors from routing or a synchronous handler propagate."""
@@ -282,11 +282,16 @@ class HttpServer:
                 self._respond(http, request, error)
 
     def _respond(
-        self, http: HttpConnection, request: HttpRequest, answer: HttpResponse | Exception
+        self,
+        http: HttpConnection,
+        request: HttpRequest,
+        answer: HttpResponse | Exception,
+        *,
+        is_login: bool = False,
     ) -> None:
         """Send a handler's response or error to the client, compressing the body if possible."""
         if not isinstance(answer, HttpResponse):
-            self._record_failure(request, answer)
+            self._record_failure(request, answer, is_login=is_login)
         response = answer if isinstance(answer, HttpResponse) else _response_to(answer, request)
         body = response.body
         assert isinstance(body, bytes), "whole"
@@ -300,9 +305,9 @@ class HttpServer:
         else:
             self._workers.start(_Job(http, request, partial(self._compress, response)))
 
-    def _record_failure(self, request: HttpRequest, error: Exception) -> None:
-        if (source := problem_of(request, error)) is not None:
-            self.on_failure(source)
+    def _record_failure(self, request: HttpRequest, error: Exception, *, is_login: bool) -> None:
+        if problem := problem_of(request, error, is_login=is_login):
+            self.on_failure(*problem)
 
     async def _compress(self, response: HttpResponse, request: HttpRequest) -> HttpResponse:
         return await self._offload(partial(compressed, response))

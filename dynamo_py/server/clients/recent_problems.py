@@ -70,8 +70,8 @@ class RecentProblems:
     def record(
         self,
         source: Source,
-        *,
         example: str = "",
+        *,
         key: bytes = b"",
         took_s: float = 0.0,
         size_bytes: int = 0,

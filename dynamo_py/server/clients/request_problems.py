@@ -6,17 +6,22 @@ when a client gives up a transaction, but it sees the same client lose on one ke
 
 from __future__ import annotations
 
+import re
+from base64 import b64decode
 from collections.abc import Callable
 from typing import NamedTuple
 from zlib import crc32
 
+from dynamo_py.causality import decode_record
 from dynamo_py.config import BUCKET_BYTES_MAX
 from dynamo_py.errors import (
+    ConditionFailed,
     CursorExpired,
     DeadlineExceeded,
     DiskFull,
     DynamoError,
     InvalidRequest,
+    LockLost,
     NodeUnavailable,
     Overloaded,
     PermissionDenied,
@@ -28,7 +33,7 @@ from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import CountKeys, SetBucket
 from dynamo_py.wire.client.changes import AwaitChanges, FollowChanges, ReadChanges
 from dynamo_py.wire.client.cuts import OpenSnapshot, RenewCut, TakeCut
-from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.regions import ConfirmEverywhere
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import AskRoom, Get, GetCopy, OverwriteMany, Put, Scan
@@ -40,11 +45,12 @@ from dynamo_py.wire.client.vitals import (
     SLOW,
     SLOW_S,
     STARVED,
+    UNSELECTIVE,
 )
 from dynamo_py.wire.failures import public_name
 from dynamo_py.wire.key_requests import BULK, OF_ONE_KEY
 from dynamo_py.wire.keys import SEPARATOR
-from dynamo_py.wire.locks import LOCK_PREFIX
+from dynamo_py.wire.locks import LOCK_PREFIX, decode_claim
 from dynamo_py.wire.messages import Message
 
 STARVED_S, STARVED_LOSSES = 2.0, 3
@@ -81,6 +87,15 @@ _QUOTE_NO_VALUES = (
     QuorumNotMet,
 )
 """The errors whose messages may appear in a diagnosis."""
+_WITHOUT_VALUES = re.compile(r"\S+ has no index of [^\s:]+|a [a-z ]+ has at most \d+ bytes")
+"""Matches the beginnings of other errors' messages that are known to quote no value."""
+
+
+def example_of(error: DynamoError) -> str:
+    """Return as much of the error's message as may appear in a diagnosis."""
+    if isinstance(error, _QUOTE_NO_VALUES):
+        return error.message
+    return known[0] if (known := _WITHOUT_VALUES.match(error.message)) else ""
 
 
 class _Losses(NamedTuple):
@@ -101,8 +116,7 @@ class RequestProblems:
 
     def failed(self, client: Client, asked: Message, error: DynamoError) -> None:
         """Record that a request has ended with an error that is no normal outcome."""
-        example = error.message if isinstance(error, _QUOTE_NO_VALUES) else ""
-        self._record(public_name(type(error)), client, asked, example=example)
+        self._record(public_name(type(error)), client, asked, example=example_of(error))
 
     def rejected(self, client: Client, error: DynamoError, times: int = 1) -> None:
         """Record requests that were rejected before they were decoded."""
@@ -121,6 +135,16 @@ class RequestProblems:
             self._record(SLOW, client, asked, took_s=took_s)
         elif took_s >= DELAYED_S and isinstance(asked, Get | Put):
             self._record(DELAYED, client, asked, took_s=took_s)
+
+    def found(self, client: Client, asked: Find, page: FoundPage) -> None:
+        """Record a page that has used up its allowance of work without a match for ``where``."""
+        if asked.where and not page.keys and page.next_start is not None and not page.is_building:
+            self._record(UNSELECTIVE, client, asked)
+
+    def lock_refused(self, client: Client, asked: Put, error: ConditionFailed) -> None:
+        """Record a failed write of a lock if it shows that a holder has lost the lock."""
+        if asked.context and _has_lost_lock(asked, error):
+            self._record(LockLost.__name__, client, asked)
 
     def moved(self, client: Client, asked: Message, size_bytes: int) -> None:
         """Record a request or its reply if it is so large that others may wait behind it."""
@@ -171,6 +195,23 @@ class RequestProblems:
         is_key = bool(key) or isinstance(asked, OF_ONE_KEY)
         key = scope if is_key else b""
         self.recent.record(source, example=example, key=key, took_s=took_s, size_bytes=size_bytes)
+
+
+def _has_lost_lock(asked: Put, error: ConditionFailed) -> bool:
+    """Tell a lost lock from a waiter's attempt, and from a race between one holder's writes."""
+    own = decode_claim(asked.value)
+    # Release 0.3 sends no name, and does not say whether it waits.
+    is_renewal = own is not None and bool(own.name) and own.waited_s is None
+    # The first attempt of a repeated release may have succeeded.
+    is_release = asked.value is None and error.outcome == "not_applied" and not asked.attempt
+    if not (is_renewal or is_release):
+        return False
+    siblings = decode_record(b64decode(error.record)).siblings if error.record else ()
+    holder = decode_claim(siblings[0].value) if siblings else None
+    if holder is None:
+        return True
+    # A release does not name its claim, so any renewal may be the holder's own.
+    return holder.id != own.id if own else holder.waited_s is not None
 
 
 def _scope_of(asked: Message) -> bytes:

@@ -16,7 +16,7 @@ PROBLEM_STEPS_MAX = RECENT_S // PAST_STEP_S
 SLOW, SLOW_S = "slow", 1.0
 DELAYED, DELAYED_S = "delayed", 0.25
 LARGE, LARGE_BYTES = "large", 64 * 1024
-STARVED = "starved"
+STARVED, UNSELECTIVE = "starved", "unselective"
 """The values of `ClientProblem.kind` that are no errors, with their thresholds."""
 CONNECT, TLS, LOGIN = "connect", "tls", "login"
 """The values of `ClientProblem.operation` for the steps that open a connection."""
@@ -69,7 +69,8 @@ class ClientProblem(NamedTuple):
     """The name of the error, or a status such as ``HTTP 413``. Otherwise ``slow`` for a request
     that took a second, ``delayed`` for a get or put that took 250 ms, or ``starved`` for a conflict
     of a client that has kept losing on one key for 2 s. The kind ``large`` is a possible cause of
-    problems: a write of 64 KiB or, while `GetActivity` has the node measure, a get of that size."""
+    problems: a write of 64 KiB or, while `GetActivity` has the node measure, a get of that size.
+    The kind ``unselective`` is a page of a `Find` that ended early with no match for ``where``."""
     operation: str
     """The kind of request, such as ``get`` or ``feed``. It is ``connect``, ``tls`` or ``login`` if
     the client could not open a connection."""
@@ -88,7 +89,7 @@ class ClientProblem(NamedTuple):
     key: bytes = b""
     """Their routing key, if they all had the same key of at most 300 bytes. Otherwise empty."""
     example: str = ""
-    """The latest error message. It is empty for the kinds of errors that can quote a value."""
+    """The latest error message. It is empty if the message could quote a value."""
     size_bytes: Counter = 0
     """The total size of the requests of the kind ``large``. Otherwise 0."""
 

@@ -10,8 +10,9 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import Overloaded
-from dynamo_py.http.protocol.exchange import HttpError, HttpResponse, text_response
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse, text_response
 from dynamo_py.http.protocol.responses import is_compressible
+from dynamo_py.http.serving.failures import problem_of
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.http.serving.server import SWEEP_BATCH_SIZE, SWEEP_S, HttpServer
 from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
@@ -193,9 +194,42 @@ async def test_a_client_that_reads_no_answer_does_not_hold_up_the_stop():
 async def test_failures_that_no_other_part_sees_are_passed_on_for_the_diagnosis():
     async with serving() as (server, connect):
         failures, client = [], await connect()
-        server.on_failure.subscribe(failures.append)
+        server.on_failure.subscribe(lambda source, message: failures.append(source))
         for page in (b"any", b"no/page", b"busy", b"error", b"broken"):
             await answer_to(client, page)
         await answer_to(client, b"any", b"Content-Length: 99999999999\r\n")
     assert [each.kind for each in failures] == ["HTTP 418", "HTTP 500", "HTTP 413"]
     assert {each.host for each in failures} == {"127.0.0.1"}
+
+
+async def test_a_failed_or_throttled_login_is_a_problem_but_a_challenge_is_not():
+    class Logins:
+        def find(self, http, request):
+            if "authorization" not in request.headers:
+                raise HttpError(401, "log in")
+            return False
+
+        async def log_in(self, http, request):
+            is_wrong = request.headers["authorization"] == "wrong"
+            raise HttpError(401, "refused") if is_wrong else Overloaded("throttled")
+
+    async with serving(logins=Logins()) as (server, connect):
+        failures, client = [], await connect()
+        server.on_failure.subscribe(lambda source, text: failures.append((*source[:2], text)))
+        for header in (b"", b"Authorization: wrong\r\n", b"Authorization: again\r\n"):
+            await answer_to(client, b"any", header)
+    assert failures == [("HTTP 401", "login", "refused"), ("Overloaded", "login", "throttled")]
+
+
+@pytest.mark.parametrize(
+    ("error", "is_quoted"),
+    [
+        (HttpError(403, "http.read_only is true"), True),
+        (HttpError(503, "this node already sends 500 event streams"), True),
+        (HttpError(403, "a page of https://site/?token=secret may not write here"), False),
+        (HttpError(400, "secret is no operation on a set"), False),
+    ],
+)
+def test_a_problem_keeps_only_a_message_that_quotes_no_value(error, is_quoted):
+    _, message = problem_of(HttpRequest("PUT", ("buckets",)), error, is_login=False)
+    assert message == error.text * is_quoted

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import click
 
@@ -39,7 +40,7 @@ def doctor(settings: Settings, ignore: tuple[str, ...], lists_all: bool) -> Answ
     values or secrets. --timeout applies to each request.
     """
     with progress_line("examining the nodes"):
-        state, findings, inputs, machines = _examine(settings)
+        state, findings, inputs, machines = _examine(settings, ignore)
     _note_unknown(ignore, findings, machines)
     findings = [each for each in findings if each.code not in ignore and each.culprit not in ignore]
     is_healthy = all(each.severity is Severity.NOTE for each in findings)
@@ -52,7 +53,9 @@ def doctor(settings: Settings, ignore: tuple[str, ...], lists_all: bool) -> Answ
     )
 
 
-def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object], Machines]:
+def _examine(
+    settings: Settings, ignore: Sequence[str]
+) -> tuple[str, list[Finding], dict[str, object], Machines]:
     """Return a sentence about the cluster, the findings, their inputs, and the machines.
 
     The inputs are the nodes' reports, for ``--json``. With ``--data``, a store that is too damaged
@@ -77,6 +80,7 @@ def _examine(settings: Settings) -> tuple[str, list[Finding], dict[str, object],
         evidence = for_this_store(message_of(error))
         finding = Finding(Code.DAMAGE, Severity.CRITICAL, culprit, evidence, remedy)
         return "the store cannot be opened", [finding], {}, Machines([])
+    found = replace(found, ignored=ignore)
     # Keys may be secrets, so the inputs have only their salted hashes.
     summary, inputs = summarize(found), inputs_of(found, salt=os.urandom(16))
     findings = [

@@ -55,7 +55,8 @@ def test_damage_comes_first_and_its_backup_does_not_count(data, doctor):
     lose_rows(data, "records")
     assert run(["backup", str(data.parent / "saved"), "--data", str(data), "--timeout=1"]) == 1
     assert doctor() == (1, ["damage", "no_backup"])
-    assert doctor("--ignore", "damage", "--ignore", "cluster") == (0, [])
+    # An ignored finding does not hide its effect.
+    assert doctor("--ignore", "damage", "--ignore", "cluster") == (0, ["no_majority"])
 
 
 @pytest.mark.slow
@@ -79,7 +80,7 @@ def test_similar_findings_are_merged_after_ignored_ones_are_left_out(monkeypatch
     names = [f"n{k}" for k in range(20)]
     findings = [Finding(Code.NODE_BUSY, Severity.NOTE, f"node {n}", "lags", "wait") for n in names]
     machines = Machines(map(member, names))
-    monkeypatch.setattr("dyn_cli.cluster.doctor._examine", lambda _: ("", findings, {}, machines))
+    monkeypatch.setattr("dyn_cli.cluster.doctor._examine", lambda *_: ("", findings, {}, machines))
     assert run(["doctor", "--ignore", "node n0"]) == 0
     assert "note: nodes n1, n2, n3 and 16 more (node_busy)" in capsys.readouterr().out
     for option in ("--all", "--json"):
