@@ -95,6 +95,8 @@ async def stepping(
 class CheckedLoad(HistoryWorkload):
     """A workload in which each get is followed by a put that replaces the values that it read."""
 
+    ttl_s = 365 * 86_400.0  # A study can run for hours or days.
+
     def __init__(self, size: Size, name: str = "checked") -> None:
         """``name`` is also used as the name of the bucket."""
         self.size = size
