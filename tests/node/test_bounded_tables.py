@@ -137,7 +137,7 @@ async def use_new_strong_keys(store, n):
     await store.admin.drop_bucket(strong.name)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_table_in_memory_or_on_disk_grows_with_the_past(monkeypatch):
     monkeypatch.setattr(authentication, "SCRYPT", (1, 1, 1))
 

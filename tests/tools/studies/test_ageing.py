@@ -27,7 +27,7 @@ def verdict(events, name, base, last):
     return list(failures(SHORT, History(Counter(events), *samples)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_cluster_keeps_its_data_and_its_size_through_short_months(monkeypatch):
     monkeypatch.setattr(measures, "REST_S", 20)
     months = []
