@@ -28,7 +28,7 @@ CONSTANTS: dict[str, dict[str, float]] = {
     "dynamo_py.cluster.fetch_policy": {"STATES_MAX": 64},
     "dynamo_py.coordinator.slow_requests": {"KEYS_MAX": 32},
     "dynamo_py.copying.history": {"KEEP_S": 240.0},
-    "dynamo_py.net.tls.connection": {"SEEN_MAX": 64},
+    "dynamo_py.net.tls.connection": {"SEEN_MAX": 16},
     "dynamo_py.replica.bucket_sizes": {"BUCKETS_MAX": 16},
     "dynamo_py.replica.conflicts": {"KEYS_MAX": 32, "WARNED_KEYS_MAX": 8},
     "dynamo_py.replica.lease_ages": {"TIMED_LOCKS_MAX": 100},
@@ -46,7 +46,7 @@ CONSTANTS: dict[str, dict[str, float]] = {
     },
     "dynamo_py.storage.row_cache": {"CACHE_BYTES_MAX": 512 * KIB},
     "dynamo_py.strong.transactions.sharing": {"STREAKS_MAX": 32},
-    "dynamo_py.strong.transactions.statistics": {"REMEMBERED_MAX": 32},
+    "dynamo_py.strong.transactions.statistics": {"REMEMBERED_MAX": 8},
 }
 """The replaced constants, by module."""
 LRU_ENTRIES_MAX = 32
