@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.symptoms import Seen, Symptom
+from dynamo_py.diagnosis.symptoms import NodeProblem, Symptom
 from dynamo_py.diagnosis.words import client, nodes_named
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.wire.client.activity import ClientLoad
@@ -20,11 +20,11 @@ STANDS_OUT_FACTOR = 4
 EXPECTED_MIN = 2
 """The others must have so much traffic that an even spread would give them this many problems."""
 
-Dimension = Callable[[Seen], str]
+Dimension = Callable[[NodeProblem], str]
 """Names the key, bucket, node or client of a problem. The name is empty if it is unknown."""
 
 
-def key_of(seen: Seen) -> str:
+def key_of(seen: NodeProblem) -> str:
     """Name the problem's key or lock."""
     key = seen.problem.key
     if key.startswith(LOCK_PREFIX):
@@ -32,17 +32,17 @@ def key_of(seen: Seen) -> str:
     return f"key {shown_key(key)}" if key else ""
 
 
-def bucket_of(seen: Seen) -> str:
+def bucket_of(seen: NodeProblem) -> str:
     """Name the problem's bucket."""
     return f"bucket {seen.problem.bucket}" if seen.problem.bucket else ""
 
 
-def node_of(seen: Seen) -> str:
+def node_of(seen: NodeProblem) -> str:
     """Name the node that has counted the problem."""
     return nodes_named([seen.node])
 
 
-def client_of(seen: Seen) -> str:
+def client_of(seen: NodeProblem) -> str:
     """Name the problem's client."""
     return client(seen.problem.user, seen.problem.host) if seen.problem.host else ""
 
@@ -67,7 +67,7 @@ def outliers(symptom: Symptom, found: Situation, *dimensions: Dimension) -> Iter
             yield name
 
 
-def _traffic(dimension: Dimension, seen: Seen, found: Situation) -> tuple[int, int]:
+def _traffic(dimension: Dimension, seen: NodeProblem, found: Situation) -> tuple[int, int]:
     """Return the current requests that share this dimension's name with ``seen``, and the rest."""
     problem = seen.problem
 

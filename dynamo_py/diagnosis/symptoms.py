@@ -68,7 +68,7 @@ class Suffering(Enum):
     """A node has refused connections because of a limit."""
 
 
-class Seen(NamedTuple):
+class NodeProblem(NamedTuple):
     """A problem with the node that has counted it."""
 
     node: str
@@ -85,7 +85,7 @@ class Symptom(NamedTuple):
     """The problems that make clients suffer in one way."""
 
     suffering: Suffering
-    seen: list[Seen]
+    seen: list[NodeProblem]
 
     @property
     def total(self) -> int:
@@ -102,7 +102,7 @@ class Symptom(NamedTuple):
         """Whether the problems are too many to be chance."""
         return bool(self.seen) and _is_significant(self.suffering, self.seen)
 
-    def ranked(self, name_of: Callable[[Seen], K]) -> list[tuple[K, int]]:
+    def ranked(self, name_of: Callable[[NodeProblem], K]) -> list[tuple[K, int]]:
         """Count the affected requests by name, the most frequent first. Skip empty names."""
         counts: Counter[K] = Counter()
         for each in self.seen:
@@ -110,7 +110,7 @@ class Symptom(NamedTuple):
                 counts[name] += each.total
         return counts.most_common()
 
-    def main(self, name_of: Callable[[Seen], K]) -> K | None:
+    def main(self, name_of: Callable[[NodeProblem], K]) -> K | None:
         """Return the name that has `MAIN_SHARE` of the affected requests, if any."""
         ranked = self.ranked(name_of)
         return ranked[0][0] if ranked and ranked[0][1] >= MAIN_SHARE * self.total else None
@@ -118,7 +118,7 @@ class Symptom(NamedTuple):
 
 def symptoms_of(vitals: Iterable[NodeVitals], *, has_regions: bool) -> Iterator[Symptom]:
     """Yield the symptoms. With several regions, a request of 250 ms can be normal."""
-    groups: defaultdict[tuple[Suffering, str], list[Seen]] = defaultdict(list)
+    groups: defaultdict[tuple[Suffering, str], list[NodeProblem]] = defaultdict(list)
     for node in vitals:
         answered, problems = node.clients or ((), ())
         for problem in problems:
@@ -127,7 +127,7 @@ def symptoms_of(vitals: Iterable[NodeVitals], *, has_regions: bool) -> Iterator[
             suffering = _suffering_of(problem)
             # Each kind of rejection has its own remedy.
             kind = problem.kind if suffering is Suffering.REJECTED else ""
-            groups[suffering, kind].append(Seen(node.node, problem, answered))
+            groups[suffering, kind].append(NodeProblem(node.node, problem, answered))
     for (suffering, _), seen in groups.items():
         if (symptom := Symptom(suffering, seen)).is_significant:
             yield symptom
@@ -148,7 +148,7 @@ def _suffering_of(problem: ClientProblem) -> Suffering:
     return Suffering.FAILING if is_failure else Suffering.REJECTED
 
 
-def _is_significant(suffering: Suffering, seen: Sequence[Seen]) -> bool:
+def _is_significant(suffering: Suffering, seen: Sequence[NodeProblem]) -> bool:
     if suffering is Suffering.UNSELECTIVE:
         counts = _by_interval(seen)
         steps = {each.steps_ago for each in counts}
@@ -169,7 +169,7 @@ class _Interval(NamedTuple):
     requests: int
 
 
-def _by_interval(seen: Iterable[Seen]) -> Counter[_Interval]:
+def _by_interval(seen: Iterable[NodeProblem]) -> Counter[_Interval]:
     """Count the problems in each interval of each node."""
     counts: Counter[_Interval] = Counter()
     for node, problem, answered in seen:
@@ -181,7 +181,7 @@ def _by_interval(seen: Iterable[Seen]) -> Counter[_Interval]:
     return counts
 
 
-def _is_frequent(seen: Iterable[Seen]) -> bool:
+def _is_frequent(seen: Iterable[NodeProblem]) -> bool:
     counts = _by_interval(seen)
     is_lasting = len({each.steps_ago for each in counts}) >= LASTING_STEPS
     return is_lasting or counts.total() >= max(
@@ -189,7 +189,7 @@ def _is_frequent(seen: Iterable[Seen]) -> bool:
     )
 
 
-def _is_often_delayed(seen: Iterable[Seen]) -> bool:
+def _is_often_delayed(seen: Iterable[NodeProblem]) -> bool:
     bad_intervals = Counter(
         interval.node
         for interval, count in _by_interval(seen).items()

@@ -8,7 +8,7 @@ from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.clients.client_loads import client_at
-from dynamo_py.server.clients.recent_problems import RecentProblems, Source
+from dynamo_py.server.clients.recent_problems import ProblemSource, RecentProblems
 from dynamo_py.wire.client.vitals import CONNECT, LOGIN, TLS
 from dynamo_py.wire.handshake import Login
 from dynamo_py.wire.levels import decode_terms
@@ -47,7 +47,7 @@ class ConnectionProblems:
 
     def tls_failed(self, remote: str, error: DynamoError) -> None:
         """Record that a client lacks TLS, or that one side has rejected the other's certificate."""
-        source = Source(type(error).__name__, TLS, *client_at(None, remote))
+        source = ProblemSource(type(error).__name__, TLS, *client_at(None, remote))
         self._recent.record(source, example=error.message)
 
     async def log_in(
@@ -62,7 +62,7 @@ class ConnectionProblems:
             name = name or (shown.name if shown else "")
             # An unknown name may be a password in the wrong field.
             user = name if control.users.now.is_user(name) else None
-            source = Source(type(error).__name__, LOGIN, *client_at(user, connection.remote))
+            source = ProblemSource(type(error).__name__, LOGIN, *client_at(user, connection.remote))
             self._recent.record(source, example=error.message)
             # The port counts this error too, but here the client is at fault.
             self._recorded["client_connections_refused_total"] += isinstance(error, Overloaded)
@@ -73,5 +73,5 @@ class ConnectionProblems:
         for name, (operation, example) in _COUNTERS.items():
             if (new := int(metrics.get(name, 0)) - self._recorded[name]) > 0:
                 self._recorded[name] += new
-                source = Source(Overloaded.__name__, operation)
+                source = ProblemSource(Overloaded.__name__, operation)
                 self._recent.record(source, example=example, times=new)

@@ -24,7 +24,7 @@ from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.symptoms import (
     OF_DISKS,
     OF_ONE_NODE,
-    Seen,
+    NodeProblem,
     Suffering,
     Symptom,
     symptoms_of,
@@ -89,7 +89,7 @@ def with_symptoms(others: Sequence[Finding], found: Situation) -> list[Finding]:
     return findings
 
 
-def _explains(cause: Finding, suffering: Suffering, seen: Seen) -> bool:
+def _explains(cause: Finding, suffering: Suffering, seen: NodeProblem) -> bool:
     kind = seen.problem.kind
     # The load on one bucket can slow down the others, but their errors are a problem of their own.
     if cause.bucket not in ("", seen.problem.bucket) and suffering is not Suffering.SLOW:
@@ -165,7 +165,7 @@ def _is_of_identity(symptom: Symptom) -> bool:
     return symptom.suffering is Suffering.LOCKED_OUT or symptom.main(_kind) == "PermissionDenied"
 
 
-def _kind(seen: Seen) -> str:
+def _kind(seen: NodeProblem) -> str:
     return seen.problem.kind
 
 

@@ -24,7 +24,7 @@ from dynamo_py.errors import (
 from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.observability.printable import one_line
 from dynamo_py.server.clients.client_loads import client_at
-from dynamo_py.server.clients.recent_problems import Source
+from dynamo_py.server.clients.recent_problems import ProblemSource
 from dynamo_py.server.clients.request_problems import RECORDED_BY_HTTP, example_of
 from dynamo_py.wire.client.vitals import LOGIN
 from dynamo_py.wire.failures import public_name
@@ -55,7 +55,7 @@ _OF_OPERATORS = ("console", "health", "ping", "status", "favicon.ico")
 
 def problem_of(
     request: HttpRequest, error: Exception, *, is_login: bool
-) -> tuple[Source, str] | None:
+) -> tuple[ProblemSource, str] | None:
     """Describe a failed request, with a message that quotes no value and no credential.
 
     ``is_login`` means that verifying the request's credential has failed. Returns None if the
@@ -79,7 +79,7 @@ def problem_of(
     bucket = "/".join(name for name in names if name not in ("", "default"))
     client = client_at(request.user, request.remote)
     operation = LOGIN if is_login else "HTTP request"
-    return Source(kind, operation, *client, one_line(bucket[:BUCKET_BYTES_MAX])), example
+    return ProblemSource(kind, operation, *client, one_line(bucket[:BUCKET_BYTES_MAX])), example
 
 
 def response_to(error: DynamoError | HttpError) -> HttpResponse:

@@ -32,7 +32,7 @@ from dynamo_py.observability.deferred_log import deferring_logger
 from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.server.access.access_control import REMOTE
-from dynamo_py.server.clients.recent_problems import Source
+from dynamo_py.server.clients.recent_problems import ProblemSource
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.server.clients.workers import Workers
 
@@ -98,7 +98,7 @@ class HttpServer:
         self._connections_max = connections_max
         self._workers = Workers(self._run_job)
         self.event_streams = EventStreams()
-        self.on_failure: Subscribers[[Source, str]] = Subscribers()
+        self.on_failure: Subscribers[[ProblemSource, str]] = Subscribers()
         """Gets each failed request that no other part of the node records. See `problem_of`."""
         self._open: dict[HttpConnection, int] = {}
         """The open connections, each with its response count when eviction last considered it."""

@@ -23,7 +23,7 @@ NAMED_KEY_BYTES_MAX = 300
 """A longer key is not kept."""
 
 
-class Source(NamedTuple):
+class ProblemSource(NamedTuple):
     """The properties by which problems are counted. See `ClientProblem`."""
 
     kind: str
@@ -32,9 +32,9 @@ class Source(NamedTuple):
     host: str = ""
     bucket: str = ""
 
-    def without_names(self) -> Source:
+    def without_names(self) -> ProblemSource:
         """Return the source without the parts that clients can vary without limit."""
-        return Source(self.kind, self.operation)
+        return ProblemSource(self.kind, self.operation)
 
 
 class _Tally(msgspec.Struct, gc=False):
@@ -57,7 +57,7 @@ class _Tally(msgspec.Struct, gc=False):
 
 class _Step(msgspec.Struct, gc=False):
     answered_before: int
-    tallies: dict[Source, _Tally] = {}
+    tallies: dict[ProblemSource, _Tally] = {}
 
 
 class RecentProblems:
@@ -69,7 +69,7 @@ class RecentProblems:
 
     def record(
         self,
-        source: Source,
+        source: ProblemSource,
         example: str = "",
         *,
         key: bytes = b"",
@@ -93,14 +93,14 @@ class RecentProblems:
 
     def report(self, answered: int) -> ClientProblems:
         """Return the problems, the most frequent first. See `advance` for ``answered``."""
-        totals: dict[Source, _Tally] = {}
+        totals: dict[ProblemSource, _Tally] = {}
         for source, tally in self._tallies():
             _add(totals, source, msgspec.structs.replace(tally))
         if not totals:
             return ClientProblems([], [])
         ranked = sorted(totals, key=lambda source: -totals[source].count)
         shown_as = {source: source.without_names() for source in ranked[REPORTED_MAX:]}
-        shown: dict[Source, _Tally] = {}
+        shown: dict[ProblemSource, _Tally] = {}
         for source in ranked:
             _add(shown, shown_as.get(source, source), totals[source])
         counts = {source: [0] * len(self._steps) for source in shown}
@@ -114,16 +114,18 @@ class RecentProblems:
             [_reported(source, tally, counts[source], now_s) for source, tally in shown.items()],
         )
 
-    def _tallies(self) -> Iterable[tuple[Source, _Tally]]:
+    def _tallies(self) -> Iterable[tuple[ProblemSource, _Tally]]:
         return (each for step in self._steps for each in step.tallies.items())
 
 
-def _add(tallies: dict[Source, _Tally], source: Source, tally: _Tally) -> None:
+def _add(tallies: dict[ProblemSource, _Tally], source: ProblemSource, tally: _Tally) -> None:
     if (known := tallies.setdefault(source, tally)) is not tally:
         known.add(tally)
 
 
-def _reported(source: Source, tally: _Tally, counts: list[int], now_s: float) -> ClientProblem:
+def _reported(
+    source: ProblemSource, tally: _Tally, counts: list[int], now_s: float
+) -> ClientProblem:
     age_ms, longest_ms = (max(0, round(s * 1000)) for s in (now_s - tally.last_s, tally.longest_s))
     details = tally.key, tally.example, tally.size_bytes
     return ClientProblem(*source, counts, age_ms, longest_ms, *details)

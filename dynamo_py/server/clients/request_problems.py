@@ -28,7 +28,7 @@ from dynamo_py.errors import (
     QuorumNotMet,
 )
 from dynamo_py.server.clients.client_loads import Client
-from dynamo_py.server.clients.recent_problems import RecentProblems, Source
+from dynamo_py.server.clients.recent_problems import ProblemSource, RecentProblems
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import CountKeys, SetBucket
 from dynamo_py.wire.client.changes import AwaitChanges, FollowChanges, ReadChanges
@@ -120,7 +120,7 @@ class RequestProblems:
 
     def rejected(self, client: Client, error: DynamoError, times: int = 1) -> None:
         """Record requests that were rejected before they were decoded."""
-        source = Source(public_name(type(error)), "request", *client)
+        source = ProblemSource(public_name(type(error)), "request", *client)
         self.recent.record(source, example=error.message, times=times)
 
     def answered(self, client: Client, asked: Message, took_s: float, *, is_late: bool) -> None:
@@ -191,7 +191,9 @@ class RequestProblems:
         if scope.startswith(LOCK_PREFIX):
             operation = "lock"
         bucket, separator, _ = scope[: BUCKET_BYTES_MAX + 1].partition(SEPARATOR)
-        source = Source(kind, operation, *client, bucket.decode(errors="replace") * len(separator))
+        source = ProblemSource(
+            kind, operation, *client, bucket.decode(errors="replace") * len(separator)
+        )
         is_key = bool(key) or isinstance(asked, OF_ONE_KEY)
         key = scope if is_key else b""
         self.recent.record(source, example=example, key=key, took_s=took_s, size_bytes=size_bytes)

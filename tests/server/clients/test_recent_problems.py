@@ -10,8 +10,8 @@ from dynamo_py.errors import InvalidRequest, Overloaded
 from dynamo_py.server.clients.recent_problems import (
     REPORTED_MAX,
     SOURCES_MAX,
+    ProblemSource,
     RecentProblems,
-    Source,
 )
 from dynamo_py.server.clients.request_problems import LOSERS_MAX, RequestProblems
 from dynamo_py.wire.client.cluster import GetStatus
@@ -42,9 +42,9 @@ def test_ever_new_clients_change_no_total_and_do_not_displace_the_main_one():
     for step in range(PROBLEM_STEPS_MAX + 3):
         recent.advance(10 * step)
         others = random.randrange(3 * SOURCES_MAX)
-        recent.record(Source("slow", "get", *ANN), times=5)
+        recent.record(ProblemSource("slow", "get", *ANN), times=5)
         for number in range(others):
-            recent.record(Source("slow", "get", f"u{step}-{number}", "h"))
+            recent.record(ProblemSource("slow", "get", f"u{step}-{number}", "h"))
         totals.append(5 + others)
         assert len(recent._steps[-1].tallies) <= SOURCES_MAX
     answered, problems = recent.report(10 * len(totals))

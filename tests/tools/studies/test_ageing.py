@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from studies.ageing import measures
-from studies.ageing.life import Calendar, History, age
-from studies.ageing.measures import Sample
+from studies.ageing.life import AgeingRun, Calendar, age
+from studies.ageing.measures import StateSample
 from studies.ageing.verdict import failures
 
 SHORT = Calendar(months=3, month_days=2, daily_restarts=3, log_days=1)
@@ -23,8 +23,8 @@ EVENTS = {
 
 
 def verdict(events, name, base, last):
-    samples = (Sample(Counter({name: figure}), Counter()) for figure in (base, last))
-    return list(failures(SHORT, History(Counter(events), *samples)))
+    samples = (StateSample(Counter({name: figure}), Counter()) for figure in (base, last))
+    return list(failures(SHORT, AgeingRun(Counter(events), *samples)))
 
 
 @pytest.mark.long

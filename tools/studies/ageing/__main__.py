@@ -8,7 +8,7 @@ import time
 import click
 
 from dynamo_py.testing.logs import silence_logs
-from studies.ageing.life import BASE_MONTH, Calendar, History, age
+from studies.ageing.life import BASE_MONTH, AgeingRun, Calendar, age
 from studies.ageing.verdict import failures, known_limits
 
 HOLDERS_SHOWN = 8
@@ -30,7 +30,7 @@ def main(months: int, seed: int) -> None:
     sys.exit(bool(found))
 
 
-def _print_results(calendar: Calendar, history: History) -> None:
+def _print_results(calendar: Calendar, history: AgeingRun) -> None:
     events, base, last = history
     for name, count in events.items():
         click.echo(f"{name:<36}{count:>10,}")

@@ -30,8 +30,8 @@ from dynamo_py.testing.machines.pages import PagedEngine
 from dynamo_py.testing.object_graph import reachable
 from dynamo_py.testing.small_bounds import small_bounds
 from studies.ageing.certificates import NodeCertificates
-from studies.ageing.measures import Sample, sample_of
-from studies.ageing.workload import DAY_S, Workload
+from studies.ageing.measures import StateSample, sample_of
+from studies.ageing.workload import DAY_S, DailyLoad
 
 NODES = 3
 PARTITIONS = 4
@@ -61,15 +61,15 @@ class Calendar(NamedTuple):
     """The retention of the change log."""
 
 
-class History(NamedTuple):
+class AgeingRun(NamedTuple):
     """The result of a run."""
 
     events: Counter[str]
-    base: Sample
-    last: Sample
+    base: StateSample
+    last: StateSample
 
 
-def age(calendar: Calendar, seed: int, on_month: Callable[[int], None]) -> History:
+def age(calendar: Calendar, seed: int, on_month: Callable[[int], None]) -> AgeingRun:
     """Run the calendar. Raises `WrongValueError` if the store has lost data."""
     # OpenSSL rejects a certificate that has expired in real time, so never start in the past.
     epoch_s = max(clocks.EPOCH_MS // 1000, (int(time.time()) // DAY_S + 1) * DAY_S)
@@ -98,7 +98,7 @@ class _Life:
     ) -> None:
         self._sim, self._calendar, self._certificates = sim, calendar, certificates
         self._epoch_s = epoch_s
-        self._workload = Workload()
+        self._workload = DailyLoad()
         self._events = Counter[str]()
         self._issue_certificate(-DAY_S)
 
@@ -107,7 +107,7 @@ class _Life:
             host.has_pages = True  # Only this engine has scrubs.
             host.start()
 
-    async def run(self, on_month: Callable[[int], None]) -> History:
+    async def run(self, on_month: Callable[[int], None]) -> AgeingRun:
         samples, day = [], 0
         for month in range(1, self._calendar.months + 1):
             await self._renew_certificates()
@@ -121,7 +121,7 @@ class _Life:
                 samples.append(await self._measure())
             on_month(month)
         self._events["values checked"] = self._workload.checks
-        return History(self._events, samples[0], samples[-1])
+        return AgeingRun(self._events, samples[0], samples[-1])
 
     # --- each day ---------------------------------------------------------------------------------
 
@@ -211,7 +211,7 @@ class _Life:
         is_done = all(len(node.view.nodes) == NODES for node in sim.nodes.values())
         return is_done and sim.is_converged() and sim.has_tokens_in_place()
 
-    async def _measure(self) -> Sample:
+    async def _measure(self) -> StateSample:
         for _ in range(SETTLING_HOURS):
             await self._jump(3600)
             await trio.sleep(10)

@@ -20,7 +20,7 @@ REST_S = 60
 CLUSTER_STATE = "cluster state"
 
 
-class Sample(NamedTuple):
+class StateSample(NamedTuple):
     """The measurements at the end of a month."""
 
     figures: Counter[str]
@@ -29,7 +29,7 @@ class Sample(NamedTuple):
     """The number of objects in memory, by the attribute that holds them."""
 
 
-async def sample_of(sim: Simulation) -> Sample:
+async def sample_of(sim: Simulation) -> StateSample:
     """Let the cluster rest for `REST_S`, and measure it."""
     figures, holders = Counter[str](), Counter[str]()
 
@@ -50,7 +50,7 @@ async def sample_of(sim: Simulation) -> Sample:
         holders += held
     held = Counter(holder for holder, _ in reachable(sim.store))
     figures["objects in the oldest client"] = held.total()
-    return Sample(figures, holders + held)
+    return StateSample(figures, holders + held)
 
 
 def key_space_of(address: Address) -> str:

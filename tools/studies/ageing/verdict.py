@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from studies.ageing.life import BASE_MONTH, NODES, Calendar, History
+from studies.ageing.life import BASE_MONTH, NODES, AgeingRun, Calendar
 from studies.ageing.measures import CLUSTER_STATE
 from studies.ageing.workload import CRDT_KEYS, CRDTS
 
@@ -25,7 +25,7 @@ def known_limits(calendar: Calendar) -> dict[str, int]:
     }
 
 
-def failures(calendar: Calendar, history: History) -> Iterator[str]:
+def failures(calendar: Calendar, history: AgeingRun) -> Iterator[str]:
     """Yield a sentence for each event that is missing, and for each figure that has grown."""
     days = calendar.months * calendar.month_days
     wanted = {

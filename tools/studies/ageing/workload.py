@@ -18,7 +18,7 @@ class WrongValueError(AssertionError):
     """The store has lost a write, or has brought a deleted value back."""
 
 
-class Workload:
+class DailyLoad:
     """Makes one request at a time, so that exactly one value of each key is correct."""
 
     def __init__(self) -> None:
