@@ -1,15 +1,18 @@
 """`python -m bench.backups`: measures backups, restores, exports and imports.
 
 commands      the cost of each command, compared with loading the same records in bulk
-latency       the p99 latency of other clients' gets and puts, with and without a running backup
+latency       the p99 latency of other clients' gets and puts, with and without a running backup,
+              whose process either shares their cores or has a core to itself
 incremental   the size and duration of an increment after 1 % of the keys have changed and a node
               has joined, compared with the full backup
 """
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -124,26 +127,50 @@ async def p99_ms(cluster: DevCluster, plan: LoadPlan, turn: int) -> float:
 
 
 async def measure_latency(cluster: DevCluster, plan: LoadPlan, turns: int) -> None:
-    """Measure gets and puts in turns with and without a running backup. Print the p99 ratio."""
-    ratios = []
-    for turn in range(1, turns + 1):
+    """Measure gets and puts in turns with and without a running backup. Print the added p99.
+
+    The throttle controls only the nodes' work. To separate that work from the backup's own process,
+    every other turn gives that process a core to itself, as it would have on another machine.
+    """
+    cores = os.sched_getaffinity(0)
+    placements = {"shared cores": (cores, cores)}
+    if len(cores) > 1:
+        placements["its own core"] = (cores - {max(cores)}, {max(cores)})
+    added_ms: dict[str, list[float]] = {name: [] for name in placements}
+    pids = [os.getpid(), *(server.pid for server in servers_of(cluster))]
+    for turn, (name, (serving_cores, backup_cores)) in enumerate(turns * [*placements.items()], 1):
+        _pin(pids, serving_cores)
         alone_ms = await p99_ms(cluster, plan, turn)
         # Remove the backups only after the measurement, because deleting files blocks the measured
         # clients, which run in this process.
         with TemporaryDirectory() as directory:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_back_up_repeatedly, cluster, directory)
+                nursery.start_soon(_back_up_repeatedly, cluster, directory, backup_cores)
                 during_ms = await p99_ms(cluster, plan, turn)
                 nursery.cancel_scope.cancel()
-        click.echo(f"p99 {alone_ms:.1f} ms alone, {during_ms:.1f} ms in a backup")
-        ratios.append(during_ms / alone_ms)
-    click.echo(f"other clients' p99 latency is {median(ratios):.2f} times as high during a backup")
+        click.echo(f"p99 {alone_ms:.1f} ms alone, {during_ms:.1f} ms in a backup on {name}")
+        added_ms[name].append(during_ms - alone_ms)
+    _pin(pids, cores)
+    for name, added in added_ms.items():
+        click.echo(
+            f"a backup on {name} adds {median(added):.1f} ms to the p99"
+            f" ({min(added):.1f} to {max(added):.1f})"
+        )
 
 
-async def _back_up_repeatedly(cluster: DevCluster, directory: str) -> None:
+def _pin(pids: Sequence[int], cores: set[int]) -> None:
+    """Restrict all threads of these processes to ``cores``."""
+    for pid in pids:
+        for thread in Path("/proc", str(pid), "task").iterdir():
+            with suppress(ProcessLookupError):  # Idle worker threads exit at any time.
+                os.sched_setaffinity(int(thread.name), cores)
+
+
+async def _back_up_repeatedly(cluster: DevCluster, directory: str, cores: set[int]) -> None:
+    pinned = ["taskset", "--cpu-list", ",".join(map(str, cores))]
     for number in count():
         command = command_line(cluster, ("backup", f"{directory}/{number}"))
-        await trio.run_process(command, capture_stdout=True, capture_stderr=True)
+        await trio.run_process([*pinned, *command], capture_stdout=True, capture_stderr=True)
 
 
 async def measure_increment(cluster: DevCluster, plan: LoadPlan, folder: Path) -> None:
