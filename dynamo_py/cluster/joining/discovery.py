@@ -57,7 +57,7 @@ class Discovery:
         return tuple(self._others((*self._seeds.addresses, *self._stored_addresses())))
 
     def _stored_addresses(self) -> list[str]:
-        """Return the addresses in the address book, except for those of removed nodes."""
+        """Return the addresses in the address book, without the removed nodes."""
         stored = self._book.addresses.items()
         return [address for node, address in stored if not self._removal.is_removed(node)]
 
@@ -110,7 +110,7 @@ class Discovery:
         own host name is resolved if another node has reached it at an IP address instead, to check
         whether the name stands for several nodes.
 
-        Gossip gets the current `addresses`, so that it stops looking at those of past members. Once
+        Gossip gets the current `addresses`, so that it stops probing past members. Once
         links are opened on demand, seeds at which a live member has answered are left out (see
         `_without_aliases`).
         """
