@@ -23,6 +23,7 @@ from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.scan import (
     EMPTY_PAGES_MAX,
     LIMIT_MAX,
+    PACED_ROWS_MIN,
     READ_AHEAD_ROWS,
     VOTE_S,
     ScanCoordinator,
@@ -269,7 +270,7 @@ def paced(rate: float) -> Throttle:
 
 
 @pytest.mark.parametrize("rate", [math.inf, RATE_MIN])
-async def test_background_pages_are_full_and_spaced_only_by_the_throttle(rate, autojump_clock):
+async def test_background_pages_are_spaced_by_the_throttle_and_shrink_with_its_rate(rate, autojump_clock):
     asked = []
 
     class Recording(TwoReplicas):
@@ -291,7 +292,8 @@ async def test_background_pages_are_full_and_spaced_only_by_the_throttle(rate, a
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(read_page)
-    assert asked == [(pytest.approx(number / rate), LIMIT_MAX) for number in range(3)]
+    rows = PACED_ROWS_MIN if rate == RATE_MIN else LIMIT_MAX
+    assert asked == [(pytest.approx(number / rate), rows) for number in range(3)]
 
 
 async def test_paced_scans_over_many_tombstones_reply_before_their_deadline(autojump_clock):
