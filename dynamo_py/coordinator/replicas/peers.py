@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView
@@ -107,7 +108,8 @@ class Peers:
         self._local = local
         self.gate = gate
         self.in_flight = in_flight or InFlight()
-        self._told_state: Table | None = None
+        self._told_state: int | None = None
+        """A hash of the state that was sent last. The state itself can take megabytes."""
         self._told: dict[str, object] = {}
         """The links on which that state has been sent, by address."""
         self._rejected: dict[bytes, list[tuple[_Asked, OtherPlacement]]] = {}
@@ -213,8 +215,8 @@ class Peers:
         state, link = self._tables.message(), self._links.link_to(address)
         # `_told` has the link on which each address got `_told_state`. A newer state has to be sent
         # again, and so does the same state after a reconnection.
-        if state != self._told_state:
-            self._told_state, self._told = state, {}
+        if (hashed := hash(encode(state))) != self._told_state:
+            self._told_state, self._told = hashed, {}
         if link is None or self._told.get(address) is not link:
             self._told[address] = link
             self._links.tell(address, state)
