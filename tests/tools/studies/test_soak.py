@@ -12,7 +12,8 @@ import pytest
 from dyn_cli.framework.failures import Failed
 from studies.soak import bounds
 from studies.soak.census import count_objects
-from studies.soak.usage import Sample, growths, objectives
+from studies.soak.heap import HeapMeter, HeapUse
+from studies.soak.usage import Sample, growth_by_part, growths, objectives
 
 
 def samples(*, leak_mb=0.0, more_files=0):
@@ -83,3 +84,21 @@ def test_a_census_sees_tables_and_objects_that_the_collector_does_not_track():
     counts = count_objects()
     assert counts["entries: Owner.table"] == 7
     assert counts[f"objects: {__name__}.{Untracked.__qualname__}"] == 14
+
+
+def test_the_heap_meter_tells_small_objects_from_large_blocks():
+    meter = HeapMeter()
+    before = meter.measure()
+    held = [bytes(400) for _ in range(10_000)], b"x" * 20_000_000
+    after = meter.measure()
+    assert after.small_objects - before.small_objects == pytest.approx(4.5e6, rel=0.5)
+    assert after.other_blocks - before.other_blocks == pytest.approx(len(held[1]), rel=0.5)
+
+
+def test_growth_is_split_at_the_moments_with_the_least_memory():
+    def use(at_s):
+        passing = 9_000_000 * (at_s % 2 == 0)
+        return HeapUse(at_s, 10**7 + 30_000 * at_s + passing, 0, 0, 10_000 * at_s, passing)
+
+    grown = growth_by_part([use(at_s) for at_s in range(1000, 1101)], 1000, 100)
+    assert {part: mb for part, mb in grown.items() if mb} == {"SQLite": 0.5, "rest": 1.0}

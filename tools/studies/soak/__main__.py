@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 import random
 import sys
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -67,10 +68,13 @@ class Watcher:
         self.samples: dict[str, list[usage.Sample]] = {name: [] for name in pids}
         self.disk_factor = 0.0
         """The highest ratio of disk usage to the size of all live replicas, in the last period."""
+        self.growth_by_part: dict[str, dict[str, float]] = {}
+        """For each process, the growth of each part of its memory in MB."""
 
     async def watch(self, seconds: float) -> None:
         """Measure for ``seconds``, and wait for the last census."""
         started_s, steps = trio.current_time(), CENSUSES * SAMPLES_PER_CENSUS
+        system_started_s = time.monotonic()  # Trio's clock differs between processes.
         for step in range(1, steps + 1):
             progress = step / steps
             await trio.sleep_until(started_s + seconds * progress)
@@ -82,6 +86,10 @@ class Watcher:
                 self.disk_factor = max(self.disk_factor, factor)
             if step % SAMPLES_PER_CENSUS == 0:
                 await self._take_census(step // SAMPLES_PER_CENSUS)
+        self.growth_by_part = {
+            name: usage.growth_by_part(self._cluster.heap(name), system_started_s, seconds)
+            for name in self._pids
+        }
 
     async def _take_census(self, number: int) -> None:
         async def is_written(name: str) -> bool:
@@ -181,6 +189,11 @@ def _report_resources(cluster: SoakCluster, watcher: Watcher) -> tuple[Objective
         files = f"{middle.files:.0f} to {end.files:.0f}"
         rows.append((name, memory, files, f"{middle.threads:.0f} to {end.threads:.0f}"))
     print_table(("process", "memory MB", "file descriptors", "threads"), rows)
+    parts = watcher.growth_by_part
+    print_table(
+        ("growth in MB", *parts[CLIENT]),
+        [(name, *(f"{mb:+.2f}" for mb in each.values())) for name, each in parts.items()],
+    )
     grown = [
         each for name in watcher.samples for each in usage.growths(name, cluster.censuses(name))
     ]

@@ -10,6 +10,7 @@ import gc
 import json
 import os
 import re
+import sys
 from collections import Counter, deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -89,17 +90,21 @@ def append_census(path: Path, rows: Counter[str]) -> None:
 
 
 def count_objects() -> Counter[str]:
-    """Count all objects by type, and the entries of our own containers by attribute."""
+    """Count all objects and their sizes by type, and our own containers' entries by attribute."""
     counts: Counter[str] = Counter()
+    sizes: Counter[type] = Counter()
     for each in _all_objects():
         kind = type(each)
         counts[f"objects: {kind.__module__}.{kind.__qualname__}"] += 1
+        sizes[kind] += sys.getsizeof(each)
         is_module = kind is ModuleType
         owner = vars(each).get("__name__", "") if is_module else str(kind.__module__)
         if owner.startswith(OWN_PACKAGES):
             for name, value in _attributes(each):
                 if isinstance(value, CONTAINERS) and not name.startswith("__"):
                     counts[f"entries: {owner if is_module else kind.__name__}.{name}"] += len(value)
+    for kind, size in sizes.items():
+        counts[f"KiB: {kind.__module__}.{kind.__qualname__}"] += size // 1024
     return +counts
 
 

@@ -21,6 +21,8 @@ from dyn_cli.dev.temporary import free_base_port
 from dynamo_py.runtime.lifetimes import background
 from studies.soak.bounds import SETTINGS
 from studies.soak.faults import FILLER
+from studies.soak.heap import HeapUse, read_heap
+from studies.soak.process import HEAP_SUFFIX
 from studies.soak.usage import Census
 
 NODES = 4
@@ -81,6 +83,10 @@ class SoakCluster(DevCluster):
         except FileNotFoundError:
             return []
         return [json.loads(line) for line in lines]
+
+    def heap(self, name: str) -> list[HeapUse]:
+        """Return the measurements that a node or the `CLIENT` has taken of its memory."""
+        return read_heap(self._census_of(name).with_suffix(HEAP_SUFFIX))
 
     @property
     def steady_addresses(self) -> list[str]:

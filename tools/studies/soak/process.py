@@ -18,19 +18,24 @@ import click
 import trio
 
 from studies.soak import bounds
+from studies.soak.heap import record_heap
 
 if TYPE_CHECKING:
     from dynamo_py.node.node import Node
 
 CENSUS_SIGNAL = signal.SIGUSR1
+HEAP_SUFFIX = ".heap"
+"""Replaces the suffix of the censuses' file, to name the file for `record_heap`."""
 
 
 async def _take_censuses(path: Path, node: Node | None) -> None:
     from studies.soak.census import append_census, count_rows
 
     with trio.open_signal_receiver(CENSUS_SIGNAL) as requests:
-        async for _ in requests:
-            append_census(path, await count_rows(node.committer) if node else Counter())
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(record_heap, path.with_suffix(HEAP_SUFFIX))
+            async for _ in requests:
+                append_census(path, await count_rows(node.committer) if node else Counter())
 
 
 def _plant_leak() -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from dyn_cli.bench.servers import named_numbers, used
 from dyn_cli.framework.failures import Failed
 from studies.objectives import Objective
+from studies.soak.heap import HeapUse
 
 Census = Mapping[str, int]
 
@@ -76,6 +77,18 @@ def middle_and_end(samples: Sequence[Sample]) -> tuple[Sample, Sample]:
 def _lowest(samples: Iterable[Sample]) -> Sample:
     by_metric = zip(*samples, strict=True)
     return Sample(*map(min, by_metric))
+
+
+def growth_by_part(uses: Sequence[HeapUse], started_s: float, seconds: float) -> dict[str, float]:
+    """Return the growth of each part of the memory in MB, between the two periods' floors."""
+
+    def floor_before(progress: float) -> dict[str, int]:
+        end_s = started_s + seconds * progress
+        period = (each for each in uses if end_s - seconds * WINDOW < each.at_s <= end_s)
+        return min(period, key=lambda each: each.resident).parts()
+
+    middle, end = floor_before(0.5), floor_before(1.0)
+    return {part: (end[part] - middle[part]) / 1e6 for part in end}
 
 
 def growths(process: str, censuses: Sequence[Census]) -> list[Growth]:
