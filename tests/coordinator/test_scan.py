@@ -270,7 +270,7 @@ def paced(rate: float) -> Throttle:
 
 
 @pytest.mark.parametrize("rate", [math.inf, RATE_MIN])
-async def test_background_pages_are_spaced_by_the_throttle_and_shrink_with_its_rate(rate, autojump_clock):
+async def test_the_throttle_spaces_background_pages_and_shrinks_them(rate, autojump_clock):
     asked = []
 
     class Recording(TwoReplicas):
