@@ -2,17 +2,15 @@
 
 commands      the cost of each command, compared with loading the same records in bulk
 latency       the p99 latency of other clients' gets and puts, with and without a running backup,
-              whose process either shares their cores or has a core to itself
+              whose process has either the normal or the lowest priority
 incremental   the size and duration of an increment after 1 % of the keys have changed and a node
               has joined, compared with the full backup
 """
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -51,6 +49,7 @@ from dyn_cli.dev.temporary import until_signal
 from dynamo_py import connect
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.places import Folder
+from dynamo_py.runtime.lifetimes import background
 
 PARTS = ("commands", "latency", "incremental")
 RATE_PER_S = 200
@@ -58,6 +57,7 @@ RATE_PER_S = 200
 SAMPLE = 2000
 """Number of records that the other clients use. Each record is read once before a turn."""
 CHANGED_SHARE = 0.01
+NICENESS = {"normal priority": 0, "the lowest priority": 19}
 
 
 def _load_command(plan: LoadPlan) -> list[str]:
@@ -126,51 +126,34 @@ async def p99_ms(cluster: DevCluster, plan: LoadPlan, turn: int) -> float:
     return row.latency.percentiles_ms["99"]
 
 
-async def measure_latency(cluster: DevCluster, plan: LoadPlan, turns: int) -> None:
+async def measure_latency(cluster: DevCluster, plan: LoadPlan, turns: int, directory: Path) -> None:
     """Measure gets and puts in turns with and without a running backup. Print the added p99.
 
     The throttle controls only the nodes' work. To separate that work from the backup's own process,
-    every other turn gives that process a core to itself, as it would have on another machine.
+    that process has the lowest priority in every other turn.
     """
-    cores = os.sched_getaffinity(0)
-    placements = {"shared cores": (cores, cores)}
-    if len(cores) > 1:
-        placements["its own core"] = (cores - {max(cores)}, {max(cores)})
-    added_ms: dict[str, list[float]] = {name: [] for name in placements}
-    pids = [os.getpid(), *(server.pid for server in servers_of(cluster))]
-    for turn, (name, (serving_cores, backup_cores)) in enumerate(turns * [*placements.items()], 1):
-        _pin(pids, serving_cores)
+    added_ms: dict[str, list[float]] = {name: [] for name in NICENESS}
+    for turn, (name, niceness) in enumerate(turns * [*NICENESS.items()], 1):
         alone_ms = await p99_ms(cluster, plan, turn)
-        # Remove the backups only after the measurement, because deleting files blocks the measured
-        # clients, which run in this process.
-        with TemporaryDirectory() as directory:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_back_up_repeatedly, cluster, directory, backup_cores)
-                during_ms = await p99_ms(cluster, plan, turn)
-                nursery.cancel_scope.cancel()
-        click.echo(f"p99 {alone_ms:.1f} ms alone, {during_ms:.1f} ms in a backup on {name}")
+        # The backups stay until the end, because deleting them would stall the next turn.
+        async with background() as tasks:
+            tasks.start_soon(_back_up_repeatedly, cluster, directory / str(turn), niceness)
+            during_ms = await p99_ms(cluster, plan, turn)
+        click.echo(f"p99 {alone_ms:.1f} ms alone, {during_ms:.1f} ms in a backup with {name}")
         added_ms[name].append(during_ms - alone_ms)
-    _pin(pids, cores)
     for name, added in added_ms.items():
         click.echo(
-            f"a backup on {name} adds {median(added):.1f} ms to the p99"
+            f"a backup with {name} adds {median(added):.1f} ms to the p99"
             f" ({min(added):.1f} to {max(added):.1f})"
         )
 
 
-def _pin(pids: Sequence[int], cores: set[int]) -> None:
-    """Restrict all threads of these processes to ``cores``."""
-    for pid in pids:
-        for thread in Path("/proc", str(pid), "task").iterdir():
-            with suppress(ProcessLookupError):  # Idle worker threads exit at any time.
-                os.sched_setaffinity(int(thread.name), cores)
-
-
-async def _back_up_repeatedly(cluster: DevCluster, directory: str, cores: set[int]) -> None:
-    pinned = ["taskset", "--cpu-list", ",".join(map(str, cores))]
+async def _back_up_repeatedly(cluster: DevCluster, directory: Path, niceness: int) -> None:
+    await trio.Path(directory).mkdir()
     for number in count():
-        command = command_line(cluster, ("backup", f"{directory}/{number}"))
-        await trio.run_process([*pinned, *command], capture_stdout=True, capture_stderr=True)
+        backup = command_line(cluster, ("backup", str(directory / str(number))))
+        command = ["nice", "-n", str(niceness), *backup]
+        await trio.run_process(command, capture_stdout=True, capture_stderr=True)
 
 
 async def measure_increment(cluster: DevCluster, plan: LoadPlan, folder: Path) -> None:
@@ -226,7 +209,7 @@ async def measure_parts(
                 await run_command(cluster, *_load_command(plan))
                 await until_idle(cluster)
                 if part == "latency":
-                    await measure_latency(cluster, plan, turns)
+                    await measure_latency(cluster, plan, turns, Path(directory))
                 else:
                     await measure_increment(cluster, plan, Path(directory))
 
