@@ -19,6 +19,7 @@ time does not wait for them.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -157,6 +158,7 @@ class Simulation:
         self._world: World
         self._nursery: trio.Nursery
         self._has_loop_failed: bool
+        self._clients_opened: Counter[str]
 
     def run(self, main: Callable[[Simulation], Awaitable[T]]) -> T:
         """Start the cluster, wait until it has converged, call ``main(sim)``, and return its
@@ -410,9 +412,14 @@ class Simulation:
         hosts = [self.host(k) for k in self.numbers_in(region)]
         self.geography.place(name, region)
         transport = self.network.transport(name)
+        # With the random numbers of an earlier client, this one would repeat that client's write
+        # ids, and nodes would take its writes for retries.
+        earlier = self._clients_opened[name]
+        self._clients_opened[name] += 1
+        stream = f"client {name}, reopened {earlier}" if earlier else f"client {name}"
         environment = Environment(
             SimulatedClock(trio.current_time),
-            self.streams.named(f"client {name}"),
+            self.streams.named(stream),
             transport,
             _inline,
             phases=transport.phases,
@@ -496,6 +503,7 @@ class Simulation:
     def _build_world(self, scheduler: Scheduler) -> None:
         """Create the trace, the network and the hosts of a new run."""
         self.streams = Streams(self.seed)
+        self._clients_opened = Counter()
         self.trace = TraceHash(trio.current_time)
         # Encrypted bytes differ between runs, so with TLS the trace omits the contents of segments.
         trace = self.trace if self.access is OPEN else WithoutContents(self.trace)

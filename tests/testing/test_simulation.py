@@ -224,6 +224,17 @@ def test_run_raises_the_exception_of_a_queued_call_that_belongs_to_no_connection
         simulate(main, nodes=1)
 
 
+@pytest.mark.slow
+def test_a_client_that_is_opened_again_does_not_repeat_its_write_ids():
+    async def main(sim):
+        for value in (b"first", b"second", b"third"):
+            async with sim.client("phone") as store:
+                await store.bucket("b").put("k", value)
+        return (await sim.store.bucket("b").get("k")).values
+
+    assert sorted(simulate(main, nodes=1, replicas=1)) == [b"first", b"second", b"third"]
+
+
 def test_closed_clients_leave_no_tasks_behind():
     async def tasks_after_clients(sim, names):
         for name in names:
