@@ -95,7 +95,7 @@ class Refill:
         self._chosen: dict[int, Nodes] = {}
         """The remote sources of each refilling partition, including the finished ones."""
         self._leavers: set[bytes] = set()
-        """The nodes of this region that have been seen leaving."""
+        """The nodes of this region that have been seen leaving, and are members or sources."""
 
     def facts(self, partition: int, was: Nodes = (), handover: Nodes = ()) -> ReplicaFacts:
         """Return the facts about a replica, including the state of the former primaries ``was``."""
@@ -132,15 +132,25 @@ class Refill:
         self._chosen = {}
         if len(view.regions) == 1:
             return
-        self._leavers.update(
-            n for n, seen in view.local_nodes.items() if seen.membership == LEAVING
-        )
+        self._update_leavers(view)
         for partition in self._replicas.incomplete():
             facts = self.facts(partition)
             if plan := for_refill(facts):
                 self._chosen[partition] = facts.remote
                 if facts.remote != chosen_before.get(partition):
                     self._replicas.hold(partition, plan.sources)
+
+    def _update_leavers(self, view: ClusterView) -> None:
+        """Note the members that are leaving, and forget the past members that are not sources.
+
+        If a forgotten node became a source again, it would count as lost, as after a restart.
+        """
+        self._leavers.update(
+            n for n, seen in view.local_nodes.items() if seen.membership == LEAVING
+        )
+        if past := self._leavers & view.members.removed:
+            sources = map(self._replicas.sources, self._replicas.incomplete())
+            self._leavers -= past.difference(*sources)
 
     async def check_source(self, source: bytes) -> None:
         """Refill each replica that relies on a refilling replica of ``source``.

@@ -21,6 +21,8 @@ from dynamo_py.runtime.subscribers import Subscribers
 
 ENTER_S = 5.0
 """Maximum time for which background work waits for an admission."""
+RELISTED_MAX = 4096
+"""Maximum number of nodes whose echoes expire individually. Beyond it, all echoes expire."""
 
 
 class PartitionGate:
@@ -33,10 +35,10 @@ class PartitionGate:
         """Called with partitions that this node should enter, because it has work for them."""
         self.challenge = 0
         self._partitions = 0
-        self._entered_at = 0
-        """The challenge that was set when this node last entered a partition."""
+        self._oldest_echo = 0
+        """The challenge that was set when the echoes of all nodes last expired."""
         self._relisted_at: dict[bytes, int] = {}
-        """For each node, the challenge that was set when its listing last changed."""
+        """For each node whose listing has changed since, the challenge that was set then."""
         self._opened = trio.Event()
 
     def activate(self, partitions: int, admitted: Mask, challenge: int) -> None:
@@ -44,12 +46,13 @@ class PartitionGate:
         self.is_active = True
         self._partitions = partitions
         self.admitted = admitted
-        self.challenge = self._entered_at = challenge
+        self.challenge = self._oldest_echo = challenge
 
     def open(self, partitions: Mask) -> None:
         """Admit this node to more partitions, and invalidate all echoes."""
         self.admitted |= partitions
-        self.challenge = self._entered_at = self.challenge + 1
+        self.challenge += 1
+        self._expire_all_echoes()
         self._opened.set()
         self._opened = trio.Event()
 
@@ -103,7 +106,14 @@ class PartitionGate:
         """Invalidate the echoes of nodes whose listings have changed."""
         self.challenge += 1
         self._relisted_at.update(dict.fromkeys(nodes, self.challenge))
+        if len(self._relisted_at) > RELISTED_MAX:
+            self._expire_all_echoes()
+
+    def _expire_all_echoes(self) -> None:
+        """Require the current challenge of all nodes, which covers each node's own requirement."""
+        self._oldest_echo = self.challenge
+        self._relisted_at.clear()
 
     def is_fresh(self, sender: bytes, echo: int) -> bool:
         """Return whether records that follow this echo of ``sender`` may be accepted."""
-        return max(self._entered_at, self._relisted_at.get(sender, 0)) <= echo <= self.challenge
+        return max(self._oldest_echo, self._relisted_at.get(sender, 0)) <= echo <= self.challenge

@@ -107,6 +107,18 @@ async def test_an_echo_expires_when_its_sender_relists_or_this_node_enters():
     assert not gate.is_fresh(C, echo)
 
 
+def test_a_gate_that_forgets_relisted_nodes_accepts_none_of_their_old_echoes(monkeypatch):
+    monkeypatch.setattr("dynamo_py.replica.roster.gate.RELISTED_MAX", 3)
+    gate, old_echoes = PartitionGate(), {}
+    gate.activate(8, 0xFF, challenge=100)
+    for node in (bytes([number]) for number in range(10)):
+        old_echoes[node] = gate.challenge
+        gate.on_relisted([node])
+        assert len(gate._relisted_at) <= 3
+        assert not any(gate.is_fresh(*each) for each in old_echoes.items())
+        assert all(gate.is_fresh(each, gate.challenge) for each in old_echoes)
+
+
 def test_a_misplaced_key_also_needs_the_partition_of_its_group():
     key, gate, needed = routing_key("sorted/b", "group/k"), PartitionGate(), []
     home = partition_of(position_of(key), 8)
