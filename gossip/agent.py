@@ -250,6 +250,15 @@ class Agent:
         """
         self._swim.set_removed(nodes)
 
+    def set_optional(self, nodes: Container[bytes]) -> None:
+        """Name the nodes that some members still remember, while others have forgotten them.
+
+        Once such a node is down or has left, its record no longer makes two member tables count as
+        different. It is still exchanged if the tables differ in another record. All members should
+        name the same nodes, because otherwise even equal tables count as different.
+        """
+        self._swim.set_optional(nodes)
+
     def set_sites(self, by_node: Mapping[bytes, str]) -> None:
         """Name the site, such as the datacentre, of each member, including this node.
 

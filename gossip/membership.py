@@ -73,6 +73,8 @@ class Membership:
         self.machines = Machines({})
         self.removed: Container[bytes] = ()
         """The nodes that will never be members again (see `Agent.set_removed`)."""
+        self.optional: Container[bytes] = ()
+        """The nodes that a member table need not have (see `Agent.set_optional`)."""
         self._partners = Partners(self.table, config.partners)
         self.congestion = Congestion(config)
         self._far_config = far_config(config)
@@ -138,6 +140,18 @@ class Membership:
     def far_partners(self) -> list[Member]:
         """Return the partners at other sites."""
         return self.sites.far(self.partners())
+
+    def summary(self) -> int:
+        """Return the table's summary without the `optional` nodes that are down or have left.
+
+        O(n) if any member is down or has left, and otherwise O(1).
+        """
+        table, summary = self.table, self.table.summary
+        if table.live_count < len(table):
+            for member in table:
+                if not member.is_live and member.node in self.optional:
+                    summary ^= table.fingerprint(member.node)
+        return summary
 
     # --- updates about other members ----------------------------------------------------
 

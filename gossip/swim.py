@@ -452,6 +452,10 @@ class Swim:
         """Replace the nodes that will never be members again."""
         self._membership.removed = nodes
 
+    def set_optional(self, nodes: Container[bytes]) -> None:
+        """Replace the nodes that a member table need not have."""
+        self._membership.optional = nodes
+
     def _on_link_made(self, now: float, address: str) -> None:
         """Immediately contact a node that was cut off or restarted, now that it is connected."""
         if address in self._unreached_addresses():
@@ -515,7 +519,7 @@ class Swim:
             case PingRequest():
                 self._detector_of(message.body.target).on_ping_request(now, sender, message.body)
             case TableSummary(summary):
-                if summary != table.summary:
+                if summary != self._membership.summary():
                     self._outbox.send(sender.address, first_answer(table), to=sender.node)
             case RangeDigests(entries):
                 for low, high in differing_ranges(table, entries):
@@ -557,7 +561,7 @@ class Swim:
     def _start_push_pull(self, address: str) -> None:
         self._counters.syncs += 1
         # Attach no queued updates, because there may be no node at this address.
-        self._outbox.send_with(address, TableSummary(self._membership.table.summary))
+        self._outbox.send_with(address, TableSummary(self._membership.summary()))
 
     def _send_states(self, to: Member, to_send: Iterable[bytes], to_ask: Iterable[bytes]) -> None:
         """Send ``to`` the records of the nodes in ``to_send``, and request those in ``to_ask``."""

@@ -51,6 +51,7 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.levels import (
     LEVEL_WITH_LARGE_CLUSTERS,
     LEVEL_WITH_NEIGHBOURHOODS,
+    LEVEL_WITH_OPTIONAL_MEMBERS,
     LEVEL_WITH_PURGING,
     LEVEL_WITH_REGIONS,
     LEVEL_WITH_SHARED_HOLDS,
@@ -202,13 +203,12 @@ class Membership:
         the node had published at that time."""
         self._hint_targets, self._roster = HINT_TARGETS.absent, NO_ROSTER
         self._is_view_outdated = False
-        self._work = Signal()
+        self._work, self._changed = Signal(), trio.Event()
         self._on_view: Subscribers[[ClusterView]] = Subscribers()
         self.on_placement: Subscribers[[Placement]] = Subscribers()
         """Called with the previous placement whenever the view gets a new placement."""
         self.is_placing = False
         """Whether a new placement is still being announced to the other parts of this node."""
-        self._changed = trio.Event()
         config = gossip.GossipConfig()
         self._agent = gossip.Agent(
             cluster=state.cluster_id,
@@ -233,6 +233,7 @@ class Membership:
         self._on_members()
         self.view = self._build()
         self._set_machines()
+        self._set_optional()
         state.on_change.subscribe(self._on_state)
         state.on_decided.subscribe(self._on_decided)
         self._publish_digest()
@@ -734,6 +735,15 @@ class Membership:
         shared = (nodes for nodes in view.units.grouped(view.local_nodes) if len(nodes) > 1)
         self._agent.set_machines({n: view.nodes[n].machine for nodes in shared for n in nodes})
 
+    def _set_optional(self) -> None:
+        """Tell gossip that member tables may differ in the records of removed nodes.
+
+        A node that joins after a removal never takes that record, and the others keep it for a day.
+        """
+        # An older release counts every record, and would find even an equal table different.
+        is_mixed = self.view.members_known_to_lack(LEVEL_WITH_OPTIONAL_MEMBERS)
+        self._agent.set_optional(() if is_mixed else self.view.members.removed)
+
     def _set_sites(self) -> None:
         """Tell gossip each member's region as its site, if the cluster has several regions."""
         members, region = self.state.members, self.state.region
@@ -801,6 +811,7 @@ class Membership:
     def _rebuild(self) -> None:
         self._is_view_outdated = False
         self.view = self._build()
+        self._set_optional()
         self._work.set()
         self._changed.set()
         self._changed = trio.Event()

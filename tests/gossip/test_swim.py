@@ -383,6 +383,20 @@ def test_a_summary_of_an_equal_table_is_not_answered():
     assert harness.receive(other(1), TableSummary(table.summary)) == []
 
 
+@pytest.mark.parametrize("state", State)
+def test_an_optional_member_makes_tables_differ_only_while_it_is_live(state):
+    harness = Harness(peers=1)
+    harness.core.set_optional({other(2).node})
+    harness.receive(other(1), Gossip(), Update(other(2, state=state)))
+    table = MemberTable(ME, members_max=10)
+    table.put(other(1), now=0.0)
+    is_answered = bool(harness.receive(other(1), TableSummary(table.summary)))
+    assert is_answered == (state in (State.ALIVE, State.SUSPECT))
+    # A restarted node still learns of the member, because its table differs in other records.
+    (digests,) = sent_bodies(harness.receive(other(1), TableSummary(1)))
+    assert other(2).node in {entry.node for entry in digests.entries}
+
+
 def test_a_push_pull_sends_only_the_records_that_differ():
     harness = Harness(peers=3)
     digests = sent_bodies(harness.receive(other(1), TableSummary(1)))[0]

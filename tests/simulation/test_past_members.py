@@ -14,6 +14,10 @@ from dynamo_py.net.links.outgoing_links import OutgoingLinks
 from dynamo_py.strong.ballots import tag_of
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.object_graph import reachable
+from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_OPTIONAL_MEMBERS
+from gossip.messages import Digests, TableSummary
+from gossip.outbox import Outbox
+from gossip.swim import Swim
 
 FORGET_S = 8
 
@@ -51,6 +55,19 @@ def failed_dials(monkeypatch):
 
     monkeypatch.setattr(OutgoingLinks, "_on_dial_failed", count)
     return failed
+
+
+@pytest.fixture
+def gossip_sent(monkeypatch):
+    """Count the gossip messages of all nodes, by type."""
+    sent, send_with = Counter(), Outbox.send_with
+
+    def count(outbox, address, body, updates=()):
+        sent[type(body)] += 1
+        send_with(outbox, address, body, updates)
+
+    monkeypatch.setattr(Outbox, "send_with", count)
+    return sent
 
 
 async def use(store):
@@ -142,6 +159,51 @@ def test_restarts_do_not_keep_a_departed_member_in_gossip(short_memory, failed_d
         assert not failed_dials
 
     Simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.slow
+def test_a_node_that_joins_after_a_removal_causes_no_lasting_push_pulls(gossip_sent):
+    async def main(sim):
+        await leave(sim, 2)
+        await joined(sim)
+        await trio.sleep(20)
+        gossip_sent.clear()
+        await trio.sleep(20)
+        assert gossip_sent[TableSummary]
+        assert not gossip_sent[Digests]
+
+    Simulation(nodes=2, replicas=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_gossip_counts_removed_members_until_the_last_node_is_upgraded(monkeypatch):
+    optional = {}
+    monkeypatch.setattr(Swim, "set_optional", lambda swim, to: optional.update({swim.me.name: to}))
+
+    async def main(sim):
+        await leave(sim, 3)
+        for level, count in ((LEVEL_WITH_OPTIONAL_MEMBERS - 1, 0), (LEVEL, 1)):
+            sim.host(2).level = level
+            sim.host(2).restart_gracefully()
+            await trio.sleep(5)
+            assert len(optional["n1"]) == count
+
+    Simulation(nodes=3, replicas=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_a_node_of_a_region_forgets_that_a_past_member_was_leaving():
+    async def main(sim):
+        traces = {sim.nodes[3].view.me}
+        await sim.store.admin.leave("n3")
+        with trio.fail_after(10):
+            while "Refill._leavers" not in holders(sim.nodes[2], traces):  # noqa: ASYNC110
+                await trio.sleep(0.2)
+        await trio.sleep(15)
+        assert sim.host(3).is_retired
+        assert "Refill._leavers" not in holders(sim.nodes[2], traces)
+
+    Simulation(regions={"eu": 1, "us": 2}, replicas=1, partitions=4).run(main)
 
 
 @pytest.mark.slow
