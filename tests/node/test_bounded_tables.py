@@ -200,11 +200,11 @@ def test_no_table_of_a_node_keeps_many_long_keys():
     two_keys = {"KEYS_BYTES_MAX": 2 * key_bytes}
     bounds = {
         "coordinator.slow_requests": {**two_keys, "SLOW_S": 0},
+        "observability.rankings": two_keys,
         "regions.home.recent_changes": two_keys,
         "replica.change_log.entries": {"JOURNAL_BYTES_MAX": key_bytes},
         "replica.conflicts": two_keys,
         "replica.lease_ages": two_keys,
-        "server.clients.client_loads": {"WRITERS_MAX": 2},  # It limits only the number of keys.
         "storage.row_cache": {"CACHE_BYTES_MAX": 2 * key_bytes},
     }
 

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dynamo_py.coordinator.page_work import PageWork
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import ConditionFailed, DynamoError
-from dynamo_py.observability.rankings import drop_lower_half
+from dynamo_py.observability.rankings import RankedKeys
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.server.clients.client_loads import (
     Client,
@@ -79,14 +79,14 @@ class _Window:
         self.started_s = started_s
         self.latencies: dict[type[Message], Counter[int]] = {Get: Counter(), Put: Counter()}
         """A latency histogram for gets and another for puts: the request count by step."""
-        self.keys: Counter[bytes] = Counter()
-        self.groups: Counter[bytes] = Counter()
+        self.keys = RankedKeys[int](KEYS_MAX, int)
+        self.groups = RankedKeys[int](KEYS_MAX, int)
         """The number of requests for each group of a sorted bucket."""
         self.clients = ClientLoads()
         self.commits: Counter[int] = Counter()
         """A latency histogram for the commits of transactions."""
         self.conflicts = 0
-        self.conflict_keys: Counter[bytes] = Counter()
+        self.conflict_keys = RankedKeys[int](KEYS_MAX, int)
 
     def record(self, message: Get | Put, latency_s: float) -> None:
         """Count a finished request."""
@@ -177,7 +177,7 @@ class ActivityMeter:
         """Warn about large or busy groups, using the requests sampled in the last interval."""
         windows = self._windows
         seconds = max(1.0, self._monotonic() - windows[0].started_s)
-        counts = sum((window.groups for window in windows), Counter[bytes]())
+        counts = _summed(window.groups for window in windows)
         requests = sum(each.total() for window in windows for each in window.latencies.values())
         # Only the busiest group is checked for its rate.
         rates = [(group, count / seconds) for group, count in counts.most_common(1)]
@@ -290,7 +290,7 @@ class ActivityMeter:
             self.tracks_clients = True
         self._watch(WATCHED_S)
         windows = self._windows
-        hot = _highest(sum((window.keys for window in windows), Counter()))
+        hot = _highest(_summed(window.keys for window in windows))
         siblings = _highest(self._conflicts)
         loads = [window.clients for window in windows]
         found = NodeActivity(
@@ -308,14 +308,14 @@ class ActivityMeter:
             siblings,
             self._slow_requests(now_s),
             list(self._past),
-            _highest(sum((window.groups for window in windows), Counter())),
+            _highest(_summed(window.groups for window in windows)),
             [KeyFigure(*each) for each in self._largest_groups(SHOWN_MAX)],
             busiest_clients(loads, SHOWN_MAX),
             main_clients(loads, [each.key for each in hot]),
             self.sibling_writers.report([each.key for each in siblings], SHOWN_MAX),
             commits=_latencies(window.commits for window in windows),
             conflicts=sum(window.conflicts for window in windows),
-            conflict_keys=_highest(sum((window.conflict_keys for window in windows), Counter())),
+            conflict_keys=_highest(_summed(window.conflict_keys for window in windows)),
         )
         if now_s - self._window.started_s >= WINDOW_S:
             self._previous = self._window
@@ -345,16 +345,17 @@ class ActivityMeter:
         ]
 
     def _check(self) -> None:
-        assert len(self._window.keys) <= KEYS_MAX
-        assert len(self._window.conflict_keys) <= KEYS_MAX
+        assert len(self._window.keys.values) <= KEYS_MAX
+        assert len(self._window.conflict_keys.values) <= KEYS_MAX
         assert len(self._value_sizes) <= SHOWN_MAX
 
 
-def _count(counts: Counter[bytes], key: bytes) -> None:
-    """Increment the count of ``key``. If ``counts`` is full, first drop its less busy half."""
-    if key not in counts and len(counts) >= KEYS_MAX:
-        drop_lower_half(counts, int)
-    counts[key] += 1
+def _count(counts: RankedKeys[int], key: bytes) -> None:
+    counts.put(key, counts.values.get(key, 0) + 1)
+
+
+def _summed(tables: Iterable[RankedKeys[int]]) -> Counter[bytes]:
+    return sum((Counter(each.values) for each in tables), Counter[bytes]())
 
 
 def _prefix_of(asked: Paged) -> bytes:

@@ -10,9 +10,9 @@ from typing import NamedTuple
 import msgspec
 
 from dynamo_py.config import BUCKET_BYTES_MAX
-from dynamo_py.observability.rankings import drop_lower_half
+from dynamo_py.observability.rankings import RankedKeys, drop_lower_half
 from dynamo_py.wire.client.activity import ClientLoad, KeyClient
-from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.keys import SEPARATOR, short_key
 
 LOADS_MAX = 1024
 """Maximum number of combinations of a client and a bucket in one window."""
@@ -51,6 +51,7 @@ class ClientLoads:
     def __init__(self) -> None:
         self.by_bucket: dict[tuple[Client, bytes], LoadCounters] = {}
         self.by_key: dict[tuple[Client, bytes], int] = {}
+        """The number of requests, by client and `short_key`."""
 
     def of(self, client: Client, prefix: bytes) -> LoadCounters:
         """Return the client's figures for the bucket of a routing key or of a scan's prefix."""
@@ -66,10 +67,11 @@ class ClientLoads:
 
     def count_key(self, client: Client, key: bytes) -> None:
         """Count a get or a put of ``key``."""
-        count = self.by_key.get((client, key), 0)
+        entry = client, short_key(key)
+        count = self.by_key.get(entry, 0)
         if not count and len(self.by_key) >= KEY_CLIENTS_MAX:
             drop_lower_half(self.by_key, int)
-        self.by_key[client, key] = count + 1
+        self.by_key[entry] = count + 1
 
 
 def busiest_clients(windows: Iterable[ClientLoads], count: int) -> list[ClientLoad]:
@@ -90,15 +92,15 @@ def busiest_clients(windows: Iterable[ClientLoads], count: int) -> list[ClientLo
 
 def main_clients(windows: Iterable[ClientLoads], keys: Sequence[bytes]) -> list[KeyClient]:
     """Return the client with the most requests for each of ``keys`` that has a known client."""
-    counts = {key: Counter[Client]() for key in keys}
+    counts = {short_key(key): Counter[Client]() for key in keys}
     for window in windows:
         for (client, key), count in window.by_key.items():
             if key in counts:
                 counts[key][client] += count
     return [
         KeyClient(key, *client, count)
-        for key, clients in counts.items()
-        for client, count in clients.most_common(1)
+        for key in keys
+        for client, count in counts[short_key(key)].most_common(1)
     ]
 
 
@@ -115,17 +117,15 @@ class SiblingWriters:
     def __init__(self, conflicts: Mapping[bytes, int]) -> None:
         """``conflicts`` maps each key that has siblings on this node to its number of values."""
         self._conflicts = conflicts
-        self._writers: dict[bytes, _Writer] = {}
+        self._writers = RankedKeys[_Writer](WRITERS_MAX, lambda each: each.siblings)
 
     def record(self, key: bytes, client: Client, siblings: int) -> None:
         """Record that ``key`` had this number of ``siblings`` after a write by ``client``."""
-        if key not in self._writers and len(self._writers) >= WRITERS_MAX:
-            drop_lower_half(self._writers, lambda each: each.siblings)
-        self._writers[key] = _Writer(client, siblings, key in self._conflicts)
+        self._writers.put(key, _Writer(client, siblings, key in self._conflicts))
 
     def report(self, shown: Iterable[bytes], count: int) -> list[KeyClient]:
         """Return the writers of the keys ``shown``, and of ``count`` keys on other nodes."""
-        writers = self._writers
+        writers = self._writers.values
         elsewhere = (key for key, each in writers.items() if not each.is_stored_here)
         keys = [*shown, *nlargest(count, elsewhere, key=lambda key: writers[key].siblings)]
         return [

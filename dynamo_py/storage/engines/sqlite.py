@@ -107,6 +107,7 @@ from dynamo_py.storage.engines.sums import (
     prepare_sums,
 )
 from dynamo_py.storage.engines.tables import estimated_stats
+from dynamo_py.wire.keys import short_key
 
 CHANGES_PER_STATEMENT_MAX = 4096
 """Maximum number of changes per statement. Each needs 5 of the 32,766 variables SQLite allows."""
@@ -323,7 +324,7 @@ class SqliteTables:
         self._occupied: dict[Space, frozenset[int]] = {}
         """The latest verified results of `occupied`."""
         self._verified: set[KeyAddress] = set()
-        """Recently verified misses. A strong put looks its key up several times."""
+        """Recently verified misses, by `short_key`. A strong put looks its key up several times."""
         self.is_replaced: Callable[[Address], bool] = lambda address: False
         """Returns whether a commit log has a newer version of a row."""
         self.on_main_file: Callable[[bool], None] = ignore
@@ -393,12 +394,13 @@ class SqliteTables:
         if self.is_only_replica or partition in self.suspect_partitions:
             verified = self._verified  # A concurrent checkpoint replaces this set.
             # Skip the check for a recently verified miss, unless any damage is known.
-            is_known = (partition, key) in verified and not self.suspect_partitions
+            miss = partition, short_key(key)
+            is_known = miss in verified and not self.suspect_partitions
             if not is_known and self._damaged_at(space, partition, key):
                 raise Damaged(f"a damaged row of records may have had this key: {excerpt(key)}")
             if len(verified) >= VERIFIED_MISSES_MAX:
                 verified.clear()
-            verified.add((partition, key))
+            verified.add(miss)
         return None
 
     def _damaged_at(

@@ -13,8 +13,9 @@ from dynamo_py.server.clients.activity import (
     WATCHED_S,
     WINDOW_S,
 )
-from dynamo_py.wire.client.activity import PAST_STEPS_MAX, KeyFigure
+from dynamo_py.wire.client.activity import PAST_STEPS_MAX, KeyClient, KeyFigure
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
+from object_graph import long_strings
 
 GET = Get(b"b\0k", Quorum(), 0)
 PUT = Put(b"b\0k", b"value", b"", b"w" * 16, 0, Quorum(), 0)
@@ -96,6 +97,23 @@ def test_the_number_of_keys_and_slow_requests_is_bounded(clock):
         meter.record(Get(b"b\0%d" % number, Quorum(), 0), FOUND, 0.001)
     meter._check()
     assert len(meter.report("n1", 0).nodes[0].hot) == SHOWN_MAX
+
+
+def test_a_busy_long_key_is_reported_although_few_long_keys_are_kept(clock, monkeypatch):
+    monkeypatch.setattr("dynamo_py.observability.rankings.KEYS_BYTES_MAX", 4000)
+    meter, client = build_activity_meter(clock), ("ann", "host")
+    meter.report("n1", 0)
+    busy, *others = (b"b\0%998d" % number for number in range(50))
+    for other in others:
+        for key in (busy, busy, other):
+            meter.record_client(client, Get(key, Quorum(), 0), STORED, 0.001)
+            meter.record(Get(key, Quorum(), 0), STORED, 0.001)
+            meter.sibling_writers.record(key, client, 9 if key == busy else 2)
+    (found,) = meter.report("n1", 0).nodes
+    assert found.hot[0] == KeyFigure(busy, 98)
+    assert found.hot_clients[0] == KeyClient(busy, *client, 98)
+    assert found.sibling_writers[0] == KeyClient(busy, *client, 9)
+    assert long_strings({"meter": meter}, 1000).total() <= 2 * 4
 
 
 def test_the_past_is_counted_also_while_nobody_asks(clock):

@@ -327,6 +327,16 @@ def test_the_cheaper_scan_hides_no_flipped_bit_of_a_row(path: Path, is_only_repl
     assert 0 < noticed < len(flips)
 
 
+def test_a_long_missing_key_is_verified_once_and_is_not_kept(path: Path, monkeypatch):
+    keys, verified = [b"k" * 1000 + end for end in (b"a", b"b")], []
+    with closing(SqliteTables(path)) as engine:
+        engine.is_only_replica = True
+        monkeypatch.setattr(engine, "_damaged_at", lambda *address: verified.append(address[2]))
+        assert [engine.get(Space.RECORDS, 2, key) for key in keys * 2] == [None] * 4
+        assert verified == keys
+        assert all(len(key) < 1000 for _, key in engine._verified)
+
+
 def test_a_malformed_row_does_not_fail_the_next_read(path: Path):
     with closing(SqliteTables(path)) as engine:
         engine.apply([put(b"broken", b"v", 2), RowChange(Space.META, 2, b"intact", b"v")])
