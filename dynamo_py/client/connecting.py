@@ -88,6 +88,9 @@ async def connect_in(
         async with background() as nursery:
             nursery.start_soon(requests.run)
             await requests.wait_connected()
-            yield store
+            try:
+                yield store
+            finally:
+                requests.send_last_report()
     finally:
         requests.close()

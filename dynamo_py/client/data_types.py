@@ -27,7 +27,7 @@ from dynamo_py.client.results import Fetched, fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
 from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.refused_values import reason_and_advice
-from dynamo_py.errors import ConditionFailed, InvalidRequest, WrongState
+from dynamo_py.errors import ConditionFailed, DynamoError, InvalidRequest, WrongState
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.keys import SEPARATOR, named_key, text_or_bytes
@@ -82,6 +82,9 @@ class TypedKey:
             if (now := strong.found_by(error)) is not None:
                 key = text_or_bytes(self._key.partition(SEPARATOR)[2])
                 error.found = fetched(key, now, bytes)
+            raise
+        except DynamoError as error:
+            self._requests.report_failure("put", self._key, error)
             raise
 
     async def value(self, missing: Any, timeout_s: float) -> Any:

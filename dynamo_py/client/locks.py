@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo_py.causality import decode_context
 from dynamo_py.client.foreign_names import answers, needs_async
+from dynamo_py.client.problems.reports import reported
 from dynamo_py.client.properties import TTL_S_MAX, TtlLike, means_never, ttl_ms
 from dynamo_py.client.results import Fetched, Stored, context_bytes
 from dynamo_py.client.routing.requests import (
@@ -46,8 +47,9 @@ from dynamo_py.errors import (
 )
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.process_id import process_id
+from dynamo_py.wire.client.vitals import SLOW_S
 from dynamo_py.wire.keys import routing_key, short_key
-from dynamo_py.wire.locks import LOCKS, Claim, decode_claim, encode_claim
+from dynamo_py.wire.locks import LOCK_PREFIX, LOCKS, Claim, decode_claim, encode_claim
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket
@@ -179,7 +181,7 @@ class Lease:
         self._ends_s = 0.0
         self._write_s = 0.0
         """How long the last write of a claim took, whether it succeeded or failed."""
-        self._is_lost = False
+        self._is_lost = self._is_loss_reported = False
         self._is_releasing = False
         """Whether `release` was called. Its delete may be applied even if the call fails."""
         self._is_released = False
@@ -196,6 +198,16 @@ class Lease:
             return "not acquired"
         return f"held for {left_s:.1f} s more" if (left_s := self.left) else "expired"
 
+    def _report(self, operation: str, error: DynamoError) -> None:
+        if isinstance(error, Locked) and self._wait_s < SLOW_S:
+            return  # The caller has only tested whether the lock is free.
+        if isinstance(error, LockLost):
+            if self._is_loss_reported:
+                return
+            self._is_loss_reported = True
+        scope = LOCK_PREFIX + self._name.encode(errors="replace")
+        self._requests.report_failure(operation, scope, error)
+
     @property
     def left(self) -> float:
         """The number of seconds for which the lock is guaranteed to remain yours. At 0, another
@@ -204,6 +216,7 @@ class Lease:
             return 0.0
         return max(0.0, self._ends_s - self._requests.monotonic())
 
+    @reported("lock", _report)
     async def renew(self, *, timeout: float = TIMEOUT_S) -> None:
         """Extend the lease so that it lasts for ``ttl`` seconds from now.
 
@@ -225,6 +238,7 @@ class Lease:
             if not time_left():
                 raise DeadlineExceeded(f"the lock {self._name!r} was not renewed in time: retry")
 
+    @reported("lock", _report)
     async def release(self, *, timeout: float = TIMEOUT_S) -> None:
         """Release the lock early, before the block ends.
 
@@ -298,6 +312,7 @@ class Lease:
 
     # --- acquiring the lock -----------------------------------------------------------------------
 
+    @reported("lock", _report)
     async def _acquire(self) -> None:
         """Poll until the lock is acquired or the time allowed by ``wait`` is over.
 

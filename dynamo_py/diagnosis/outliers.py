@@ -38,8 +38,8 @@ def bucket_of(seen: NodeProblem) -> str:
 
 
 def node_of(seen: NodeProblem) -> str:
-    """Name the node that has counted the problem."""
-    return nodes_named([seen.node])
+    """Name the node that has counted the problem, or that its client has named."""
+    return nodes_named([seen.node]) if seen.node else ""
 
 
 def client_of(seen: NodeProblem) -> str:

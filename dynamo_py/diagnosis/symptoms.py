@@ -1,4 +1,4 @@
-"""Decides whether clients suffer, from the problems that the nodes have counted.
+"""Decides whether clients suffer, from the problems that the nodes and the clients have counted.
 
 A *symptom* is a set of problems of one kind that are too many to be chance. The nodes count in
 intervals of five seconds, so a burst is compared with the requests of its own time.
@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeVar
 from dynamo_py.wire.client.vitals import (
     CONNECT,
     DELAYED,
+    DELAYED_SHARE,
     LARGE,
     LOGIN,
     SLOW,
@@ -30,8 +31,11 @@ SHARE_MIN = 0.01
 LASTING_STEPS = 4
 """Clients retry a failed request, and tolerate a rare slow one. So these are a symptom only if they
 are `SHARE_MIN` of the requests of their intervals, or occur in `LASTING_STEPS` intervals."""
-DELAYED_SHARE, DELAYED_STEPS = 0.25, 3
-"""Delays are a symptom if they affect this share of a node's requests in this many intervals."""
+DELAYED_STEPS = 3
+"""Delays are a symptom if they affect `DELAYED_SHARE` of the requests in this many intervals."""
+REPORTED_FACTOR = 2
+"""A client's own count replaces the nodes' count of its problems if it is this many times as high.
+Otherwise the nodes' count is used, which has keys and messages. The two are never added."""
 UNSELECTIVE_PAGES, UNSELECTIVE_STEPS = 20, 3
 """Empty pages of finds are a symptom from this number, in this many intervals. One quick query
 over a large bucket is not."""
@@ -69,7 +73,7 @@ class Suffering(Enum):
 
 
 class NodeProblem(NamedTuple):
-    """A problem with the node that has counted it."""
+    """A problem with its node. That is empty if a client has reported it, and has named no node."""
 
     node: str
     problem: ClientProblem
@@ -102,6 +106,11 @@ class Symptom(NamedTuple):
         """Whether the problems are too many to be chance."""
         return bool(self.seen) and _is_significant(self.suffering, self.seen)
 
+    @property
+    def is_reported(self) -> bool:
+        """Whether only the clients themselves have noticed the problems."""
+        return all(each.problem.is_reported for each in self.seen)
+
     def ranked(self, name_of: Callable[[NodeProblem], K]) -> list[tuple[K, int]]:
         """Count the affected requests by name, the most frequent first. Skip empty names."""
         counts: Counter[K] = Counter()
@@ -127,10 +136,27 @@ def symptoms_of(vitals: Iterable[NodeVitals], *, has_regions: bool) -> Iterator[
             suffering = _suffering_of(problem)
             # Each kind of rejection has its own remedy.
             kind = problem.kind if suffering is Suffering.REJECTED else ""
-            groups[suffering, kind].append(NodeProblem(node.node, problem, answered))
+            name = problem.node if problem.is_reported else node.node
+            groups[suffering, kind].append(NodeProblem(name, problem, answered))
     for (suffering, _), seen in groups.items():
-        if (symptom := Symptom(suffering, seen)).is_significant:
-            yield symptom
+        # The nodes' count alone may be too low, because they cannot tell whether a retry succeeded.
+        for chosen in (_counted_once(seen), [each for each in seen if each.problem.is_reported]):
+            if (symptom := Symptom(suffering, chosen)).is_significant:
+                yield symptom
+                break
+
+
+def _counted_once(seen: Sequence[NodeProblem]) -> list[NodeProblem]:
+    """Keep either the nodes' count of each client's problems, or the client's own count."""
+    surplus: Counter[tuple[str, str]] = Counter()
+    for each in seen:
+        weight = 1 if each.problem.is_reported else -REPORTED_FACTOR
+        surplus[each.problem.user, each.problem.host] += weight * each.total
+    return [
+        each
+        for each in seen
+        if each.problem.is_reported == (surplus[each.problem.user, each.problem.host] > 0)
+    ]
 
 
 def _suffering_of(problem: ClientProblem) -> Suffering:
@@ -157,8 +183,9 @@ def _is_significant(suffering: Suffering, seen: Sequence[NodeProblem]) -> bool:
         is_slow = _is_frequent([each for each in seen if each.problem.kind == SLOW])
         return is_slow or _is_often_delayed(seen)
     if suffering is Suffering.FAILING:
-        lasting = sum(each.total for each in seen if each.problem.kind in _OF_NODES)
-        return lasting >= PROBLEMS_MIN or _is_frequent(seen)
+        # A client reports a call only after its last retry.
+        final = [n for n in seen if n.problem.kind in _OF_NODES or n.problem.is_reported]
+        return sum(each.total for each in final) >= PROBLEMS_MIN or _is_frequent(seen)
     is_final = seen[0].problem.kind in _NEVER_NORMAL
     return is_final or sum(each.total for each in seen) >= PROBLEMS_MIN
 
@@ -189,10 +216,13 @@ def _is_frequent(seen: Iterable[NodeProblem]) -> bool:
     )
 
 
-def _is_often_delayed(seen: Iterable[NodeProblem]) -> bool:
-    bad_intervals = Counter(
-        interval.node
+def _is_often_delayed(seen: Sequence[NodeProblem]) -> bool:
+    # A client reports its delays only if they have reached that share of its own requests.
+    reported = _by_interval(n for n in seen if n.problem.is_reported and n.problem.kind == DELAYED)
+    bad = {
+        (interval.node, interval.steps_ago)
         for interval, count in _by_interval(seen).items()
-        if count >= DELAYED_SHARE * interval.requests
-    )
+        if interval in reported or count >= DELAYED_SHARE * interval.requests
+    }
+    bad_intervals = Counter(node for node, _ in bad)
     return max(bad_intervals.values(), default=0) >= DELAYED_STEPS

@@ -115,6 +115,9 @@ class EmbeddedRequests:
         """Return an empty address, because the embedded node coordinates all requests."""
         return ""
 
+    def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
+        """Do nothing, because only the clients of a cluster send reports."""
+
     def write_id(self) -> bytes:
         """See `Requests.write_id`."""
         return self._random.getrandbits(128).to_bytes(16, "big")

@@ -43,6 +43,7 @@ from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties, is_strong
 from dynamo_py.wire.client.cluster import GetRing, Ring, RingNode
 from dynamo_py.wire.client.values import OverwriteMany, StoredMany
+from dynamo_py.wire.client.vitals import ReportedProblem, ReportProblems
 from dynamo_py.wire.codec import decode_body
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import STALE_RING, Frame
@@ -70,6 +71,7 @@ class FakeNode:
         """Answers those who compare copies; without it this node's copy never counts."""
         self.asked: list[Message] = []
         self.frames: list[Frame] = []
+        self.reports: SimpleQueue[tuple[int, list[ReportedProblem]]] = SimpleQueue()
         self.links: list[Link] = []
         self.ring_fetches = self.handshakes = 0
         self.is_refusing = False
@@ -113,6 +115,9 @@ class FakeNode:
             self.ring_fetches += 1
             self.cluster.changed()
             link.reply(frame, self.cluster.ring)
+            return
+        if isinstance(message, ReportProblems):
+            self.reports.put((frame.request_id, message.problems))
             return
         if isinstance(message, wire.GetCopy) and self.copy is None:
             link.reply(frame, wire.Copy(None, 0, 0, self.name, 0))
@@ -274,6 +279,9 @@ class MemoryRequests:
 
     def coordinator_of(self, partition: int) -> str:
         return f"n{partition % 2}"
+
+    def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
+        """There is no node to tell."""
 
     def write_id(self) -> bytes:
         return self._random.randbytes(16)

@@ -20,6 +20,7 @@ from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
     InvalidRequest,
+    Locked,
     LockLost,
     ProtocolError,
     TooManySiblings,
@@ -592,4 +593,74 @@ def test_a_set_at_its_size_limit_is_named_with_the_limit(monkeypatch):
         assert first.evidence.endswith(": a set has at most 100 bytes")
 
     monkeypatch.setattr("dynamo_py.replica.data_types.STATE_BYTES_MAX", 100)
+    simulation(nodes=3, partitions=8).run(main)
+
+
+async def read_with_another_codec(store):
+    await store.bucket("b").overwrite("k", b"\xff")
+    await store.bucket("b", codec="json").get("k")
+
+
+async def scan_with_another_codec(store):
+    await store.bucket("b").overwrite("k", b"\xff")
+    await anext(store.bucket("b", codec="json").scan(values=True))
+
+
+async def run_a_slow_transaction(store):
+    async def work(tx):
+        await tx.read(bucket, "k")
+        await trio.sleep(1)
+        tx.write(bucket, "k", b"v")
+
+    bucket = store.bucket("strong/b")
+    await store.transaction(work, timeout=0.5)
+
+
+async def wait_for_a_lock(store):
+    async with store.lock("job"):
+        with suppress(Locked):
+            async with store.lock("job", wait=0.5):
+                pass
+        async with store.lock("job", wait=2):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("call", "code", "culprit"),
+    [
+        (read_with_another_codec, "requests_rejected", "bucket b"),
+        (scan_with_another_codec, "requests_rejected", "bucket b"),
+        (lambda store: store.bucket("b").put("k", "text"), "requests_rejected", "bucket b"),
+        (
+            lambda store: store.bucket("b").expire("k", 1, timeout=0),
+            "requests_failing",
+            "client at app",
+        ),
+        (run_a_slow_transaction, "requests_failing", "client at app"),
+        (wait_for_a_lock, "requests_rejected", "lock job"),
+    ],
+)
+def test_errors_that_only_a_client_raises_are_a_warning(call, code, culprit):
+    async def main(sim):
+        async with sim.client("app") as store:
+            for _ in range(4):
+                with pytest.raises(DynamoError):
+                    await call(store)
+            await trio.sleep(0.1)
+        await trio.sleep(0.1)
+        (found,) = [each for each in await findings(sim) if each.severity > Severity.NOTE]
+        assert (found.code, found.culprit) == (code, culprit)
+        assert found.evidence.startswith("4 requests")
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_path_that_is_slow_for_only_one_client_names_the_node():
+    async def main(sim):
+        async with sim.client("app") as store:
+            sim.network.slow({(sim.host(2).machine, "app"): 0.3})
+            for number in range(200):
+                await store.bucket("strong/b").overwrite(f"k{number}", b"v")
+        assert await warnings(sim) == [("requests_slow", "node n2")]
+
     simulation(nodes=3, partitions=8).run(main)

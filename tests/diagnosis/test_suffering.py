@@ -53,6 +53,14 @@ def with_n3(**fields):
         (suffered("delayed", [249] * 9), ""),
         (suffered("delayed", [900] * 2), ""),
         (suffered("delayed", [250] * 3), "requests_slow: node n3"),
+        (suffered("DeadlineExceeded", [2], is_reported=True), ""),
+        (suffered("DeadlineExceeded", [3], is_reported=True), f"requests_failing: {ANN}"),
+        (suffered("delayed", [3] * 2, is_reported=True, node="n1"), ""),
+        (suffered("delayed", [3] * 3, is_reported=True, node="n1"), "requests_slow: node n1"),
+        (
+            suffered("Locked", [3], key=b"strong/locks\0a", is_reported=True),
+            "requests_rejected: lock a",
+        ),
         (suffered("PermissionDenied", [2]), ""),
         (suffered("PermissionDenied", [3]), f"requests_rejected: {ANN}"),
         (suffered("OfALaterRelease", [3]), "requests_rejected: node n3"),
@@ -250,3 +258,12 @@ def test_two_nodes_with_one_client_address_are_one_finding():
 def test_a_member_that_sends_no_report_is_a_warning(membership, severity):
     nodes = [*THREE, member("n4", membership=membership)]
     assert lines(nodes, with_n3()) == f"{severity} not_examined: node n4"
+
+
+@pytest.mark.parametrize(("counted", "own", "shown"), [(20, 30, 20), (20, 50, 50), (3, 4, 4)])
+def test_the_counts_of_a_node_and_of_its_client_are_never_added(counted, own, shown):
+    answered, problems = suffered("DeadlineExceeded", [counted])
+    problems += suffered("DeadlineExceeded", [own], is_reported=True).problems
+    vitals = with_n3(clients=ClientProblems(answered, problems))
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert finding.evidence.startswith(f"{shown} requests")

@@ -115,7 +115,7 @@ from dynamo_py.wire.client.values import (
     Quorum,
     Scan,
 )
-from dynamo_py.wire.client.vitals import GetVitals, RecordBackup
+from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, ReportProblems
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import GetTable
 from dynamo_py.wire.rights import ADMIN, READ, ROLE, WRITE, Rights
@@ -189,6 +189,7 @@ REQUESTS: dict[str, list[Message]] = {
         GetUsers(),
         GetTokenBound(),
         GetOtherRegions(),
+        ReportProblems([]),
     ],
 }
 """One of each kind, by what it needs; those about a bucket are about `carts`."""

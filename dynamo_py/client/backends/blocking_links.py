@@ -286,6 +286,25 @@ class Pool:
         call.sweep_within(wait_s)
         link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
 
+    def offer(self, message: Message) -> bool:
+        """Send a one-way ``message`` on an open link that no other call uses, if there is one."""
+        for address, destination in list(self._destinations.items()):
+            try:
+                link = destination.idle.pop()
+            except IndexError:
+                continue
+            if link.connection.wait(0):  # The node has closed it.
+                self._close(link)
+                continue
+            try:
+                if link.offer(message):
+                    return True
+            finally:
+                self.give_back(address, link)
+        call = current_call.get(None)
+        own = call.links.values() if call is not None and call.pool is self else ()
+        return any(link.offer(message) for link in sorted(own, key=lambda each: not each.answers))
+
     def _borrowed(self, call: Call, address: str) -> BlockingLink | None:
         """Return the link to ``address`` that ``call`` has borrowed, unless it is lost."""
         if call.pool is not self:

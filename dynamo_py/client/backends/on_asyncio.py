@@ -148,6 +148,7 @@ class AsyncioRequests(RemoteRequests):
             return
         if not self._loop.is_closed():
             self._check_loop()
+            self._reports.send()
         self._links = ClosedLinks()
         if not self._loop.is_closed():
             await cancel(self._close_links())
@@ -182,6 +183,12 @@ class AsyncioRequests(RemoteRequests):
                 "this store belongs to another event loop: connect again in this one, or use"
                 " dynamo_py.sync, which any thread may call"
             )
+
+    def _may_use_links(self) -> bool:
+        try:
+            return self._process == process_id() and asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

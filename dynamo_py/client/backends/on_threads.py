@@ -156,6 +156,7 @@ class ThreadedRequests(RemoteRequests):
             self._random = environment.random
             self._stats = of_all_threads(environment.random)
             self._router.use_stats(self._stats)
+            self._reports.clear()  # The parent reports them.
             pool = self._new_pool(environment)
             pool.take_over_from(self._pool)
             self._pool = pool
@@ -257,6 +258,7 @@ class ThreadedRequests(RemoteRequests):
         """Close all connections. Safe to call more than once, and from any thread."""
         if self._process != process_id():
             self._restart_after_fork()  # Leaves the parent's connections open.
+        self._reports.send()
         self._links = ClosedLinks()
         self._pool.close()
 
@@ -267,6 +269,10 @@ class ThreadedRequests(RemoteRequests):
         return super().write_id()
 
     _hedges = False  # A connection with an outstanding reply would have to be closed.
+    _has_event_loop = False
+
+    def _may_use_links(self) -> bool:
+        return self._process == process_id()
 
     def _answer(self) -> ReplyWait:
         return ReplyWait(current_call.get().receive)

@@ -11,9 +11,10 @@ from msgspec.structs import astuple
 
 from dynamo_py.client.changes.reader import FeedReader
 from dynamo_py.client.foreign_names import needs_async
+from dynamo_py.client.problems.reports import OnFailure
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, no_timeout
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client import values as wire
@@ -39,10 +40,14 @@ class Changes(Generic[V_co]):
     """
 
     def __init__(
-        self, reader: FeedReader, decode: Callable[[str | bytes, wire.Fetched], Fetched]
+        self,
+        reader: FeedReader,
+        decode: Callable[[str | bytes, wire.Fetched], Fetched],
+        on_failure: OnFailure,
     ) -> None:
         self._reader = reader
         self._decode = decode
+        self._on_failure = on_failure
 
     def __repr__(self) -> str:
         return f"<Changes {self._reader}>"
@@ -68,22 +73,32 @@ class Changes(Generic[V_co]):
         before the first step. Raises `CursorExpired` if the cursor is too old. In `dynamo_py.sync`,
         `Bucket.changes` calls this method for you.
         """
-        await self._reader.start()
+        try:
+            await self._reader.start()
+        except DynamoError as error:
+            self._on_failure(error)
+            raise
 
     async def poll(self, wait: float = 0.0) -> Change[V_co] | None:
         """Return the next change, or None if there is none within about ``wait`` seconds."""
         if not (_is_number(wait) and wait >= 0):
             raise InvalidRequest(f"wait: a number of seconds from 0 on, not {excerpt(wait)}")
-        found = self._reader.take()
-        if found is None:
-            await self._reader.fill(wait)
+        try:
             found = self._reader.take()
-        if found is None:
-            return None
-        # Remove the bucket's name from the routing key, and decode the record as a get would.
-        key = text_or_bytes(found.key.partition(SEPARATOR)[2])
-        reply = wire.Fetched(found.record, found.now_ms, replied=[], degraded=False, primaries=0)
-        fetched = self._decode(key, reply)
+            if found is None:
+                await self._reader.fill(wait)
+                found = self._reader.take()
+            if found is None:
+                return None
+            # Remove the bucket's name from the routing key, and decode the record as a get would.
+            key = text_or_bytes(found.key.partition(SEPARATOR)[2])
+            reply = wire.Fetched(
+                found.record, found.now_ms, replied=[], degraded=False, primaries=0
+            )
+            fetched = self._decode(key, reply)
+        except DynamoError as error:
+            self._on_failure(error)
+            raise
         fields = (*astuple(fetched), found.cursor)  # A `Change` is a `Fetched` with a cursor.
         return Change(*fields)
 

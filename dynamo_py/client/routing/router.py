@@ -100,6 +100,14 @@ class Routing:
         """The distinct client addresses of all nodes."""
         return list(dict.fromkeys(a for a in self._address.values() if a))
 
+    def node_at(self, address: str) -> bytes:
+        """Return the id of the node that advertises ``address``, or empty if none does."""
+        return self._nodes.get(address, b"")
+
+    @cached_property
+    def _nodes(self) -> dict[str, bytes]:
+        return {address: node for node, address in self._address.items()}
+
     def partition_of(self, key: bytes) -> int:
         """Return the partition that contains a routing key."""
         return partition_of(position_of(key), self.partitions)

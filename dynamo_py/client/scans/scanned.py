@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Any, Generic, cast
 import msgspec
 
 from dynamo_py.client.foreign_names import needs_async
+from dynamo_py.client.problems.reports import OnFailure
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import RequestSender
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.keys import text_or_bytes
 
@@ -79,6 +81,7 @@ class Scanned(ABC, Generic[V_co]):
         self._found: deque[Found] = deque()
         """Items that have been fetched but not yet returned."""
         self._is_degraded = False
+        self._on_failure: OnFailure = ignore
 
     @property
     def cursor(self) -> str | None:
@@ -115,7 +118,11 @@ class Scanned(ABC, Generic[V_co]):
         # Buffer one extra item, so that `cursor` knows whether more items follow.
         while len(self._found) < 2 and not self._is_exhausted:
             is_looking_ahead = bool(self._found)
-            await self._fetch_next()
+            try:
+                await self._fetch_next()
+            except DynamoError as error:
+                self._on_failure(error)
+                raise
             # With a filter, the extra item could be any number of pages away.
             if is_looking_ahead and self._is_filtered:
                 break
@@ -151,8 +158,18 @@ def ready_item(scan: Scanned[V_co]) -> V_co:
     """Remove and return the next item of ``scan``, which must have been fetched."""
     found = scan._take()
     show: Callable[[Found], Any] = scan._show or key_of
-    item: V_co = show(found) if found.result is None else found.result
+    try:
+        item: V_co = show(found) if found.result is None else found.result
+    except DynamoError as error:
+        scan._on_failure(error)
+        raise
     return item
+
+
+def with_reports(scan: Scanned[V_co], on_failure: OnFailure) -> Scanned[V_co]:
+    """Make an application's ``scan`` pass its errors to ``on_failure``, and return it."""
+    scan._on_failure = on_failure
+    return scan
 
 
 def prefix_of(scan: Scanned) -> bytes:

@@ -161,6 +161,10 @@ class CutReader:
         """See `RequestSender.monotonic`."""
         return self._requests.monotonic()
 
+    def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
+        """See `Requests.report_failure`."""
+        self._requests.report_failure(operation, scope, error)
+
     async def in_parallel(self, task: Task, count: int) -> None:
         """See `RequestSender.in_parallel`."""
         await self._requests.in_parallel(task, count)

@@ -7,6 +7,7 @@ has no way to read current data or to write.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, overload
 
 from dynamo_py.client.foreign_names import (
@@ -20,10 +21,11 @@ from dynamo_py.client.foreign_names import (
     refuses_calls,
     suggests_keywords,
 )
+from dynamo_py.client.problems.reports import reported
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
 from dynamo_py.client.scans.scan_ranges import scan_range
-from dynamo_py.client.scans.scanned import Found, Scanned, distinct_keys, key_of
+from dynamo_py.client.scans.scanned import Found, Scanned, distinct_keys, key_of, with_reports
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.snapshots.reader import CONCURRENT_GETS_MAX, CutReader
 from dynamo_py.errors import DynamoError, InvalidRequest, SnapshotLost, WrongState
@@ -92,6 +94,10 @@ class Snapshot:
     if not TYPE_CHECKING:
         __enter__ = __exit__ = needs_async("async with store.snapshot(orders) as snap:")
 
+    def _report(self, operation: str, error: DynamoError) -> None:
+        self._requests.report_failure(operation, min(self._buckets), error)
+
+    @reported("snapshot", _report)
     async def __aenter__(self) -> Snapshot:
         """Take the snapshot."""
         if self._was_entered:
@@ -172,7 +178,11 @@ class SnapshotBucket(Generic[V]):
     def __repr__(self) -> str:
         return f"<SnapshotBucket {self._decoding.description}, {_state_of(self._reader)}>"
 
+    def _report(self, operation: str, error: DynamoError) -> None:
+        self._reader.report_failure(operation, self._prefix, error)
+
     @suggests_keywords(SNAPSHOT_READING)
+    @reported("snapshot", _report)
     async def get(self, key: Key, *, timeout: float = TIMEOUT_S) -> Fetched[V]:
         """Read a key, like `Bucket.get`. You cannot choose a quorum or a node."""
         reply = await self._reader.get(prefixed_key(self._prefix, key), timeout)
@@ -275,7 +285,7 @@ class SnapshotBucket(Generic[V]):
         that it came from.
         """
         self._reader.check_open()
-        return BucketScan(
+        scan = BucketScan(
             self._reader,
             scan_range(self._prefix, prefix, start, stop, reverse=reverse),
             show=self._scanned if values else None,
@@ -285,11 +295,13 @@ class SnapshotBucket(Generic[V]):
             is_last_write_wins=self._decoding.has_one_winner,
             snapshot_id=self._reader.id,
         )
+        return with_reports(scan, partial(self._report, "snapshot"))
 
     def _scanned(self, found: Found) -> Fetched:
         reply = wire.Fetched(found.record, found.now_ms, [], False, 0)
         return self._decoding.fetched(key_of(found), reply)
 
+    @reported("snapshot", _report)
     async def count(
         self,
         prefix: Key = "",

@@ -68,6 +68,11 @@ _ADVICE = {
         " behind again"
     ),
     "LockLost": f"give the lock a longer {code('ttl')}, or pass {code('renew=True')}",
+    "Locked": f"hold the lock for less time, or pass a longer {code('wait')}",
+    "UnreadableValue": (
+        "make the bucket's codec and the client's model fit the stored values, or overwrite them"
+    ),
+    "SiblingsFound": "give the bucket or the update a resolver",
     "HTTP 413": "make the client send smaller values",
 }
 
@@ -96,6 +101,10 @@ def _explains(cause: Finding, suffering: Suffering, seen: NodeProblem) -> bool:
         return False
     if kind == "TooManySiblings":
         return cause.code is Code.SIBLINGS
+    if kind == "Locked":
+        return cause.code is Code.STUCK_LOCK and cause.culprit == key_of(seen)
+    if cause.code is Code.UNUSABLE_ADDRESS and seen.problem.is_reported and seen.node:
+        return seen.node in cause.nodes
     if kind in OF_DISKS:
         return cause.code in _BAD_DISKS
     if kind in OF_ONE_NODE and seen.node not in cause.nodes:
@@ -138,6 +147,8 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
             kind = _kind(symptom.seen[0])
             source = "the evidence" if _example(symptom) else "the client's log"
             advice = _ADVICE.get(kind, f"see the error's message in {source}")
+            if kind == "InvalidRequest" and symptom.is_reported:
+                advice += "; a value may not fit the bucket's codec, or may be too large"
             remedy = f"resolve the {kind} errors of {culprit}: {advice}"
     return Finding(name, Severity.WARNING, culprit, _evidence(symptom, found), remedy)
 
@@ -149,8 +160,9 @@ def _culprits(symptom: Symptom, found: Situation) -> list[str]:
     if _is_of_identity(symptom):
         main = symptom.main(client_of)
         return [main] if main else _names(symptom.ranked(client_of)) or [_CLUSTER]
-    # A starving client is the victim, and any node would have to read the same records.
+    # A starving or waiting client is the victim, and any node would have to read the same records.
     is_of_data = symptom.suffering in (Suffering.STARVED, Suffering.UNSELECTIVE)
+    is_of_data |= symptom.main(_kind) == "Locked"
     dimensions = (key_of, bucket_of) if is_of_data else (key_of, bucket_of, node_of, client_of)
     if names := list(outliers(symptom, found, *dimensions)):
         return names
@@ -188,8 +200,11 @@ def _evidence(symptom: Symptom, found: Situation) -> str:
     parts = [
         f"{counted(symptom.total, noun)} ({operations}) {outcome}",
         f"most recently {ago(symptom.age_ms)}",
-        f"on {found.machines.listed(_nodes(symptom))}",
     ]
+    if symptom.is_reported:
+        parts.append("according to their clients")
+    if nodes := _nodes(symptom):
+        parts.append(f"on {found.machines.listed(nodes)}")
     # A request that a node sheds may have no user yet, and is no further client beside its host's.
     shed = {client("", each.problem.host) for each in symptom.seen if each.problem.user}
     for word, name_of in (("from", client_of), ("in", bucket_of)):
@@ -229,6 +244,8 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
             reasons.setdefault(name, "it has most of these requests")
     if not reasons and not is_at_limit:
         reasons = dict(list(_suspects(found, others))[:1])
+    if not reasons and symptom.is_reported and (main := symptom.main(client_of)):
+        reasons[main] = "the nodes have not noticed its problems"
     verdicts = [f"{name} stands out, because {reason}" for name, reason in reasons.items()]
     verdict = "; ".join(verdicts) or "nothing stands out"
     culprit = listed(list(reasons))
@@ -237,6 +254,8 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
         f" {'the limit in the message' if is_at_limit else culprit or 'the load'}:"
         f" run {command('top')}, and read the nodes' logs"
     )
+    if symptom.is_reported:
+        remedy += "; check the clients' timeouts, their load and their network too"
     kind = Code.REQUESTS_SLOW if is_slow else Code.REQUESTS_FAILING
     evidence = f"{_evidence(symptom, found)}; the cause is unknown, and {verdict}"
     return Finding(kind, Severity.WARNING, culprit or _CLUSTER, evidence, remedy)

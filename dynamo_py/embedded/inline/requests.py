@@ -63,6 +63,7 @@ class InlineRequests(RemoteRequests):
 
     _source: RecordSource | None
     _inline_gets = 0
+    _is_embedded = True
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """See `RemoteRequests.ask`."""

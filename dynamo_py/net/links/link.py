@@ -80,7 +80,7 @@ from dynamo_py.wire.frames import (
     encode_replies,
     encode_requests,
 )
-from dynamo_py.wire.messages import Done, Failure, Message
+from dynamo_py.wire.messages import DECLARED, Done, Failure, Message
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.released import has_cause
 
@@ -370,6 +370,15 @@ class LinkCore:
             with suppress(ProtocolError):
                 number, body = encode_body(message, self.level)
                 self._send(encode_frame(number, body, timestamp=self._timestamps.own()))
+
+    def offer(self, message: Message) -> bool:
+        """Send a one-way ``message`` immediately. Return False if the link cannot take it now."""
+        is_known = self.level >= DECLARED[type(message)].since
+        if not is_known or self._lost is not None or self._is_full:
+            return False
+        self.tell(message)
+        self._flush()  # The caller may close the link next.
+        return True
 
     def reply(self, asked: Frame, message: Message) -> None:
         """Send ``message`` as the reply to the request ``asked``."""
@@ -794,6 +803,11 @@ class LinkCore:
     def is_idle(self) -> bool:
         """Whether the link is open, and has neither pending requests nor unsent bytes."""
         return self._lost is None and not (self._pending or self._outbound_bytes)
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the other side has left requests or a probe unanswered, and is still silent."""
+        return self._is_probing or self._silent_s > 0
 
     @property
     def _is_full(self) -> bool:

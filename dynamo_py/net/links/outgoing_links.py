@@ -187,6 +187,12 @@ class OutgoingLinks(Generic[L]):
             self._sweep_sooner.set()
         link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
 
+    def offer(self, message: Message) -> bool:
+        """Send a one-way ``message`` on any open link, and return whether one has taken it."""
+        links = [each.link for each in self._active if each.link is not None]
+        links.sort(key=lambda link: link.is_suspect)
+        return any(link.offer(message) for link in links)
+
     def _enqueue(self, destination: Destination[L], queued: Queued) -> None:
         """Make a message wait for a dial, or fail it if waiting is pointless."""
         self._open(destination)

@@ -62,7 +62,7 @@ from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.messages import Hello, Message
 from dynamo_py.wire.peer.membership import Join
 from dynamo_py.wire.reasons.advice import advised
-from dynamo_py.wire.rights import ADMIN_OF_ALL, ALL_RIGHTS, EVERYTHING, Scopes
+from dynamo_py.wire.rights import ADMIN_OF_ALL, ALL_RIGHTS, EVERYTHING, Rights, Scopes
 
 FIRST_ADMIN = "first-admin"
 """The file in the certificate directory that contains the name of the first admin."""
@@ -288,15 +288,16 @@ class AccessControl:
         if not may_read_any(self.users.now.rights(user), bucket):
             raise PermissionDenied(f"{user} may read nothing in bucket {bucket!r}")
 
-    def administers(self, user: str | None) -> Scopes:
-        """Return the scopes on which the user is an admin.
+    def rights_of(self, user: str | None) -> Rights:
+        """Return the user's rights.
 
-        An anonymous client, which is possible only while security is optional, is an admin of
-        everything.
+        An anonymous client, which is possible only while security is optional, has all rights.
         """
-        if user is None or user == OWNER:
-            return ADMIN_OF_ALL
-        return self.users.now.rights(user).admin
+        return ALL_RIGHTS if user is None or user == OWNER else self.users.now.rights(user)
+
+    def administers(self, user: str | None) -> Scopes:
+        """Return the scopes on which the user is an admin."""
+        return self.rights_of(user).admin
 
     @property
     def why_closed(self) -> str:

@@ -37,7 +37,7 @@ from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, RenewCut, TakeC
 from dynamo_py.wire.client.members import CheckDrain, DrainNode
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.users import ChangeGrant
-from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, Vitals
+from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, ReportProblems, Vitals
 from dynamo_py.wire.key_requests import ABOUT_KEYS
 from dynamo_py.wire.levels import LEVEL_WITH_SCRUBS
 from dynamo_py.wire.messages import Done, Message, Request
@@ -96,7 +96,8 @@ class Administration:
             CheckDrain: self.draining.check_machine,
             **dict.fromkeys((ExpireCursors, RecordBackup), self._tell_all),
         }
-        self._handlers = one_table(own, handlers, of=OF_CLIENTS - set(ABOUT_KEYS))
+        # `ClientRequests` takes a client's report itself, because it knows the connection.
+        self._handlers = one_table(own, handlers, of=OF_CLIENTS - {*ABOUT_KEYS, ReportProblems})
 
     async def answer(self, message: Message, deadline: float, user: str | None = None) -> Message:
         """Handle a client request that is not about keys, and return the reply.

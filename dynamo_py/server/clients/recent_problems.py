@@ -6,8 +6,8 @@ and the oldest step is discarded whenever a new one starts, so nothing grows wit
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from dynamo_py.wire.client.vitals import PROBLEM_STEPS_MAX, ClientProblem, ClientProblems
 
 SOURCES_MAX = 64
-"""Maximum number of sources in one step. At the limit, the less frequent half loses its names."""
+"""Maximum number of named sources in one step. At the limit, half of them lose their names."""
 REPORTED_MAX = 24
 """Maximum number of named sources in a report. The other sources are reported without names."""
 EXAMPLE_CHARACTERS_MAX = 300
@@ -31,10 +31,12 @@ class ProblemSource(NamedTuple):
     user: str = ""
     host: str = ""
     bucket: str = ""
+    is_reported: bool = False
+    node: str = ""
 
     def without_names(self) -> ProblemSource:
         """Return the source without the parts that clients can vary without limit."""
-        return ProblemSource(self.kind, self.operation)
+        return ProblemSource(self.kind, self.operation, is_reported=self.is_reported)
 
 
 class _Tally(msgspec.Struct, gc=False):
@@ -80,9 +82,10 @@ class RecentProblems:
         """Count a problem. ``example`` is an error message, which must not quote a value."""
         tallies = self._steps[-1].tallies
         if source not in tallies and len(tallies) >= SOURCES_MAX:
-            named = [each for each in tallies if each != each.without_names()]
-            for rare in sorted(named, key=lambda each: tallies[each].count)[: SOURCES_MAX // 2]:
-                _add(tallies, rare.without_names(), tallies.pop(rare))
+            named = {each: tally for each, tally in tallies.items() if each != each.without_names()}
+            if len(named) >= SOURCES_MAX:
+                for rare in _in_turns(named)[SOURCES_MAX // 2 :]:
+                    _add(tallies, rare.without_names(), tallies.pop(rare))
         key = key if len(key) <= NAMED_KEY_BYTES_MAX else b""
         example = example[:EXAMPLE_CHARACTERS_MAX]
         _add(tallies, source, _Tally(times, self._monotonic(), took_s, key, example, size_bytes))
@@ -99,7 +102,7 @@ class RecentProblems:
         if not totals:
             return ClientProblems([], [])
         ranked = sorted(totals, key=lambda source: -totals[source].count)
-        shown_as = {source: source.without_names() for source in ranked[REPORTED_MAX:]}
+        shown_as = {source: source.without_names() for source in _in_turns(totals)[REPORTED_MAX:]}
         shown: dict[ProblemSource, _Tally] = {}
         for source in ranked:
             _add(shown, shown_as.get(source, source), totals[source])
@@ -118,6 +121,23 @@ class RecentProblems:
         return (each for step in self._steps for each in step.tallies.items())
 
 
+def _in_turns(tallies: Mapping[ProblemSource, _Tally]) -> list[ProblemSource]:
+    """Rank the sources by count, but let the users take turns, and the hosts of each user.
+
+    One client with many or large counts therefore cannot displace the names of the others.
+    """
+    ranked = sorted(tallies, key=lambda source: -tallies[source].count)
+    for is_by_host in (True, False):
+        taken: Counter[tuple[str, str]] = Counter()
+        turns = {}
+        for source in ranked:
+            owner = source.user, source.host if is_by_host or not source.user else ""
+            taken[owner] += 1
+            turns[source] = taken[owner]
+        ranked.sort(key=turns.__getitem__)
+    return ranked
+
+
 def _add(tallies: dict[ProblemSource, _Tally], source: ProblemSource, tally: _Tally) -> None:
     if (known := tallies.setdefault(source, tally)) is not tally:
         known.add(tally)
@@ -127,5 +147,6 @@ def _reported(
     source: ProblemSource, tally: _Tally, counts: list[int], now_s: float
 ) -> ClientProblem:
     age_ms, longest_ms = (max(0, round(s * 1000)) for s in (now_s - tally.last_s, tally.longest_s))
-    details = tally.key, tally.example, tally.size_bytes
-    return ClientProblem(*source, counts, age_ms, longest_ms, *details)
+    kind, operation, user, host, bucket, is_reported, node = source
+    details = tally.key, tally.example, tally.size_bytes, is_reported, node
+    return ClientProblem(kind, operation, user, host, bucket, counts, age_ms, longest_ms, *details)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dynamo_py.wire.client.activity import PAST_STEP_S
 from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, part, request
-from dynamo_py.wire.rights import ADMIN_ALL, EVERYTHING, READ_ALL, Rights
+from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, EVERYTHING, READ_ALL, Rights
 
 RECENT_S = 180
 """How long a node remembers its clients' problems, its own pauses and other members' outages."""
@@ -20,6 +20,23 @@ STARVED, UNSELECTIVE = "starved", "unselective"
 """The values of `ClientProblem.kind` that are no errors, with their thresholds."""
 CONNECT, TLS, LOGIN = "connect", "tls", "login"
 """The values of `ClientProblem.operation` for the steps that open a connection."""
+DELAYED_SHARE = 0.25
+"""The share of a node's requests, or of one client's requests to it, from which delays matter."""
+REPORTED_ERRORS = frozenset(
+    (
+        *("DeadlineExceeded", "NodeUnavailable", "InvalidRequest", "UnreadableValue"),
+        *("SiblingsFound", "Locked", "LockLost", "SnapshotLost", "CursorExpired"),
+    )
+)
+"""The errors that a client can raise by itself, and that are no normal outcome of a call."""
+REPORTED_OPERATIONS = frozenset(
+    (
+        *("get", "put", "update", "bulk write", "scan", "count", "find", "feed", "snapshot"),
+        *("transaction", "lock", "request"),
+    )
+)
+REPORTED_PROBLEMS_MAX = 16
+"""Maximum number of entries in a `ReportProblems`."""
 
 
 class DiskVitals(NamedTuple):
@@ -92,6 +109,10 @@ class ClientProblem(NamedTuple):
     """The latest error message. It is empty if the message could quote a value."""
     size_bytes: Counter = 0
     """The total size of the requests of the kind ``large``. Otherwise 0."""
+    is_reported: bool = False
+    """Whether the client has counted these calls itself, and has sent them in `ReportProblems`."""
+    node: str = ""
+    """The name of the node for which the client has waited, if it has reported one."""
 
 
 class ClientProblems(NamedTuple):
@@ -268,6 +289,39 @@ class GetVitals(Request[Vitals], frozen=True):
     """Whether only the receiving node reports. That is implied if the sender is another node."""
     is_regional: bool = False
     """Whether a probe leaves out the members of other regions, whose links may be slow or cut."""
+
+
+class ReportedProblem(NamedTuple):
+    """The calls of one client that had the same problem since its previous report."""
+
+    kind: str
+    """``slow`` or ``delayed`` as in `ClientProblem`, or the error of the calls:
+    ``DeadlineExceeded``, ``NodeUnavailable``, ``InvalidRequest``, ``UnreadableValue``,
+    ``SiblingsFound``, ``Locked``, ``LockLost``, ``SnapshotLost`` or ``CursorExpired``."""
+    operation: str
+    """One of ``get``, ``put``, ``update``, ``bulk write``, ``scan``, ``count``, ``find``, ``feed``,
+    ``snapshot``, ``transaction``, ``lock`` and ``request``."""
+    scope: bytes
+    """The bucket's name and a NUL, the routing key of a lock, or empty."""
+    node: bytes
+    """The id of the node that was slow, or empty."""
+    times: Counter
+    """The number of these calls. A node counts at most 10,000."""
+    longest_ms: Counter
+    """The longest duration among them, or 0 if it was not measured."""
+
+
+@request(215, changes_state=False, needs=ANY_USER, since=5)
+class ReportProblems(Request[Done], frozen=True):
+    """Tell a node about the sender's failed and slow calls, which it then includes in its vitals.
+
+    The node attributes them to the connection's user and host. It skips entries with an unknown
+    kind or operation, and leaves out a ``scope`` in which the user may read nothing. The Python
+    client sends this message with the request id 0, so that it gets no reply.
+    """
+
+    problems: list[ReportedProblem]
+    """A node reads only the first 16 entries."""
 
 
 @request(218, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=4)

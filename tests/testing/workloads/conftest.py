@@ -57,6 +57,9 @@ class Spoiled:
     def coordinator_of(self, partition: int) -> str:
         return self._honest.coordinator_of(partition)
 
+    def report_failure(self, operation: str, scope: bytes, error: Exception) -> None:
+        """There is no node to tell."""
+
     def write_id(self) -> bytes:
         return self._honest.write_id()
 

@@ -1,0 +1,97 @@
+"""Finds the nodes whose replies reach this client late. No I/O.
+
+A reply also seems late if the client's own event loop was blocked. So the first slow request only
+starts a *watch*, during which a timer measures the lag of the loop. A request counts only if the
+timer was punctual while the request was in flight. A client without slow requests has no timer.
+
+A request of `SLOW_S` always counts. Requests of `DELAYED_S` count only if they are `DELAYED_SHARE`
+of the client's requests to their node, in a window of `WINDOW_S`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from dynamo_py.client.problems.reports import ProblemReports
+from dynamo_py.wire.client.vitals import DELAYED, DELAYED_S, DELAYED_SHARE, SLOW, SLOW_S
+
+WATCH_S = 30.0
+"""How long a watch lasts after the latest slow request."""
+TICK_S = 0.05
+"""The interval of the timer. The loop counts as blocked if a tick is late by as much."""
+WINDOW_S, WINDOW_DELAYS_MIN = 3.0, 3
+"""The minimum length of a window, and the minimum number of delays in it."""
+
+Tick = Callable[[], Coroutine[Any, Any, float | None]]
+
+
+class Delays:
+    """Judges the durations of one client's gets and puts, and counts the slow ones."""
+
+    def __init__(
+        self,
+        monotonic: Callable[[], float],
+        reports: ProblemReports,
+        repeat: Callable[[Tick, float], object] | None,
+    ) -> None:
+        """``repeat`` is `Requests.repeat`, or None if the client has no event loop."""
+        self._monotonic = monotonic
+        self._reports = reports
+        self._repeat = repeat
+        self.noted_from_s = DELAYED_S
+        """The duration from which a request must be passed to `note`. It is 0 during a watch."""
+        self._watch_ends_s = -math.inf
+        self._tick_due_s = math.inf
+        """The time of the next tick, or infinity if there is no timer."""
+        self._punctual_since_s = -math.inf
+        self._window_ends_s = -math.inf
+        self._requests: Counter[bytes] = Counter()
+        self._delays: dict[bytes, tuple[int, float]] = {}
+        """The number and the longest duration of each node's delays in this window."""
+
+    def note(self, node: bytes, operation: str, key: bytes, began_s: float, took_s: float) -> None:
+        """Record how long the node with the id ``node`` has made a request for ``key`` wait."""
+        now_s = self._monotonic()
+        if now_s >= self._window_ends_s:
+            self._end_window(now_s)
+        self._requests[node] += 1
+        if took_s < DELAYED_S:
+            if now_s >= self._watch_ends_s:
+                self.noted_from_s = DELAYED_S
+            return
+        self._watch(now_s)
+        # The reply may be handled before an overdue tick.
+        if began_s < self._punctual_since_s or now_s >= self._tick_due_s + TICK_S:
+            return
+        if took_s >= SLOW_S:
+            self._reports.count(SLOW, operation, key, node, took_s=took_s)
+        else:
+            count, longest_s = self._delays.get(node, (0, 0.0))
+            self._delays[node] = count + 1, max(longest_s, took_s)
+
+    def _end_window(self, now_s: float) -> None:
+        requests, delays = self._requests, self._delays
+        is_recent = now_s < self._watch_ends_s
+        self._requests, self._delays, self._window_ends_s = Counter(), {}, now_s + WINDOW_S
+        for node, (count, longest_s) in delays.copy().items():
+            if is_recent and count >= max(WINDOW_DELAYS_MIN, DELAYED_SHARE * requests[node]):
+                self._reports.count(DELAYED, "request", b"", node, times=count, took_s=longest_s)
+
+    def _watch(self, now_s: float) -> None:
+        self._watch_ends_s, self.noted_from_s = now_s + WATCH_S, 0.0
+        if self._repeat is not None and self._tick_due_s == math.inf:
+            self._punctual_since_s, self._tick_due_s = now_s, now_s + TICK_S
+            self._repeat(self._tick, TICK_S)
+
+    async def _tick(self) -> float | None:
+        now_s = self._monotonic()
+        if now_s >= self._tick_due_s + TICK_S:
+            self._punctual_since_s = now_s
+        if now_s >= self._watch_ends_s:
+            self._tick_due_s = math.inf
+            return None
+        self._tick_due_s = now_s + TICK_S
+        return TICK_S

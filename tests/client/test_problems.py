@@ -1,0 +1,144 @@
+"""A client reports its own problems promptly and cheaply, and blames no node for its own pauses."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+
+import pytest
+import trio
+
+from clients import CLIENTS
+from dynamo_py.client.problems.delays import TICK_S, WATCH_S, Delays
+from dynamo_py.client.problems.reports import UNSENT_S_MAX, ProblemReports
+from dynamo_py.errors import (
+    ConditionFailed,
+    DeadlineExceeded,
+    InvalidRequest,
+    QuorumNotMet,
+    SomeFailed,
+    WrongState,
+)
+from dynamo_py.wire.client.buckets import Buckets
+from dynamo_py.wire.client.vitals import DELAYED_S, REPORTED_PROBLEMS_MAX
+
+KEY = b"carts\0secret"
+
+
+class Client:
+    """The two counters, with a clock, a link and an event loop that the test controls."""
+
+    def __init__(self):
+        self.now_s, self.is_connected, self.sent, self.tick = 0.0, True, [], None
+        self.reports = ProblemReports(lambda: self.now_s, self.offer)
+        self.delays = Delays(lambda: self.now_s, self.reports, self.repeat)
+
+    def offer(self, report):
+        if self.is_connected:
+            self.sent.append(report.problems)
+        return self.is_connected
+
+    def repeat(self, tick, delay_s):
+        assert self.tick is None
+        self.tick = tick
+
+    async def wait(self, seconds):
+        for _ in range(round(seconds / TICK_S)):
+            self.now_s += TICK_S
+            if self.tick and await self.tick() is None:
+                self.tick = None
+
+    async def request(self, took_s, *, is_blocked=False):
+        began_s = self.now_s
+        if is_blocked:
+            self.now_s += took_s
+        else:
+            await self.wait(took_s)
+        if took_s >= self.delays.noted_from_s:
+            self.delays.note(b"n2", "get", KEY, began_s, took_s)
+
+    @property
+    def totals(self):
+        totals = Counter()
+        for each in (each for report in self.sent for each in report):
+            totals[each.kind, each.scope, each.node] += each.times
+        return totals
+
+
+def test_a_burst_takes_few_reports_and_at_most_a_third_of_it_waits():
+    client = Client()
+    for count in range(1, 10_001):
+        client.reports.count("slow", "get", KEY)
+        assert client.totals.total() >= (count if count <= 3 else count * 2 / 3)
+    assert len(client.sent) == 22
+    client.reports.send()
+    assert client.totals == {("slow", b"carts\0", b""): 10_000}
+    assert client.reports.due_s == math.inf
+
+
+def test_only_errors_that_a_node_may_have_missed_count_and_each_counts_once():
+    client, timeout = Client(), DeadlineExceeded("")
+    normal = ConditionFailed(""), WrongState(""), QuorumNotMet("", required=2)
+    for error in (*normal, timeout, timeout, SomeFailed({"k": InvalidRequest("")})):
+        client.reports.failed("put", KEY, error)
+    client.reports.failed("put", b"strong/locks\0job", DeadlineExceeded(""))
+    assert client.totals == {
+        ("DeadlineExceeded", b"carts\0", b""): 1,
+        ("InvalidRequest", b"carts\0", b""): 1,
+    }
+
+
+@pytest.mark.parametrize(("later_s", "kept"), [(10, REPORTED_PROBLEMS_MAX), (UNSENT_S_MAX + 1, 0)])
+def test_a_client_without_a_link_keeps_a_bounded_table_for_a_while(later_s, kept):
+    client = Client()
+    client.is_connected = False
+    for number in range(100):
+        client.reports.count("NodeUnavailable", "get", b"b%d\0" % number)
+    client.now_s, client.is_connected = later_s, True
+    assert client.reports.due_s <= later_s
+    client.reports.send()
+    assert client.totals.total() == kept
+
+
+@pytest.mark.parametrize("took_s", [0.3, 1.2])
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_a_node_is_slow_only_if_the_own_event_loop_was_running(took_s, is_blocked):
+    async def main():
+        for _ in range(15):
+            await client.request(took_s, is_blocked=is_blocked)
+            await client.wait(TICK_S)
+
+    client = Client()
+    trio.run(main)
+    expected = ("slow", b"carts\0", b"n2") if took_s > 1 else ("delayed", b"", b"n2")
+    assert list(client.totals) == ([] if is_blocked else [expected])
+
+
+def test_rare_delays_are_not_reported_and_their_watch_ends():
+    async def main():
+        await client.request(0.1)
+        assert client.tick is None
+        for number in range(100):
+            await client.request(0 if number % 5 else 0.3)
+        assert client.tick is not None
+        await client.wait(WATCH_S + 1)
+        await client.request(0)
+
+    client = Client()
+    trio.run(main)
+    assert (client.sent, client.tick, client.delays.noted_from_s) == ([], None, DELAYED_S)
+
+
+@pytest.mark.parametrize("run", CLIENTS.values(), ids=CLIENTS)
+@pytest.mark.parametrize("cluster_elsewhere", [1], indirect=True)
+def test_every_client_reports_without_a_reply_and_sends_the_rest_on_close(run, cluster_elsewhere):
+    async def main(store):
+        for _ in range(4):
+            with pytest.raises(InvalidRequest):
+                await store.bucket("carts").put("secret", "not bytes")
+
+    (node,) = cluster_elsewhere.nodes
+    node.script = lambda message: Buckets([])
+    run(main, node.address)
+    reports = [node.reports.get(timeout=30) for _ in range(4)]
+    assert reports == [(0, [("InvalidRequest", "put", b"carts\0", b"", 1, 0)])] * 4
