@@ -161,8 +161,9 @@ def _method(
         yield f"    def __iter__(self) -> {result}:\n{text}\n        return self\n"
         return
     name, async_error, sync_error = WITHOUT_ASYNC.get(node.name, (node.name, "", ""))
-    for decorator in node.decorator_list:
-        yield f"    @{ast.unparse(decorator)}"
+    for decorator in map(ast.unparse, node.decorator_list):
+        if not decorator.startswith("reported("):  # The async method already reports its errors.
+            yield f"    @{decorator}"
     parameters = CALLBACK.sub(r"Callable[[\1], \2]", ast.unparse(node.args))
     yield f"    def {name}({parameters}) -> {result}:"
     yield text
