@@ -81,7 +81,6 @@ def test_only_errors_that_a_node_may_have_missed_count_and_each_counts_once():
     normal = ConditionFailed(""), WrongState(""), QuorumNotMet("", required=2)
     for error in (*normal, timeout, timeout, SomeFailed({"k": InvalidRequest("")})):
         client.reports.failed("put", KEY, error)
-    client.reports.failed("put", b"strong/locks\0job", DeadlineExceeded(""))
     assert client.totals == {
         ("DeadlineExceeded", b"carts\0", b""): 1,
         ("InvalidRequest", b"carts\0", b""): 1,

@@ -62,8 +62,6 @@ class ProblemReports:
 
     def failed(self, operation: str, scope: bytes, error: DynamoError) -> None:
         """Count a failed call, unless its error is normal or only a node can have raised it."""
-        if scope.startswith(LOCK_PREFIX) and operation != "lock":
-            return  # This is one step of a lease, which may retry it.
         if self._latest_error is not None and error is self._latest_error():
             return  # A call within this call has raised it.
         self._latest_error = ref(error)
