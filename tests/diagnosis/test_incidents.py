@@ -632,7 +632,7 @@ async def wait_for_a_lock(store):
         (scan_with_another_codec, "requests_rejected", "bucket b"),
         (lambda store: store.bucket("b").put("k", "text"), "requests_rejected", "bucket b"),
         (
-            lambda store: store.bucket("b").expire("k", 1, timeout=0),
+            lambda store: store.bucket("b").put("k", b"v", timeout=0),
             "requests_failing",
             "client at app",
         ),
