@@ -16,6 +16,7 @@ from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, no_timeout
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
@@ -43,7 +44,7 @@ class Changes(Generic[V_co]):
         self,
         reader: FeedReader,
         decode: Callable[[str | bytes, wire.Fetched], Fetched],
-        on_failure: OnFailure,
+        on_failure: OnFailure = ignore,
     ) -> None:
         self._reader = reader
         self._decode = decode
