@@ -215,7 +215,7 @@ class Peers:
         state, link = self._tables.message(), self._links.link_to(address)
         # `_told` has the link on which each address got `_told_state`. A newer state has to be sent
         # again, and so does the same state after a reconnection.
-        if (hashed := hash(encode(state))) != self._told_state:
+        if (hashed := mmh3.hash128(encode(state))) != self._told_state:
             self._told_state, self._told = hashed, {}
         if link is None or self._told.get(address) is not link:
             self._told[address] = link
