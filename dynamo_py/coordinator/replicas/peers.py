@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
+import mmh3
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
