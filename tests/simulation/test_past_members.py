@@ -32,6 +32,8 @@ ALLOWED = (
     # The senders of the latest transfer, which the next transfer drops.
     "TransferReceiver._busy_s",
 )
+# The nodes of the latest window of a few seconds, which the next window replaces.
+ALLOWED_IN_CLIENTS = {"Delays._requests", "Delays._delays"}
 
 
 @pytest.fixture
@@ -138,8 +140,8 @@ def test_no_trace_remains_of_members_that_left_were_removed_or_moved(short_memor
             for number in (1, 2, 3):  # The other node has the departed members as seeds.
                 found = holders(sim.nodes[number], traces)
                 assert {holder for holder in found if not holder.startswith(ALLOWED)} == set()
-            assert not holders(sim.store, traces)
-            assert not holders(idle, traces)
+            for store in (sim.store, idle):
+                assert holders(store, traces) <= ALLOWED_IN_CLIENTS
 
     Simulation(nodes=3, partitions=8).run(main)
 
