@@ -8,6 +8,8 @@ would cost as much CPU time as the request itself, so a single task serves all t
 2. `Timers.run` sleeps until the first callback is due, but for at least `TICK_S`. It then runs all
    due callbacks, and records how late it woke up, which is the event loop's lag.
 3. `Timer.cancel` only marks the entry. `run` drops the entry when it reaches the top of the heap.
+   An entry with a long delay may not get there for weeks, so the heap is also rebuilt without
+   cancelled entries whenever it has doubled.
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ from dynamo_py.runtime.loop.signal import Signal
 
 TICK_S = 0.01
 """Maximum time by which a timer fires late, provided that the event loop is not overloaded."""
+REBUILT_ENTRIES_MIN = 1024
+"""Minimum size of the heap at which it is rebuilt."""
 
 LAG_KEPT_S = 60.0
 """Minimum time for which a lag is reported, so that a metrics scrape once a minute sees it."""
@@ -117,6 +121,7 @@ class Timers:
         self._monotonic = monotonic
         self._heap: list[tuple[float, int, Timer]] = []
         """For each timer: when its next step is due, a sequence number, and the timer itself."""
+        self._rebuilt_from = REBUILT_ENTRIES_MIN
         self._number = 0
         self._wake_sooner = Signal()
         """Wakes `run` when a new timer is due well before `_wakes_at`."""
@@ -137,7 +142,12 @@ class Timers:
     def _add(self, timer: Timer, delay_s: float) -> None:
         self._number += 1  # Timers that are due at the same time fire in the order they were set.
         due = self._monotonic() + delay_s
-        heapq.heappush(self._heap, (due, self._number, timer))
+        heap = self._heap
+        heapq.heappush(heap, (due, self._number, timer))
+        if len(heap) >= self._rebuilt_from:
+            heap[:] = [entry for entry in heap if entry[2].steps]  # `_call_due` may hold the list.
+            heapq.heapify(heap)
+            self._rebuilt_from = max(REBUILT_ENTRIES_MIN, 2 * len(heap))
         if due + TICK_S < self._wakes_at:
             self._wakes_at = due + TICK_S
             self._wake_sooner.set()

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 import trio
 
-from dynamo_py.runtime.loop.timers import LAG_KEPT_S, LAG_KEPT_S_MAX, TICK_S, LoopLag, Timers
+from dynamo_py.runtime.loop.timers import (
+    LAG_KEPT_S,
+    LAG_KEPT_S_MAX,
+    REBUILT_ENTRIES_MIN,
+    TICK_S,
+    LoopLag,
+    Timers,
+)
 
 
 @asynccontextmanager
@@ -96,3 +104,15 @@ async def test_a_task_that_blocks_the_event_loop_shows_in_the_lag(autojump_clock
         blocked_s = 0.1
         await trio.sleep_forever()
     assert timers.lag.largest_s(0.0) == pytest.approx(0.1)
+
+
+async def test_cancelled_timers_do_not_pile_up_behind_a_live_one(autojump_clock):
+    called: list[int] = []
+    async with running() as timers:
+        for number in range(5 * REBUILT_ENTRIES_MIN):
+            timers.set(2e4, lambda: called.append(-1)).cancel()
+            if number % 100 == 0:
+                timers.set(1e4 - number, partial(called.append, number))
+        assert len(timers._heap) < REBUILT_ENTRIES_MIN
+        await trio.sleep(3e4)
+    assert called == list(range(0, 5 * REBUILT_ENTRIES_MIN, 100))[::-1]
