@@ -9,9 +9,14 @@ import msgspec
 import pytest
 import trio
 
+from dynamo_py.backup.cuts import held_cut
 from dynamo_py.causality import decode_record
+from dynamo_py.client.scans.arcs import advance_of
+from dynamo_py.client.scans.partition_walk import PartitionWalk
 from dynamo_py.client.scans.whole_buckets import BucketSize, RecordPages
 from dynamo_py.errors import QuorumNotMet, SomeFailed
+from dynamo_py.replica import snapshots
+from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import routing_key
@@ -245,3 +250,31 @@ def test_a_drop_waits_for_what_hints_hold_or_says_that_keys_may_be_left() -> Non
         assert await keys_of(sim, "carts") == []
 
     Simulation(nodes=5).run(main)
+
+
+def test_a_throttled_backup_hurries_before_it_would_lose_its_cut(monkeypatch) -> None:
+    monkeypatch.setattr(snapshots, "BYTES_MAX", snapshots.BYTES_MAX // 1000)
+    monkeypatch.setattr(snapshots, "FREES_FROM_BYTES", snapshots.FREES_FROM_BYTES // 1000)
+    keys = [f"key{number}" for number in range(3000)]
+
+    async def main(sim: Simulation) -> None:
+        bucket, requests, read_keys = sim.store.bucket("b"), sim.store._requests, []
+        await bucket.overwrite_many(dict.fromkeys(keys, bytes(1000)))
+
+        async def overwrite() -> None:
+            for key in reversed(keys):
+                await bucket.overwrite(key, b"new")
+                await trio.sleep(0.025)
+
+        async def read(part, start):
+            page = await pages.read(part.partition, part.prefix, start, part.further)
+            read_keys.extend(page.keys)
+            return advance_of(page)
+
+        async with background() as tasks, held_cut(requests, [b""], wait_s=5) as cut:
+            tasks.start_soon(overwrite)
+            pages = RecordPages(requests, wait_s=20, cut=cut.id)
+            await PartitionWalk(requests, [b""], concurrency=3).run(read)
+        assert (len(set(read_keys)), pages.is_cut) == (len(keys), True)
+
+    Simulation(nodes=3, partitions=8, background_budget_ms=0).run(main)
