@@ -34,8 +34,8 @@ are `SHARE_MIN` of the requests of their intervals, or occur in `LASTING_STEPS` 
 DELAYED_STEPS = 3
 """Delays are a symptom if they affect `DELAYED_SHARE` of the requests in this many intervals."""
 REPORTED_FACTOR = 2
-"""A client's own count replaces the nodes' count of its problems if it is this many times as high.
-Otherwise the nodes' count is used, which has keys and messages. The two are never added."""
+"""If the nodes' count is a symptom already, a client's own count is another only if it is more than
+this many times as high. The two are never added."""
 UNSELECTIVE_PAGES, UNSELECTIVE_STEPS = 20, 3
 """Empty pages of finds are a symptom from this number, in this many intervals. One quick query
 over a large bucket is not."""
@@ -139,24 +139,23 @@ def symptoms_of(vitals: Iterable[NodeVitals], *, has_regions: bool) -> Iterator[
             name = problem.node if problem.is_reported else node.node
             groups[suffering, kind].append(NodeProblem(name, problem, answered))
     for (suffering, _), seen in groups.items():
-        # The nodes' count alone may be too low, because they cannot tell whether a retry succeeded.
-        for chosen in (_counted_once(seen), [each for each in seen if each.problem.is_reported]):
-            if (symptom := Symptom(suffering, chosen)).is_significant:
-                yield symptom
-                break
+        # Reports are judged separately, so that they can neither hide nor change the nodes' counts.
+        counted = Symptom(suffering, [each for each in seen if not each.problem.is_reported])
+        reported = [each for each in seen if each.problem.is_reported]
+        if counted.is_significant:
+            yield counted
+            reported = _far_beyond(reported, counted.seen)
+        if (symptom := Symptom(suffering, reported)).is_significant:
+            yield symptom
 
 
-def _counted_once(seen: Sequence[NodeProblem]) -> list[NodeProblem]:
-    """Keep either the nodes' count of each client's problems, or the client's own count."""
+def _far_beyond(reported: list[NodeProblem], counted: list[NodeProblem]) -> list[NodeProblem]:
+    """Keep the reports of the clients that have had far more problems than the nodes have seen."""
     surplus: Counter[tuple[str, str]] = Counter()
-    for each in seen:
-        weight = 1 if each.problem.is_reported else -REPORTED_FACTOR
-        surplus[each.problem.user, each.problem.host] += weight * each.total
-    return [
-        each
-        for each in seen
-        if each.problem.is_reported == (surplus[each.problem.user, each.problem.host] > 0)
-    ]
+    for weight, seen in ((1, reported), (-REPORTED_FACTOR, counted)):
+        for each in seen:
+            surplus[each.problem.user, each.problem.host] += weight * each.total
+    return [each for each in reported if surplus[each.problem.user, each.problem.host] > 0]
 
 
 def _suffering_of(problem: ClientProblem) -> Suffering:

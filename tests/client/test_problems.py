@@ -15,6 +15,7 @@ from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
     InvalidRequest,
+    Locked,
     QuorumNotMet,
     SomeFailed,
     WrongState,
@@ -78,7 +79,7 @@ def test_a_burst_takes_few_reports_and_at_most_a_third_of_it_waits():
 
 def test_only_errors_that_a_node_may_have_missed_count_and_each_counts_once():
     client, timeout = Client(), DeadlineExceeded("")
-    normal = ConditionFailed(""), WrongState(""), QuorumNotMet("", required=2)
+    normal = ConditionFailed(""), WrongState(""), QuorumNotMet("", required=2), Locked("")
     for error in (*normal, timeout, timeout, SomeFailed({"k": InvalidRequest("")})):
         client.reports.failed("put", KEY, error)
     assert client.totals == {

@@ -260,10 +260,26 @@ def test_a_member_that_sends_no_report_is_a_warning(membership, severity):
     assert lines(nodes, with_n3()) == f"{severity} not_examined: node n4"
 
 
-@pytest.mark.parametrize(("counted", "own", "shown"), [(20, 30, 20), (20, 50, 50), (3, 4, 4)])
+@pytest.mark.parametrize(
+    ("counted", "own", "shown"), [(20, 30, {20}), (20, 50, {20, 50}), (3, 4, {4})]
+)
 def test_the_counts_of_a_node_and_of_its_client_are_never_added(counted, own, shown):
     answered, problems = suffered("DeadlineExceeded", [counted])
     problems += suffered("DeadlineExceeded", [own], is_reported=True).problems
     vitals = with_n3(clients=ClientProblems(answered, problems))
-    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
-    assert finding.evidence.startswith(f"{shown} requests")
+    findings = diagnose(Situation(STATUS, vitals=vitals))
+    assert {int(each.evidence.split()[0]) for each in findings} == shown
+
+
+@pytest.mark.parametrize("kind", ["slow", "delayed"])
+@pytest.mark.parametrize("count", [1, 30, 10_000])
+def test_a_report_neither_hides_nor_changes_what_the_nodes_have_seen(kind, count):
+    answered, problems = suffered("slow", [10])
+    (alone,) = diagnose(
+        Situation(STATUS, vitals=with_n3(clients=ClientProblems(answered, problems)))
+    )
+    for node in ("n1", "n2", ""):
+        problems += suffered(kind, [count], is_reported=True, node=node).problems
+    assert alone in diagnose(
+        Situation(STATUS, vitals=with_n3(clients=ClientProblems(answered, problems)))
+    )

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Coroutine
+from contextvars import Context
 from typing import Any
 
 from dynamo_py.client.problems.reports import ProblemReports
@@ -84,7 +85,8 @@ class Delays:
         self._watch_ends_s, self.noted_from_s = now_s + WATCH_S, 0.0
         if self._repeat is not None and self._tick_due_s == math.inf:
             self._punctual_since_s, self._tick_due_s = now_s, now_s + TICK_S
-            self._repeat(self._tick, TICK_S)
+            # Otherwise the timer would keep the context variables of this request alive.
+            Context().run(self._repeat, self._tick, TICK_S)
 
     async def _tick(self) -> float | None:
         now_s = self._monotonic()

@@ -17,7 +17,7 @@ from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 from weakref import ref
 
-from dynamo_py.errors import DynamoError, SomeFailed
+from dynamo_py.errors import DynamoError, Locked, LockLost, SomeFailed
 from dynamo_py.wire.client.activity import PAST_STEP_S
 from dynamo_py.wire.client.vitals import (
     REPORTED_ERRORS,
@@ -32,6 +32,8 @@ from dynamo_py.wire.locks import LOCK_PREFIX
 UNSENT_S_MAX = 60.0
 """Time after the latest problem at which unsent problems are dropped, because a node would take
 them for new ones."""
+SCOPE_BYTES_MAX = 300
+"""A lock with a longer routing key is reported without its name."""
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -67,6 +69,8 @@ class ProblemReports:
         self._latest_error = ref(error)
         if isinstance(error, SomeFailed):
             error = next(iter(error.errors.values()))
+        if isinstance(error, Locked | LockLost) and operation != "lock":
+            return  # The lease has decided whether it counts.
         if (kind := public_name(type(error))) in REPORTED_ERRORS:
             self.count(kind, operation, scope)
 
@@ -93,6 +97,8 @@ class ProblemReports:
         self._latest_s, self.due_s = now_s, self._interval_ends_s
         if not scope.startswith(LOCK_PREFIX):
             scope = scope[: scope.find(SEPARATOR) + 1]
+        elif len(scope) > SCOPE_BYTES_MAX:
+            scope = LOCK_PREFIX
         unsent, source = self._unsent, (kind, operation, scope, node)
         if source in unsent or len(unsent) < REPORTED_PROBLEMS_MAX:
             before, longest_s = unsent.get(source, (0, 0.0))

@@ -372,9 +372,9 @@ class LinkCore:
                 self._send(encode_frame(number, body, timestamp=self._timestamps.own()))
 
     def offer(self, message: Message) -> bool:
-        """Send a one-way ``message`` immediately. Return False if the link cannot take it now."""
+        """Send a one-way ``message`` immediately. Return False if it might not arrive."""
         is_known = self.level >= DECLARED[type(message)].since
-        if not is_known or self._lost is not None or self._is_full:
+        if not is_known or self._lost is not None or self._is_full or self.is_suspect:
             return False
         self.tell(message)
         self._flush()  # The caller may close the link next.

@@ -189,9 +189,7 @@ class OutgoingLinks(Generic[L]):
 
     def offer(self, message: Message) -> bool:
         """Send a one-way ``message`` on any open link, and return whether one has taken it."""
-        links = [each.link for each in self._active if each.link is not None]
-        links.sort(key=lambda link: link.is_suspect)
-        return any(link.offer(message) for link in links)
+        return any(each.link is not None and each.link.offer(message) for each in self._active)
 
     def _enqueue(self, destination: Destination[L], queued: Queued) -> None:
         """Make a message wait for a dial, or fail it if waiting is pointless."""
