@@ -31,6 +31,8 @@ SHARE_MIN = 0.01
 LASTING_STEPS = 4
 """Clients retry a failed request, and tolerate a rare slow one. So these are a symptom only if they
 are `SHARE_MIN` of the requests of their intervals, or occur in `LASTING_STEPS` intervals."""
+STALL_MS_MAX = 2500
+"""A single stall below this length is no symptom, if most requests of its interval were fast."""
 DELAYED_STEPS = 3
 """Delays are a symptom if they affect `DELAYED_SHARE` of the requests in this many intervals."""
 REPORTED_FACTOR = 2
@@ -179,8 +181,8 @@ def _is_significant(suffering: Suffering, seen: Sequence[NodeProblem]) -> bool:
         steps = {each.steps_ago for each in counts}
         return counts.total() >= UNSELECTIVE_PAGES and len(steps) >= UNSELECTIVE_STEPS
     if suffering is Suffering.SLOW:
-        is_slow = _is_frequent([each for each in seen if each.problem.kind == SLOW])
-        return is_slow or _is_often_delayed(seen)
+        slow = [each for each in seen if each.problem.kind == SLOW]
+        return (_is_frequent(slow) and not _is_one_stall(slow)) or _is_often_delayed(seen)
     if suffering is Suffering.FAILING:
         # A client reports a call only after its last retry.
         final = [n for n in seen if n.problem.kind in _OF_NODES or n.problem.is_reported]
@@ -212,6 +214,16 @@ def _is_frequent(seen: Iterable[NodeProblem]) -> bool:
     is_lasting = len({each.steps_ago for each in counts}) >= LASTING_STEPS
     return is_lasting or counts.total() >= max(
         PROBLEMS_MIN, SHARE_MIN * sum(each.requests for each in counts)
+    )
+
+
+def _is_one_stall(slow: Sequence[NodeProblem]) -> bool:
+    """Return whether one short stall, which delays all requests in flight, explains ``slow``."""
+    counts = _by_interval(slow)
+    return (
+        len(counts) == len({each.node for each in counts})
+        and all(each.problem.longest_ms < STALL_MS_MAX for each in slow)
+        and counts.total() < DELAYED_SHARE * sum(each.requests for each in counts)
     )
 
 

@@ -48,8 +48,11 @@ def with_n3(**fields):
         (suffered("QuorumNotMet", [1, 0, 1, 1]), ""),
         (suffered("QuorumNotMet", [1, 1, 1, 1]), "requests_failing: node n3"),
         (suffered("StorageError", [3]), "requests_failing: node n3"),
-        (suffered("slow", [9]), ""),
-        (suffered("slow", [10], key=b"b\0k"), "requests_slow: key b/k"),
+        (suffered("slow", [9, 9]), ""),
+        (suffered("slow", [10, 10], key=b"b\0k"), "requests_slow: key b/k"),
+        (suffered("slow", [249], longest_ms=2499), ""),
+        (suffered("slow", [250], longest_ms=2499), "requests_slow: node n3"),
+        (suffered("slow", [10], longest_ms=2500), "requests_slow: node n3"),
         (suffered("delayed", [249] * 9), ""),
         (suffered("delayed", [900] * 2), ""),
         (suffered("delayed", [250] * 3), "requests_slow: node n3"),
@@ -87,7 +90,7 @@ def test_frequent_problems_are_a_warning(clients, expected):
     ],
 )
 def test_slow_requests_on_all_nodes_are_blamed_on_their_cause_or_on_an_outlier(of_n3, expected):
-    vitals = [each._replace(clients=suffered("slow", [50])) for each in with_n3(**of_n3)]
+    vitals = [each._replace(clients=suffered("slow", [50, 50])) for each in with_n3(**of_n3)]
     assert lines(THREE, vitals) == f"warning {expected}"
 
 
@@ -274,7 +277,7 @@ def test_the_counts_of_a_node_and_of_its_client_are_never_added(counted, own, sh
 @pytest.mark.parametrize("kind", ["slow", "delayed"])
 @pytest.mark.parametrize("count", [1, 30, 10_000])
 def test_a_report_neither_hides_nor_changes_what_the_nodes_have_seen(kind, count):
-    answered, problems = suffered("slow", [10])
+    answered, problems = suffered("slow", [10], longest_ms=3000)
     (alone,) = diagnose(
         Situation(STATUS, vitals=with_n3(clients=ClientProblems(answered, problems)))
     )

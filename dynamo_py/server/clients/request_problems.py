@@ -36,7 +36,7 @@ from dynamo_py.wire.client.cuts import OpenSnapshot, RenewCut, TakeCut
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.regions import ConfirmEverywhere
 from dynamo_py.wire.client.transactions import Commit
-from dynamo_py.wire.client.values import AskRoom, Get, GetCopy, OverwriteMany, Put, Scan
+from dynamo_py.wire.client.values import AskRoom, Get, OverwriteMany, Put, Scan
 from dynamo_py.wire.client.vitals import (
     DELAYED,
     DELAYED_S,
@@ -65,18 +65,19 @@ RECORDED_BY_HTTP = (InvalidRequest, PermissionDenied)
 """The errors that the HTTP server records for its clients, because its routes raise them too."""
 
 _OPERATIONS: dict[type[Message], str] = {
-    **dict.fromkeys((Get, GetCopy), "get"),
     **dict.fromkeys((Put, AskRoom, ConfirmEverywhere), "put"),
     **dict.fromkeys((OverwriteMany, RestoreMany), "bulk write"),
     **dict.fromkeys((ReadChanges, AwaitChanges, FollowChanges), "feed"),
     **dict.fromkeys((TakeCut, OpenSnapshot, RenewCut), "snapshot"),
+    Get: "get",
     Commit: "commit",
     Scan: "scan",
     CountKeys: "count",
     Find: "find",
     SetBucket: "bucket change",
 }
-"""The requests of applications. An operator sees the errors of the other requests directly."""
+"""The requests of applications. An operator sees the errors of the other requests directly, and a
+client sends a `Get` if a direct read fails."""
 _SLOW_S: dict[type[Message], float] = {
     **dict.fromkeys((Get, Put, AskRoom, Commit, Scan, Find, ReadChanges), SLOW_S),
     OverwriteMany: BULK_SLOW_S,

@@ -371,3 +371,32 @@ async def test_a_redirect_is_not_counted_as_a_failure(door, reason):
     door.send(Get(KEY, Quorum(), DIGEST), 2)
     await trio.testing.wait_all_tasks_blocked()
     assert counted(door) == {"redirected"}
+
+
+@pytest.mark.parametrize(("waited_ms", "kinds"), [(80, []), (600, ["Overloaded"])])
+async def test_shed_requests_are_no_problem_if_only_short_timeouts_are_affected(
+    door, waited_ms, kinds
+):
+    door.requests.refusal(waited_ms).on_rejected(5)
+    assert [each.kind for each in problems_of(door)] == kinds
+
+
+async def test_a_late_get_has_failed_but_a_late_direct_read_has_not(door, autojump_clock):
+    own_copy = door.coordinator.own_copy
+
+    def slow_copy(*arguments, **options):
+        autojump_clock.jump(0.15)
+        return own_copy(*arguments, **options)
+
+    door.coordinator.own_copy = slow_copy
+    door.send(GetCopy(KEY, DIGEST, with_record=True), 1, wait_ms=100)
+    assert problems_of(door) == []
+    door.send(get(), 2, wait_ms=100)
+    await trio.sleep(0.15)
+    door.coordinator.gate.set()
+    await door.answered(2)
+    assert [each.kind for each in problems_of(door)] == ["DeadlineExceeded"]
+
+
+def problems_of(door):
+    return door.requests._activity.problems.recent.report(0).problems
