@@ -29,6 +29,7 @@ CONSTANTS: dict[str, dict[str, float]] = {
     "dynamo_py.coordinator.slow_requests": {"KEYS_MAX": 32},
     "dynamo_py.copying.history": {"KEEP_S": 240.0},
     "dynamo_py.net.tls.connection": {"SEEN_MAX": 16},
+    "dynamo_py.node.vitals.outages": {"OUTAGES_MAX": 8},
     "dynamo_py.replica.bucket_sizes": {"BUCKETS_MAX": 16},
     "dynamo_py.replica.conflicts": {"KEYS_MAX": 32, "WARNED_KEYS_MAX": 8},
     "dynamo_py.replica.lease_ages": {"TIMED_LOCKS_MAX": 100},

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import random
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -17,7 +18,7 @@ from dyn_cli.dev.processes import ProcessState, wait_state
 from dyn_cli.dev.temporary import wait_until
 from dyn_cli.framework.failures import Failed, TimedOut
 from dynamo_py.client.bucket import Store
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, WrongState
 from studies.objectives import print_progress
 
 RESTART_S = 150.0
@@ -89,10 +90,10 @@ class Turnover:
         if is_dead:
             await cluster.kill(old.number)
             await wait_until(is_down, f"{old.name} is up", within_s=SETTLED_S, poll_s=POLL_S)
-            await admin.replace(old.name, new.name, timeout=SETTLED_S)
+            await _once_allowed(partial(admin.replace, old.name, new.name, timeout=SETTLED_S))
         else:
             await self._wait_settled()
-            await admin.leave(old.name, timeout=SETTLED_S)
+            await _once_allowed(partial(admin.leave, old.name, timeout=SETTLED_S))
         await self._wait_settled()
         assert old.process is not None
         if not await wait_state(old.process, ProcessState.STOPPED, timeout_s=SETTLED_S):
@@ -102,6 +103,20 @@ class Turnover:
 
     async def _wait_settled(self) -> None:
         await self._cluster.wait_for(CONVERGED, TRANSFERS, within_s=SETTLED_S, poll_s=POLL_S)
+
+
+async def _once_allowed(change: Callable[[], Awaitable[object]]) -> None:
+    """Make a change of members, which the cluster refuses while a node is too busy to answer."""
+
+    async def is_accepted() -> bool:
+        try:
+            await change()
+        except WrongState as error:
+            print_progress(error.message)
+            return False
+        return True
+
+    await wait_until(is_accepted, "the change is refused", within_s=SETTLED_S, poll_s=POLL_S)
 
 
 @asynccontextmanager
