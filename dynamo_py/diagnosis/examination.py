@@ -123,7 +123,13 @@ async def _with_late_vitals(
 
 def _with_recent_past(vitals: NodeVitals, direct: NodeVitals) -> NodeVitals:
     """Take the fields from a node's direct reply that a node of release 0.5 does not pass on."""
-    return vitals._replace(clients=direct.clients, pauses=direct.pauses, outages=direct.outages)
+    return vitals._replace(
+        disk=vitals.disk._replace(stalls=direct.disk.stalls, stall_age_ms=direct.disk.stall_age_ms),
+        clients=direct.clients,
+        pauses=direct.pauses,
+        outages=direct.outages,
+        has_http_clients=direct.has_http_clients,
+    )
 
 
 async def _try_addresses(

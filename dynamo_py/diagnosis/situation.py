@@ -11,6 +11,7 @@ from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.findings import Finding, Severity
 from dynamo_py.diagnosis.machines import Machines
+from dynamo_py.diagnosis.symptoms import Symptom, symptoms_of
 from dynamo_py.wire.client.activity import NodeActivity
 from dynamo_py.wire.client.cluster import (
     HintFigures,
@@ -101,6 +102,11 @@ class Situation:
     def vitals_of(self) -> dict[str, NodeVitals]:
         """The vitals of the members that have sent them, by name."""
         return {each.node: each for each in self.vitals if each.node in self.status_of}
+
+    @cached_property
+    def symptoms(self) -> list[Symptom]:
+        """The ways in which clients have recently suffered."""
+        return list(symptoms_of(self.vitals_of.values(), has_regions=bool(self.regions)))
 
     @cached_property
     def machines(self) -> Machines:

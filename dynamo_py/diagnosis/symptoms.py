@@ -17,9 +17,11 @@ from dynamo_py.wire.client.vitals import (
     DELAYED_SHARE,
     LARGE,
     LOGIN,
+    SHED,
     SLOW,
     STARVED,
     TLS,
+    TRANSFER,
     UNSELECTIVE,
     ClientProblem,
     NodeVitals,
@@ -41,6 +43,9 @@ this many times as high. The two are never added."""
 UNSELECTIVE_PAGES, UNSELECTIVE_STEPS = 20, 3
 """Empty pages of finds are a symptom from this number, in this many intervals. One quick query
 over a large bucket is not."""
+SHED_MIN = 20
+"""Clients retry a shed TLS handshake, and a small burst of connections can cause a few. So these
+are a symptom only from this number, or in `LASTING_STEPS` intervals."""
 MAIN_SHARE = 2 / 3
 """The main node, client, bucket or key of a symptom has this share of its problems."""
 _TRANSIENT = frozenset(
@@ -49,7 +54,7 @@ _TRANSIENT = frozenset(
 OF_DISKS = frozenset(("StorageError", "DiskFull", "SyncFailed", "Damaged"))
 OF_ONE_NODE = frozenset(("DynamoError", "HTTP 500", "HTTP 503"))
 """The errors that no other node's fault causes."""
-_OF_NODES = OF_DISKS | OF_ONE_NODE
+OF_NODES = OF_DISKS | OF_ONE_NODE
 _NEVER_NORMAL = frozenset(("CursorExpired", "SnapshotLost", "TooManySiblings"))
 """The errors that end a reader or a writer, so that it may not repeat them."""
 
@@ -62,6 +67,8 @@ class Suffering(Enum):
     FAILING = auto()
     """The cluster could not serve valid requests."""
     SLOW = auto()
+    SLOW_TRANSFER = auto()
+    """HTTP requests take long to arrive, or their responses take long to leave."""
     UNSELECTIVE = auto()
     """Queries read page after page without a match."""
     STARVED = auto()
@@ -72,6 +79,8 @@ class Suffering(Enum):
     """Logins or TLS handshakes fail."""
     REFUSED = auto()
     """A node has refused connections because of a limit."""
+    SHED = auto()
+    """A node has refused TLS handshakes to save CPU time."""
 
 
 class NodeProblem(NamedTuple):
@@ -164,14 +173,16 @@ def _suffering_of(problem: ClientProblem) -> Suffering:
     if problem.operation in (LOGIN, TLS):
         return Suffering.LOCKED_OUT
     if problem.operation == CONNECT:
-        return Suffering.REFUSED
+        return Suffering.SHED if problem.kind == SHED else Suffering.REFUSED
+    if problem.operation == TRANSFER:
+        return Suffering.SLOW_TRANSFER
     if problem.kind in (SLOW, DELAYED):
         return Suffering.SLOW
     if problem.kind == STARVED:
         return Suffering.STARVED
     if problem.kind == UNSELECTIVE:
         return Suffering.UNSELECTIVE
-    is_failure = problem.kind in _TRANSIENT or problem.kind in _OF_NODES
+    is_failure = problem.kind in _TRANSIENT or problem.kind in OF_NODES
     return Suffering.FAILING if is_failure else Suffering.REJECTED
 
 
@@ -180,12 +191,14 @@ def _is_significant(suffering: Suffering, seen: Sequence[NodeProblem]) -> bool:
         counts = _by_interval(seen)
         steps = {each.steps_ago for each in counts}
         return counts.total() >= UNSELECTIVE_PAGES and len(steps) >= UNSELECTIVE_STEPS
-    if suffering is Suffering.SLOW:
+    if suffering is Suffering.SHED:
+        return sum(each.total for each in seen) >= SHED_MIN or _is_lasting(_by_interval(seen))
+    if suffering in (Suffering.SLOW, Suffering.SLOW_TRANSFER):
         slow = [each for each in seen if each.problem.kind == SLOW]
         return (_is_frequent(slow) and not _is_one_stall(slow)) or _is_often_delayed(seen)
     if suffering is Suffering.FAILING:
         # A client reports a call only after its last retry.
-        final = [n for n in seen if n.problem.kind in _OF_NODES or n.problem.is_reported]
+        final = [n for n in seen if n.problem.kind in OF_NODES or n.problem.is_reported]
         return sum(each.total for each in final) >= PROBLEMS_MIN or _is_frequent(seen)
     is_final = seen[0].problem.kind in _NEVER_NORMAL
     return is_final or sum(each.total for each in seen) >= PROBLEMS_MIN
@@ -209,10 +222,13 @@ def _by_interval(seen: Iterable[NodeProblem]) -> Counter[_Interval]:
     return counts
 
 
+def _is_lasting(counts: Counter[_Interval]) -> bool:
+    return len({each.steps_ago for each in counts}) >= LASTING_STEPS
+
+
 def _is_frequent(seen: Iterable[NodeProblem]) -> bool:
     counts = _by_interval(seen)
-    is_lasting = len({each.steps_ago for each in counts}) >= LASTING_STEPS
-    return is_lasting or counts.total() >= max(
+    return _is_lasting(counts) or counts.total() >= max(
         PROBLEMS_MIN, SHARE_MIN * sum(each.requests for each in counts)
     )
 

@@ -1,4 +1,4 @@
-"""Records why clients could not connect to this node, for the diagnosis."""
+"""Records the failed and the slow connections of clients, for the diagnosis."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dynamo_py.runtime.environment import Connection
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.clients.client_loads import client_at
 from dynamo_py.server.clients.recent_problems import ProblemSource, RecentProblems
-from dynamo_py.wire.client.vitals import CONNECT, LOGIN, TLS
+from dynamo_py.wire.client.vitals import CONNECT, LOGIN, SHED, TLS
 from dynamo_py.wire.handshake import Login
 from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.messages import Hello
@@ -26,6 +26,7 @@ _COUNTERS = {
     "client_requests_held_up_total": ("request", "it had waited for half of its timeout"),
 }
 """The ports' metrics that count rejections, each with the operation and an explanation."""
+_WHY_SHED = "TLS handshakes arrived too quickly, or from a host whose handshakes had just failed"
 
 
 class ConnectionProblems:
@@ -34,6 +35,7 @@ class ConnectionProblems:
     def __init__(self, recent: RecentProblems) -> None:
         self._recent = recent
         self._recorded = dict.fromkeys(_COUNTERS, 0)
+        self._shed = 0
 
     def check(
         self, check: Callable[[Connection, str], None], connection: Connection, role: str
@@ -67,6 +69,17 @@ class ConnectionProblems:
             # The port counts this error too, but here the client is at fault.
             self._recorded["client_connections_refused_total"] += isinstance(error, Overloaded)
             raise
+
+    def transfer_was_slow(self, source: ProblemSource, took_s: float) -> None:
+        """Record a slow upload or download."""
+        self._recent.record(source, took_s=took_s)
+
+    def sample_shed_handshakes(self, total: int) -> None:
+        """Record the client port's new shed handshakes. Call this before `sample`."""
+        if new := total - self._shed:
+            self._shed = total
+            self._recorded["client_connections_refused_total"] += new  # That includes them.
+            self._recent.record(ProblemSource(SHED, CONNECT), example=_WHY_SHED, times=new)
 
     def sample(self, metrics: Mapping[str, float]) -> None:
         """Record the rejections that the ports' ``metrics`` have gained since the last call."""

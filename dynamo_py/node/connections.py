@@ -228,6 +228,7 @@ class Connections:
         too."""
         self.http_server = server
         server.on_failure.subscribe(self.problems.record)
+        server.on_slow_transfer.subscribe(self._rejections.transfer_was_slow)
         self.security.observe_failures(self.ports.listening["http"], self._rejections.tls_failed)
 
     # --- closing connections ----------------------------------------------------------------------
@@ -342,8 +343,9 @@ class Connections:
 
     def sample_rejections(self) -> None:
         """Add the rejections that only the ports have counted to `problems`."""
-        ports = (self._listeners.get(CLIENT), self.http_server)
-        for port in ports:
+        if (listener := self._listeners.get(CLIENT)) is not None:
+            self._rejections.sample_shed_handshakes(listener.shed_handshakes)
+        for port in (listener, self.http_server):
             if port is not None:
                 self._rejections.sample(port.metrics())
 

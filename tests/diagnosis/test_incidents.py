@@ -426,6 +426,19 @@ def test_a_node_that_freezes_half_of_the_time_is_named_between_its_pauses():
     simulation(nodes=3, partitions=8).run(main)
 
 
+def test_a_disk_that_stalls_now_and_then_is_named_instead_of_its_victims():
+    async def main(sim):
+        await sim.store.admin.set_bucket("ledger", dw="all")
+        for number in range(4):
+            sim.host(2).disk_delays_s.append(1.5)
+            await sim.store.bucket("ledger").overwrite(f"k{number}", b"v", timeout=30)
+            sim.host(2).disk_delays_s.clear()
+            await trio.sleep(6)
+        assert await warnings(sim) == [("slow_disk", "disk of n2")]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
 def test_a_node_that_keeps_crashing_is_named_while_it_runs():
     async def main(sim):
         for _ in range(2):

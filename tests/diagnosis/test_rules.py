@@ -58,6 +58,12 @@ THREE = [member("n1"), member("n2"), member("n3")]
         ({"damage": ["bad"], "damage_found": 1}, "critical damage: disk of n3"),
         ({"damage_found": 1}, "note damage_repaired: disk of n3"),
         ({"why_not_serving": "out of memory"}, "warning not_serving: node n3"),
+        ({"why_not_serving": "starting", "uptime_ms": 900}, "note not_serving: node n3"),
+        (
+            {"why_not_serving": "out of memory", "uptime_ms": 900, "has_started": True},
+            "warning not_serving: node n3",
+        ),
+        ({"disk": DiskVitals(stalls=9)}, "note slow_disk: disk of n3"),
         ({"links": [LinkVitals("n1", 1, 100, 9)]}, "warning lossy_link: link between n1 and n3"),
         ({"links": [LinkVitals("n1", 1, 10_000, 9)]}, ""),
         ({"links": [LinkVitals("n1", 300, 9, 0)], "lag_ms": 300}, "note node_busy: node n3"),
@@ -84,6 +90,31 @@ THREE = [member("n1"), member("n2"), member("n3")]
 )
 def test_vitals(of_n3, expected):
     assert lines(THREE, [report("n1"), report("n2"), report("n3", **of_n3)]) == expected
+
+
+@pytest.mark.parametrize(
+    ("machines", "with_port", "used", "is_warning"),
+    [
+        ("abc", "ab", "ab", True),
+        ("aabbcc", "ab", "ab", True),
+        ("abc", "abc", "ab", False),
+        ("abc", "ab", "", False),
+        ("abc", "ab", "a", False),
+        ("abc", "a", "a", False),
+        ("abcde", "ab", "ab", False),
+        ("aaab", "a", "a", False),
+    ],
+)
+def test_a_missing_http_port_matters_only_if_applications_use_it_on_most_machines(
+    machines, with_port, used, is_warning
+):
+    nodes = [
+        member(f"n{k}", machine=name, address=f"{name}:{k}", http="h:1" * (name in with_port))
+        for k, name in enumerate(machines, 1)
+    ]
+    vitals = [report(each.name, has_http_clients=each.machine in used) for each in nodes]
+    culprit = "n3" if machines == "abc" else "machine c"
+    assert lines(nodes, vitals) == f"warning settings_differ: HTTP port of {culprit}" * is_warning
 
 
 def test_partitions_that_regain_their_majority_by_themselves_are_only_a_note():

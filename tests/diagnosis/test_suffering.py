@@ -10,7 +10,9 @@ from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.node.connection_problems import ConnectionProblems
+from dynamo_py.node.vitals.disk import StallMeter
 from dynamo_py.node.vitals.meter import recent_pauses
+from dynamo_py.observability.histogram import Histogram
 from dynamo_py.runtime.loop.timers import LoopLag
 from dynamo_py.server.clients.recent_problems import RecentProblems
 from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
@@ -53,6 +55,10 @@ def with_n3(**fields):
         (suffered("slow", [249], longest_ms=2499), ""),
         (suffered("slow", [250], longest_ms=2499), "requests_slow: node n3"),
         (suffered("slow", [10], longest_ms=2500), "requests_slow: node n3"),
+        (suffered("slow", [9, 9], "HTTP transfer"), ""),
+        (suffered("slow", [10, 10], "HTTP transfer"), f"requests_slow: {ANN}"),
+        (suffered("HandshakeRefused", [19], "connect"), ""),
+        (suffered("HandshakeRefused", [1] * 4, "connect"), "connections_refused: node n3"),
         (suffered("delayed", [249] * 9), ""),
         (suffered("delayed", [900] * 2), ""),
         (suffered("delayed", [250] * 3), "requests_slow: node n3"),
@@ -87,6 +93,15 @@ def test_frequent_problems_are_a_warning(clients, expected):
         ({"lag_ms": 90}, "requests_slow: node n3"),
         ({"pauses": Pauses(1, 1500, 1500, 10_000)}, "requests_slow: node n3"),
         ({"disk": DiskVitals(400)}, "slow_disk: disk of n3"),
+        ({"disk": DiskVitals(stalls=3, stall_age_ms=9000)}, "slow_disk: disk of n3"),
+        (
+            {"disk": DiskVitals(stalls=3, stall_age_ms=90_000)},
+            "requests_slow: cluster; note slow_disk: disk of n3",
+        ),
+        (
+            {"why_not_serving": "starting", "uptime_ms": 900},
+            "requests_slow: node n3; note not_serving: node n3",
+        ),
     ],
 )
 def test_slow_requests_on_all_nodes_are_blamed_on_their_cause_or_on_an_outlier(of_n3, expected):
@@ -136,6 +151,52 @@ def test_a_limit_on_all_nodes_outranks_a_lag_and_shed_requests_are_no_further_cl
     (finding,) = diagnose(Situation(STATUS, vitals=vitals))
     assert finding.culprit == "cluster"
     assert f"from {ANN}, in bucket b: {message}" in finding.evidence
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_shared", "culprit"),
+    [
+        ({"kind": "WrongState"}, True, f"bucket b and {ANN}"),
+        ({"kind": "Overloaded", "bucket": "", "example": "32 snapshots per user"}, True, ANN),
+        ({"kind": "slow", "bucket": ""}, False, f"node n3 and {ANN}"),
+        ({"kind": "HTTP 500", "bucket": ""}, True, f"node n3 and {ANN}"),
+        ({"kind": "slow", "is_reported": True, "node": "n3"}, True, f"bucket b, node n3 and {ANN}"),
+    ],
+)
+def test_a_node_that_serves_other_clients_well_is_a_bystander(fields, is_shared, culprit):
+    *others, n3 = traffic(load("bob", "a", 100))
+    n3 = n3._replace(clients=[load("ann", "b", 100), *n3.clients * is_shared])
+    vitals = with_n3(clients=suffered(counts=[50], **fields))
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals, activity=[*others, n3]))
+    assert finding.culprit == culprit
+    assert "per user; the cause is unknown" not in finding.evidence
+
+
+def test_shed_handshakes_do_not_count_towards_the_connection_limit():
+    recent = RecentProblems(lambda: 0.0)
+    problems = ConnectionProblems(recent)
+    for total, count in ((3, 0), (20, 1)):
+        problems.sample_shed_handshakes(total)
+        problems.sample({"client_connections_refused_total": total})
+        findings = diagnose(Situation(STATUS, vitals=with_n3(clients=recent.report(0))))
+        assert ["reuse their connections" in each.remedy for each in findings] == [True] * count
+
+
+def test_an_expired_cursor_names_both_limits_of_the_change_log():
+    (finding,) = diagnose(Situation(STATUS, vitals=with_n3(clients=suffered("CursorExpired", [1]))))
+    assert "`change_log_s` and `change_log_bytes`" in finding.remedy
+
+
+def test_stalls_are_remembered_for_three_minutes_unless_the_process_has_paused():
+    durations, lag = Histogram(), LoopLag()
+    meter = StallMeter(durations, lag, 0)
+    durations.count_all([0.9, 2, 60])
+    meter.sample(10)
+    meter.sample(40)
+    durations.count(3)
+    lag.record(3, 45)
+    assert meter.recent(50) == (2, 40_000)
+    assert meter.recent(10 + RECENT_S) == (0, 0)
 
 
 def test_a_rejection_is_blamed_on_its_node_or_its_key_and_a_denial_on_its_client():
@@ -235,6 +296,23 @@ def test_a_node_flaps_only_if_most_others_have_seen_it_go_down_twice(outages, ex
     cut_off = report("n3", outages=[Outages("n1", 5, 0), Outages("n2", 5, 0)])
     vitals = [report("n1", outages=of_n3), report("n2", outages=of_n3), cut_off]
     assert lines(THREE, vitals) == expected
+
+
+@pytest.mark.parametrize(
+    ("of_n1", "fields", "expected"),
+    [
+        (2, {}, "node_flapping: network between the nodes"),
+        (2, {"uptime_ms": 15_000}, "node_flapping: node n1"),
+        (1, {"clients": suffered("slow", [50])}, "requests_slow: network between the nodes"),
+    ],
+)
+def test_outages_of_most_nodes_without_a_restart_are_blamed_on_the_network(of_n1, fields, expected):
+    seen = [Outages("n1", of_n1, 20_000), Outages("n2", 1, 20_000), Outages("n3", 1, 20_000)]
+    vitals = [
+        report(each.name, outages=[n for n in seen if n.peer != each.name], **fields)
+        for each in THREE
+    ]
+    assert lines(THREE, vitals) == f"warning {expected}"
 
 
 @pytest.mark.parametrize(

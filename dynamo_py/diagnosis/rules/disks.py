@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
+from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
 from dynamo_py.diagnosis.markup import code, command, with_commands
 from dynamo_py.diagnosis.shared_faults import Affected, NodeRule, by_machine
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import counted, disks_of, listed, share, size, span
+from dynamo_py.diagnosis.symptoms import Suffering
+from dynamo_py.diagnosis.words import ago, counted, disks_of, listed, share, size, span
 from dynamo_py.storage.disk_health import HUNG_S
 from dynamo_py.wire.client.cluster import NodeStatus
-from dynamo_py.wire.client.vitals import DiskVitals, NodeVitals
+from dynamo_py.wire.client.vitals import STALL_S, DiskVitals, NodeVitals
 
 SLOW_COMMIT_MS = 100
 STALLED_MS = 2000
@@ -20,6 +21,8 @@ STALLED_MS = 2000
 LAG_FACTOR = 5
 """A commit takes a few turns of the event loop. The disk is at fault only if a commit takes this
 many times as long as a turn."""
+FELT_MS = 15_000
+"""Clients have felt a stall if their latest problem and the latest stall are this close in time."""
 USED_SHARE_MAX = 0.85
 FULL_IN_S_MIN = 6 * 3600
 """A disk that is half full needs attention if it will be full within this time."""
@@ -73,11 +76,15 @@ def _damage(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptom
 
 
 def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:
-    """Yield a symptom if the disk hangs, or if its commits are slow."""
+    """Yield a symptom if the disk hangs, if its commits are slow, or if it has stalled."""
     name, disk = subject.name, vitals.disk
     # `commit_ms` is the usual duration of a commit, and `wait_ms` is the current write's wait.
     stalled_ms = disk.wait_ms if disk.wait_ms >= STALLED_MS else 0
     commit_ms = max(disk.commit_ms, stalled_ms)
+    remedy = (
+        f"look for other users of the disk of {name} with {code('iostat -x 1')}, or use a faster"
+        " disk"
+    )
     if disk.wait_ms >= HUNG_S * 1000:
         yield (
             Code.HUNG_DISK,
@@ -88,13 +95,23 @@ def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms
         )
     # A lagging event loop also makes commits slow, and then the disk is not at fault.
     elif commit_ms >= max(SLOW_COMMIT_MS, LAG_FACTOR * vitals.lag_ms):
-        yield (
-            Code.SLOW_DISK,
-            Severity.WARNING,
-            f"a commit takes {commit_ms:,} ms",
-            f"look for other users of the disk of {name} with {code('iostat -x 1')}, or use a"
-            " faster disk",
+        yield Code.SLOW_DISK, Severity.WARNING, f"a commit takes {commit_ms:,} ms", remedy
+    elif disk.stalls:
+        evidence = (
+            f"{counted(disk.stalls, 'commit')} took more than {STALL_S:g} s, most recently"
+            f" {ago(disk.stall_age_ms)}"
         )
+        yield Code.SLOW_DISK, warning_if(_was_felt(disk.stall_age_ms, found)), evidence, remedy
+
+
+def _was_felt(age_ms: int, found: Situation) -> bool:
+    """Return whether the nodes have counted failed or slow requests at about that time."""
+    return any(
+        each.suffering in (Suffering.FAILING, Suffering.SLOW)
+        and not each.is_reported
+        and abs(each.age_ms - age_ms) <= FELT_MS
+        for each in found.symptoms
+    )
 
 
 def _space(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:

@@ -19,16 +19,34 @@ PAUSED_MS, PAUSED_SHARE = 5000, 0.2
 """Shorter pauses do if they add up to this time, and to this share of their period."""
 OUTAGES_MIN = 2
 """A single outage may be a planned restart."""
+DETECTION_MS = 5000
+"""A node can be declared down this long after it has already restarted."""
+NETWORK = "network between the nodes"
 
 
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about the members that do not run steadily."""
     yield from by_machine(found, _pausing)
+    outages = outages_of(found)
+    cut_off = cut_off_by_network(found)
     flapping = {
         name: seen
-        for name, seen in outages_of(found).items()
+        for name, seen in outages.items()
         if seen[0] >= OUTAGES_MIN and not found.is_down(found.status_of[name])
     }
+    if flapping.keys() & cut_off:
+        count, age_ms = sum(outages[n][0] for n in cut_off), min(outages[n][1] for n in cut_off)
+        yield Finding(
+            Code.NODE_FLAPPING,
+            Severity.WARNING,
+            NETWORK,
+            f"other nodes have seen {found.machines.listed(cut_off)} go down {count} times in all,"
+            f" most recently {ago(age_ms)}, but none of them has restarted or paused",
+            f"check the {NETWORK} with {code('mtr')}, and test its MTU with"
+            f" {code('ping -M do -s 1472 HOST')}",
+            tuple(cut_off),
+        )
+        flapping = {name: seen for name, seen in flapping.items() if name not in cut_off}
     if flapping:
         names = sorted(flapping)
         count, age_ms = max(flapping.values())
@@ -62,6 +80,19 @@ def outages_of(found: Situation) -> dict[str, tuple[int, int]]:
             middle = sorted(reports, key=lambda each: -each.outages)[half]
             agreed[name] = middle.outages, middle.age_ms
     return agreed
+
+
+def cut_off_by_network(found: Situation) -> list[str]:
+    """Return the nodes that seemed to be down while they ran, if they are most of the nodes."""
+    names = [
+        name
+        for name, (_, age_ms) in outages_of(found).items()
+        if (vitals := found.vitals_of.get(name))
+        and vitals.uptime_ms > age_ms + DETECTION_MS
+        and not is_pausing(vitals.pauses)
+    ]
+    are_most = 2 * found.count_units(names) > found.count_units(found.status_of)
+    return sorted(names) if are_most else []
 
 
 def is_pausing(pauses: Pauses) -> bool:

@@ -124,7 +124,7 @@ def _not_serving(node: NodeStatus, subject: Affected, found: Situation) -> Itera
     if vitals and vitals.why_not_serving and node.state != "drained":
         yield Finding(
             Code.NOT_SERVING,
-            warning_if(vitals.uptime_ms >= BRIEF_OUTAGE_MS),
+            warning_if(vitals.has_started or vitals.uptime_ms >= BRIEF_OUTAGE_MS),
             subject.culprit,
             with_commands(vitals.why_not_serving),
             f"read the log of {subject.name}, which serves no requests",

@@ -41,6 +41,8 @@ def findings(found: Situation) -> Iterator[Finding]:
     for (region, name), by_node in values.items():
         if len(set(by_node.values())) > 1:
             yield _difference(name, by_node, region, found)
+    for region in dict.fromkeys(node.region for node in found.nodes):
+        yield from _missing_http_ports(region, found)
     yield from _other_warnings(found)
 
 
@@ -77,6 +79,29 @@ def _difference(name: str, by_node: Mapping[str, str], region: str, found: Situa
     evidence = f"{name} is {values}, but {usual} elsewhere"
     severity = warning_if(name in _GUARANTEES)
     return Finding(Code.SETTINGS_DIFFER, severity, machines.named(odd), evidence, remedy)
+
+
+def _missing_http_ports(region: str, found: Situation) -> Iterator[Finding]:
+    """Blame the nodes without an HTTP port, if applications seem to expect one on every node.
+
+    No node sees a connection to a closed port. But it is normal for only a few nodes to serve HTTP,
+    and for a node to open the port only for the console and the metrics.
+    """
+    machines = found.machines
+    nodes = [n for n in found.nodes if n.region == region and n.name in found.vitals_of]
+    closed = [n.name for n in nodes if n.address and not n.http and n.membership == "member"]
+    used = machines.hosting(n.name for n in nodes if found.vitals_of[n.name].has_http_clients)
+    used_names = [name for machine in used for name in machine.names]
+    if closed and used[1:] and found.is_majority(used_names, region):
+        yield Finding(
+            Code.SETTINGS_DIFFER,
+            Severity.WARNING,
+            f"HTTP port of {machines.listed(closed)}",
+            f"{machines.subject(closed, 'has', 'have')} no HTTP port, but applications use that"
+            f" port on {machines.listed(used_names)}",
+            f"restart {machines.services(closed)} with {code('--http')}; if no client needs that"
+            f" port, pass this culprit to {code('--ignore')}",
+        )
 
 
 def _other_warnings(found: Situation) -> Iterator[Finding]:

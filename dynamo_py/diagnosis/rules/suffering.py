@@ -16,21 +16,15 @@ from dynamo_py.diagnosis.outliers import (
     bucket_of,
     client_of,
     key_of,
+    kind_of,
     node_of,
     outliers,
 )
-from dynamo_py.diagnosis.rules.instability import outages_of
+from dynamo_py.diagnosis.rules.instability import NETWORK, cut_off_by_network, outages_of
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.symptoms import (
-    OF_DISKS,
-    OF_ONE_NODE,
-    NodeProblem,
-    Suffering,
-    Symptom,
-    symptoms_of,
-)
+from dynamo_py.diagnosis.symptoms import OF_DISKS, OF_ONE_NODE, NodeProblem, Suffering, Symptom
 from dynamo_py.diagnosis.words import NAMED_MAX, ago, client, counted, listed, nodes_named
-from dynamo_py.wire.client.vitals import DELAYED_S
+from dynamo_py.wire.client.vitals import DELAYED_S, SLOW_S
 
 PAUSED_MS_MIN, LAG_MS_MIN = 1000, 30
 """The total of a node's pauses, and the lag of its event loop, from which it can stand out."""
@@ -52,6 +46,8 @@ _OBSTACLES = _BAD_DISKS | _BAD_LINKS | _BAD_NODES | _BAD_LOAD
 _EXPLAINED_BY = {
     Suffering.FAILING: _OBSTACLES,
     Suffering.SLOW: _OBSTACLES,
+    Suffering.SLOW_TRANSFER: {Code.NODE_PAUSES, Code.LARGE_VALUES},
+    Suffering.SHED: {Code.NODE_PAUSES},
     Suffering.STARVED: {Code.CONTENDED_KEY, Code.HELD_KEY},
     Suffering.REFUSED: {Code.FILE_LIMIT, Code.UNUSABLE_ADDRESS},
 }
@@ -64,8 +60,8 @@ _ADVICE = {
     "PermissionDenied": f"grant the right with {command('security grant')}, or correct the client",
     "TooManySiblings": "make the client merge the siblings, and put with the context of its read",
     "CursorExpired": (
-        f"restart the reader without its cursor, and raise {code('change_log_bytes')} if it falls"
-        " behind again"
+        f"restart the reader without its cursor, and make {code('change_log_s')} and"
+        f" {code('change_log_bytes')} large enough for its longest pause"
     ),
     "LockLost": f"give the lock a longer {code('ttl')}, or pass {code('renew=True')}",
     "Locked": f"hold the lock for less time, or pass a longer {code('wait')}",
@@ -81,7 +77,7 @@ def with_symptoms(others: Sequence[Finding], found: Situation) -> list[Finding]:
     """Add each symptom to the warnings among ``others`` that explain it, or as a new warning."""
     findings = sorted(others, key=lambda each: each.rank)
     causes = [place for place, each in enumerate(findings) if found.can_explain(each)]
-    for symptom in symptoms_of(found.vitals_of.values(), has_regions=bool(found.regions)):
+    for symptom in found.symptoms:
         suffering, rest = symptom
         for place in causes:
             cause = findings[place]
@@ -117,6 +113,11 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
     match symptom.suffering:
         case Suffering.FAILING | Suffering.SLOW:
             return _unexplained(symptom, found, others)
+        case Suffering.SLOW_TRANSFER:
+            name = Code.REQUESTS_SLOW
+            remedy = (
+                f"check the bandwidth, the proxies and the load of {culprit}, or use smaller values"
+            )
         case Suffering.UNSELECTIVE:
             name = Code.UNSELECTIVE_FINDS
             remedy = (
@@ -132,11 +133,17 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
         case Suffering.REFUSED:
             name = Code.CONNECTIONS_REFUSED
             remedy = (
-                f"read the log of {culprit}, and look for a client that leaks connections with"
-                f" {code('ss -tn')}"
+                f"read the log of {culprit}, and use {code('ss -tn')} to look for a client that"
+                " opens too many connections"
             )
             if "HTTP" not in _example(symptom):  # The HTTP port's limit is no setting.
                 remedy += f", or raise {code('server.client_connections_max')}"
+        case Suffering.SHED:
+            name = Code.CONNECTIONS_REFUSED
+            remedy = (
+                f"make the clients of {culprit} reuse their connections, or give it more CPU time;"
+                " its log has their addresses"
+            )
         case Suffering.LOCKED_OUT:
             name = Code.LOGINS_FAILING
             remedy = (
@@ -144,7 +151,7 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
             )
         case Suffering.REJECTED:
             name = Code.REQUESTS_REJECTED
-            kind = _kind(symptom.seen[0])
+            kind = kind_of(symptom.seen[0])
             source = "the evidence" if _example(symptom) else "the client's log"
             advice = _ADVICE.get(kind, f"see the error's message in {source}")
             if kind == "InvalidRequest" and symptom.is_reported:
@@ -155,14 +162,16 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
 
 def _culprits(symptom: Symptom, found: Situation) -> list[str]:
     """Return the names that stand out, among those that can cause this kind of suffering."""
-    if symptom.suffering is Suffering.REFUSED:
+    if symptom.suffering in (Suffering.REFUSED, Suffering.SHED):
         return [found.machines.named(_nodes(symptom))]
+    if symptom.suffering is Suffering.SLOW_TRANSFER:  # Only the two ends can be at fault.
+        return [symptom.main(client_of) or next(outliers(symptom, found, node_of), _CLUSTER)]
     if _is_of_identity(symptom):
         main = symptom.main(client_of)
         return [main] if main else _names(symptom.ranked(client_of)) or [_CLUSTER]
     # A starving or waiting client is the victim, and any node would have to read the same records.
     is_of_data = symptom.suffering in (Suffering.STARVED, Suffering.UNSELECTIVE)
-    is_of_data |= symptom.main(_kind) == "Locked"
+    is_of_data |= symptom.main(kind_of) == "Locked"
     dimensions = (key_of, bucket_of) if is_of_data else (key_of, bucket_of, node_of, client_of)
     if names := list(outliers(symptom, found, *dimensions)):
         return names
@@ -174,11 +183,7 @@ def _culprits(symptom: Symptom, found: Situation) -> list[str]:
 
 def _is_of_identity(symptom: Symptom) -> bool:
     """Return whether the requests fail because of their sender, whatever they ask for."""
-    return symptom.suffering is Suffering.LOCKED_OUT or symptom.main(_kind) == "PermissionDenied"
-
-
-def _kind(seen: NodeProblem) -> str:
-    return seen.problem.kind
+    return symptom.suffering is Suffering.LOCKED_OUT or symptom.main(kind_of) == "PermissionDenied"
 
 
 def _names(ranked: Sequence[tuple[str, int]]) -> list[str]:
@@ -222,23 +227,28 @@ def _evidence(symptom: Symptom, found: Situation) -> str:
 def _outcome(symptom: Symptom) -> tuple[str, str]:
     """Return the noun for the affected requests, and what has happened to them."""
     longest = f"{max(each.problem.longest_ms for each in symptom.seen) / 1000:.1f} s"
-    failed = "request", f"failed with {listed(_names(symptom.ranked(_kind)))}"
+    failed = "request", f"failed with {listed(_names(symptom.ranked(kind_of)))}"
     return {
         Suffering.SLOW: ("request", f"took between {DELAYED_S:g} s and {longest}"),
+        Suffering.SLOW_TRANSFER: (
+            "request",
+            f"waited between {SLOW_S:g} s and {longest} for the client to send or read the data",
+        ),
         Suffering.UNSELECTIVE: ("page", f"had no record that passed {code('where')}"),
         Suffering.STARVED: (
             "conditional write",
             f"lost again, after their clients had kept losing for up to {longest}",
         ),
         Suffering.REFUSED: ("connection", "had to be refused or closed"),
+        Suffering.SHED: ("connection", "had to be refused"),
         Suffering.LOCKED_OUT: ("connection", "failed"),
     }.get(symptom.suffering, failed)
 
 
 def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> Finding:
     is_slow = symptom.suffering is Suffering.SLOW
-    is_at_limit = symptom.main(_kind) in _OF_LIMITS and bool(_example(symptom))
-    reasons = dict(_recent_outages(symptom, found))
+    is_at_limit = symptom.main(kind_of) in _OF_LIMITS and bool(_example(symptom))
+    reasons = dict(_absent_nodes(symptom, found, others))
     for name in _culprits(symptom, found):
         if name != _CLUSTER:
             reasons.setdefault(name, "it has most of these requests")
@@ -247,25 +257,38 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
     if not reasons and symptom.is_reported and (main := symptom.main(client_of)):
         reasons[main] = "the nodes have not noticed its problems"
     verdicts = [f"{name} stands out, because {reason}" for name, reason in reasons.items()]
-    verdict = "; ".join(verdicts) or "nothing stands out"
     culprit = listed(list(reasons))
+    if is_at_limit:
+        start = "the limit in the message" + (culprit and f" and {culprit}")
+    else:
+        start = culprit or "the load"
+        verdicts = [f"the cause is unknown, and {'; '.join(verdicts) or 'nothing stands out'}"]
     remedy = (
-        f"find out why requests {'are slow' if is_slow else 'fail'}, starting with"
-        f" {'the limit in the message' if is_at_limit else culprit or 'the load'}:"
+        f"find out why requests {'are slow' if is_slow else 'fail'}, starting with {start}:"
         f" run {command('top')}, and read the nodes' logs"
     )
     if symptom.is_reported:
         remedy += "; check the clients' timeouts, their load and their network too"
     kind = Code.REQUESTS_SLOW if is_slow else Code.REQUESTS_FAILING
-    evidence = f"{_evidence(symptom, found)}; the cause is unknown, and {verdict}"
+    evidence = "; ".join([_evidence(symptom, found), *verdicts])
     return Finding(kind, Severity.WARNING, culprit or _CLUSTER, evidence, remedy)
 
 
-def _recent_outages(symptom: Symptom, found: Situation) -> Iterator[tuple[str, str]]:
-    """Yield the nodes that were down at the time, each with the reason to name it."""
+def _absent_nodes(
+    symptom: Symptom, found: Situation, others: Sequence[Finding]
+) -> Iterator[tuple[str, str]]:
+    """Yield the nodes that were down at the time or do not serve, each with the reason."""
+    cut_off = cut_off_by_network(found)
     for name, (_, age_ms) in outages_of(found).items():
-        if symptom.age_ms <= age_ms + OUTAGE_MS:
+        if symptom.age_ms > age_ms + OUTAGE_MS:
+            continue
+        if name in cut_off:
+            yield NETWORK, "most nodes seemed to be down while they ran"
+        else:
             yield nodes_named([name]), f"it went down {ago(age_ms)}"
+    for each in others:
+        if each.code is Code.NOT_SERVING and not found.is_ignored(each):
+            yield each.culprit, "it serves no requests"
 
 
 def _suspects(found: Situation, others: Sequence[Finding]) -> Iterator[tuple[str, str]]:

@@ -68,6 +68,10 @@ LINGER_S = 2.0
 connection first. Closing a socket with unread data resets the connection, so the client might never
 see the error response."""
 
+OnTransfer = Callable[[HttpRequest, int, float], None]
+"""Gets the request, the number of bytes and the seconds of each upload or download that has had to
+wait for the client. Streamed responses are left out, because their readers set their own pace."""
+
 
 class Paused(Exception):
     """Raised by `HttpConnection.receive` to pause reading until `HttpConnection.resumed` is set."""
@@ -81,6 +85,10 @@ class HttpConnection:
     chunk_bytes = 0
     """The size of the latest chunk of a streamed response."""
     _blocked_since_s: float | None = None
+    _is_trickling = False
+    """Whether the socket accumulates data before a read, because of `TRICKLE_S`."""
+    _download_for: HttpRequest | None = None
+    """The request whose large response is queued, until `_flush` or `write_rest` handles it."""
 
     refusal: HttpError | None = None
     """The error for a request that could not be read, after which the connection closes."""
@@ -94,6 +102,7 @@ class HttpConnection:
         start: Callable[..., Any],
         on_close: Callable[[], None],
         upload_quota: Callable[[], UploadQuota | None],
+        on_transfer: OnTransfer,
     ) -> None:
         """``start`` starts a task. ``upload_quota`` returns the quota for large bodies, if any."""
         self.connection = connection
@@ -108,6 +117,7 @@ class HttpConnection:
         self._wall_ms = clock.wall_ms
         self._start = start
         self._on_close = on_close
+        self._on_transfer = on_transfer
         self._token = trio.lowlevel.current_trio_token()
         self._parser = RequestParser(connection.remote)
         self._waiting: deque[ParsedRequest | HttpError] = deque()
@@ -142,8 +152,6 @@ class HttpConnection:
         """Set when `write_rest` has sent everything."""
         self._since_s = clock.monotonic()
         """When the connection became idle, or when the current request started to arrive."""
-        self._is_trickling = False
-        """Whether the socket accumulates data before a read, because of `TRICKLE_S`."""
         self._closes_at_s: float | None = None  # Set once a request has been refused.
 
     @property
@@ -183,7 +191,10 @@ class HttpConnection:
         was_between = parser.stage is Stage.BETWEEN
         completed = parser.feed(data)
         if completed or was_between:
-            self._since_s = self._monotonic()
+            now_s = self._monotonic()
+            if not was_between and isinstance(completed[0], ParsedRequest):
+                completed[0].upload_s = now_s - self._since_s
+            self._since_s = now_s
             if self._is_trickling:
                 self._stop_gathering()
         # `_closes_at_s` is set after a request has been rejected, when input is only discarded.
@@ -294,6 +305,7 @@ class HttpConnection:
             self._send(head + body)
         else:
             self._send(head)
+            self._download_for = current.request
             self._send(body)
         self._finish(current)
 
@@ -345,6 +357,8 @@ class HttpConnection:
             upload_quota.free(self._quota_bytes)
             self._quota_bytes = 0
         self.answered += 1
+        if current.upload_s:  # Only now does the request have its user and its bucket.
+            self._on_transfer(current.request, len(current.request.body), current.upload_s)
         if current.is_last or (self._has_client_ended and not self._waiting):
             self._is_ending = True
             self._waiting.clear()
@@ -390,6 +404,7 @@ class HttpConnection:
                 self._token.run_sync_soon(self._start_writing)
         if not self._is_writing:
             self._is_scheduled = False
+            self._download_for = None
             self._end_if_refused()
             if self._is_ending:
                 self._end_soon()
@@ -410,6 +425,8 @@ class HttpConnection:
 
     async def write_rest(self) -> None:
         """Send all queued data, waiting whenever the socket's send buffer is full."""
+        request, self._download_for = self._download_for, None
+        size_bytes, started_s = self._outbound_bytes, self._monotonic()
         try:
             while self._outbound:
                 data = memoryview(self._outbound.popleft())
@@ -421,6 +438,8 @@ class HttpConnection:
                     data = data[WRITTEN_BYTES:]
         except (NodeUnavailable, trio.TooSlowError):
             self.close()
+        if request is not None:
+            self._on_transfer(request, size_bytes, self._monotonic() - started_s)
         self._is_writing = self._is_scheduled = False
         self._blocked_since_s = None
         self._end_if_refused()
@@ -480,6 +499,7 @@ class HttpConnection:
         """Close the connection. Safe to call more than once."""
         if not self.is_closed:
             self.is_closed = True
+            self._report_unfinished_upload()
             if self._streaming is not None:
                 self._streaming.cancel()
             self._outbound.clear()
@@ -489,3 +509,10 @@ class HttpConnection:
             self._written.set()
             self.resumed.set()
             self._on_close()
+
+    def _report_unfinished_upload(self) -> None:
+        """Report a body that was still arriving, because its client may have timed out."""
+        is_reading = self.is_idle and not self._waits_for_quota and self.refusal is None
+        if is_reading and self._parser.stage is Stage.BODY:
+            request = HttpRequest("", (), remote=self.connection.remote)
+            self._on_transfer(request, self._parser.held_bytes, self._monotonic() - self._since_s)

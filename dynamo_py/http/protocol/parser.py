@@ -62,6 +62,8 @@ class ParsedRequest(msgspec.Struct, eq=False):
     """Whether to close the connection after the response."""
     takes_chunks: bool
     """Whether the response may use chunked encoding, which requires HTTP/1.1."""
+    upload_s: float = 0.0
+    """How long the request took to arrive, or 0 if it arrived in one piece."""
 
 
 class RequestParser:

@@ -26,7 +26,7 @@ from dynamo_py.observability.printable import one_line
 from dynamo_py.server.clients.client_loads import client_at
 from dynamo_py.server.clients.recent_problems import ProblemSource
 from dynamo_py.server.clients.request_problems import RECORDED_BY_HTTP, example_of
-from dynamo_py.wire.client.vitals import LOGIN
+from dynamo_py.wire.client.vitals import LOGIN, SLOW, SLOW_S, TRANSFER
 from dynamo_py.wire.failures import public_name
 
 _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
@@ -51,6 +51,8 @@ _QUOTE_NO_VALUES = (401, 403, 405, 408, 413, 503)
 """The statuses whose messages may appear in a diagnosis."""
 _OF_OPERATORS = ("console", "health", "ping", "status", "favicon.ico")
 """The first path segments of the routes whose errors are no problem of an application."""
+TRANSFER_BYTES_PER_S = 1024 * 1024
+"""An upload or a download is slow if it takes `SLOW_S` longer than it would at this rate."""
 
 
 def problem_of(
@@ -73,13 +75,23 @@ def problem_of(
         kind, example = public_name(type(error)), example_of(error)
     else:
         kind, example = "HTTP 500", ""
+    source = _source_of(request, kind, LOGIN if is_login else "HTTP request")
+    return (source, example) if source else None
+
+
+def slow_transfer_of(request: HttpRequest, size_bytes: int, took_s: float) -> ProblemSource | None:
+    """Describe an upload or a download if it was slow for its size."""
+    is_slow = took_s >= SLOW_S + size_bytes / TRANSFER_BYTES_PER_S
+    return _source_of(request, SLOW, TRANSFER) if is_slow else None
+
+
+def _source_of(request: HttpRequest, kind: str, operation: str) -> ProblemSource | None:
     if "".join(request.segments[:1]) in _OF_OPERATORS:
         return None
     names = (request.parameters.get(name, "") for name in ("type", "bucket"))
     bucket = "/".join(name for name in names if name not in ("", "default"))
     client = client_at(request.user, request.remote)
-    operation = LOGIN if is_login else "HTTP request"
-    return ProblemSource(kind, operation, *client, one_line(bucket[:BUCKET_BYTES_MAX])), example
+    return ProblemSource(kind, operation, *client, one_line(bucket[:BUCKET_BYTES_MAX]))
 
 
 def response_to(error: DynamoError | HttpError) -> HttpResponse:

@@ -7,6 +7,7 @@ cannot block health probes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -24,7 +25,7 @@ from dynamo_py.http.protocol.responses import (
     takes_gzip,
 )
 from dynamo_py.http.serving.event_streams import EventStreams, is_event_source, reconnect_response
-from dynamo_py.http.serving.failures import problem_of, response_to
+from dynamo_py.http.serving.failures import problem_of, response_to, slow_transfer_of
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.net.tcp.sockets import HandshakeRefused
@@ -100,6 +101,10 @@ class HttpServer:
         self.event_streams = EventStreams()
         self.on_failure: Subscribers[[ProblemSource, str]] = Subscribers()
         """Gets each failed request that no other part of the node records. See `problem_of`."""
+        self.on_slow_transfer: Subscribers[[ProblemSource, float]] = Subscribers()
+        """Gets each slow upload and download, with its duration in seconds."""
+        self.bucket_used_s = -math.inf
+        """The monotonic time of an application's latest request that has named a bucket."""
         self._open: dict[HttpConnection, int] = {}
         """The open connections, each with its response count when eviction last considered it."""
         self._closed = 0
@@ -155,6 +160,7 @@ class HttpServer:
                     start=nursery.start_soon,
                     on_close=scope.cancel,
                     upload_quota=self._upload_quota,
+                    on_transfer=self._record_transfer,
                 )
                 # It has answered no requests yet. See `_evict_connection`.
                 self._open[http] = 0
@@ -250,6 +256,8 @@ class HttpServer:
     def _dispatch(self, http: HttpConnection, request: HttpRequest) -> None:
         """Pass a request to its handler. Errors from routing or a synchronous handler propagate."""
         route, request.parameters = self.routes.find(request.method, request.segments)
+        if "bucket" in request.parameters and request.segments[0] != "console":
+            self.bucket_used_s = self._clock.monotonic()
         if "ttl" in request.query and not route.takes_ttl:
             raise HttpError(
                 400, "ttl has no effect here: only writes of a value, counter, set or map take it"
@@ -308,6 +316,10 @@ class HttpServer:
     def _record_failure(self, request: HttpRequest, error: Exception, *, is_login: bool) -> None:
         if problem := problem_of(request, error, is_login=is_login):
             self.on_failure(*problem)
+
+    def _record_transfer(self, request: HttpRequest, size_bytes: int, took_s: float) -> None:
+        if source := slow_transfer_of(request, size_bytes, took_s):
+            self.on_slow_transfer(source, took_s)
 
     async def _compress(self, response: HttpResponse, request: HttpRequest) -> HttpResponse:
         return await self._offload(partial(compressed, response))

@@ -98,6 +98,8 @@ class Listener:
         self._links: set[Link] = set()
         self._refused = 0
         """The number of connections that were closed because of a limit."""
+        self.shed_handshakes = 0
+        """The number of those connections whose TLS handshake was refused."""
         self._shed = 0
         """The number of requests rejected for waiting too long, on links that are now closed."""
         self._failed = 0
@@ -200,6 +202,7 @@ class Listener:
         # These two errors mean that a limit was reached. They have their own counter.
         if isinstance(error, Overloaded | HandshakeRefused):
             self._refused += 1
+            self.shed_handshakes += isinstance(error, HandshakeRefused)
             log.warning("connection refused", remote=connection.remote, reason=error.message)
             return
         self._failed += 1

@@ -63,6 +63,7 @@ class VitalsMeter:
         self._clock = local.clock
         self._membership = member.membership
         self._replicas = member.in_sync_replicas
+        self._has_started = member.is_serving
         self._background = background
         self._config = config
         self._why_not_serving = why_not_serving
@@ -72,7 +73,9 @@ class VitalsMeter:
         self._loop_lag = local.timers.lag
         self._outages = OutageMeter(local.clock.monotonic)
         member.membership.observe(self._outages.on_view)
-        self._disk = DiskMeter(self._store, local.storage.own_directory)
+        self._disk = DiskMeter(
+            self._store, local.storage.own_directory, self._loop_lag, local.clock.monotonic
+        )
         self._links = LinkMeter(local.connections.links, member.view)
         self._backup = LastBackup(self._store)
         self._started_s = self._progressed_s = local.clock.monotonic()
@@ -87,7 +90,7 @@ class VitalsMeter:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_probes)
             while True:
-                self._disk.sample(self._clock.monotonic())
+                self._disk.sample()
                 self._links.sample()
                 self._background.jobs.sample()
                 self._note_progress()
@@ -166,6 +169,7 @@ class VitalsMeter:
         settings = {name: value_of(config, name) for name in COMPARED_SETTINGS}
         settings["security.mode"] = self._connections.security.mode
         open_files, open_files_max = self._connections.environment.file_usage()
+        http = self._connections.http_server
         return NodeVitals(
             view.name_of(view.me),
             uptime_ms=round((now_s - self._started_s) * 1000),
@@ -192,6 +196,8 @@ class VitalsMeter:
             clients=self._problems(),
             pauses=recent_pauses(self._loop_lag, now_s),
             outages=self._outages.report(),
+            has_started=self._has_started(),
+            has_http_clients=http is not None and now_s - http.bucket_used_s < RECENT_S,
         )
 
     def _own_rejection(self) -> list[RejectedPeer]:

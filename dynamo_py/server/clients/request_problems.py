@@ -88,7 +88,10 @@ _QUOTE_NO_VALUES = (
     QuorumNotMet,
 )
 """The errors whose messages may appear in a diagnosis."""
-_WITHOUT_VALUES = re.compile(r"\S+ has no index of [^\s:]+|a [a-z ]+ has at most \d+ bytes")
+_WITHOUT_VALUES = re.compile(
+    r"\S+ has no index of [^\s:]+|a [a-z ]+ has at most \d+ bytes"
+    r"|this key holds a [a-z ]+, not a [a-z]+"
+)
 """Matches the beginnings of other errors' messages that are known to quote no value."""
 
 

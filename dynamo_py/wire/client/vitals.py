@@ -20,6 +20,12 @@ STARVED, UNSELECTIVE = "starved", "unselective"
 """The values of `ClientProblem.kind` that are no errors, with their thresholds."""
 CONNECT, TLS, LOGIN = "connect", "tls", "login"
 """The values of `ClientProblem.operation` for the steps that open a connection."""
+TRANSFER = "HTTP transfer"
+"""The value of `ClientProblem.operation` for the upload of a request or the download of a reply."""
+SHED = "HandshakeRefused"
+"""The value of `ClientProblem.kind` for a TLS handshake that the client port has not processed."""
+STALL_S = 1.0
+"""A commit that takes longer than this is a stall of the disk."""
 DELAYED_SHARE = 0.25
 """The share of a node's requests, or of one client's requests to it, from which delays matter."""
 REPORTED_ERRORS = frozenset(
@@ -39,6 +45,7 @@ REPORTED_PROBLEMS_MAX = 16
 """Maximum number of entries in a `ReportProblems`."""
 
 
+@part(fields_before=(7, 7, 7, 7, 7))
 class DiskVitals(NamedTuple):
     """The speed and the free space of a node's disk."""
 
@@ -57,6 +64,11 @@ class DiskVitals(NamedTuple):
     failure: str = ""
     """If the node rejects all writes for another reason than a full disk, the error message.
     Otherwise empty."""
+    stalls: Counter = 0
+    """The number of commits that took more than a second in the last three minutes. Those that a
+    pause of the node's process can explain are left out."""
+    stall_age_ms: Counter = 0
+    """The time since the node noticed the latest of them, which can take 10 s."""
 
 
 @part(fields_before=(4, 4, 4, 4, 4))
@@ -90,7 +102,8 @@ class ClientProblem(NamedTuple):
     The kind ``unselective`` is a page of a `Find` that ended early with no match for ``where``."""
     operation: str
     """The kind of request, such as ``get`` or ``feed``. It is ``connect``, ``tls`` or ``login`` if
-    the client could not open a connection."""
+    the client could not open a connection, and ``HTTP transfer`` if the client was slow to send a
+    request or to read a response."""
     user: str
     """The user's name, or empty if it is unknown."""
     host: str
@@ -253,6 +266,10 @@ class NodeVitals(NamedTuple):
     """The recent times at which the node's process did not run, or was blocked."""
     outages: list[Outages] = []
     """The members that the node has recently seen going down."""
+    has_started: bool = False
+    """Whether the node has finished the checks of its data that follow a start."""
+    has_http_clients: bool = False
+    """Whether an application has used a bucket over the HTTP port in the last three minutes."""
 
 
 @message(217, since=4)

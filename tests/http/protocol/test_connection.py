@@ -83,7 +83,13 @@ def asked():
 
 
 @pytest.fixture
-async def http(client, clock, asked, nursery):
+def transfers():
+    """The bytes and the seconds of each upload and download that has waited for the client."""
+    return []
+
+
+@pytest.fixture
+async def http(client, clock, asked, transfers, nursery):
     return HttpConnection(
         client,
         serve=lambda http, request: asked.append(request.segments[0]),
@@ -91,6 +97,7 @@ async def http(client, clock, asked, nursery):
         start=nursery.start_soon,
         on_close=lambda: None,
         upload_quota=lambda: None,
+        on_transfer=lambda request, *figures: transfers.append(figures),
     )
 
 
@@ -149,6 +156,49 @@ async def test_a_slow_answer_is_logged_but_not_the_wait_for_the_request(
     clock.now_s += 2 * SLOW_S
     http.respond(HttpResponse())
     assert f"slow request request='' method=GET path=/2 seconds={2 * SLOW_S}" in caplog.text
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+async def test_an_upload_is_timed_without_the_idle_time_and_the_handler(
+    http, clock, transfers, is_finished
+):
+    http.receive(GET % 1)
+    clock.now_s += 30
+    http.respond(HttpResponse())
+    clock.now_s += 60
+    http.receive(b"PUT /1 HTTP/1.1\r\nHost: h\r\nContent-Length: 900\r\n\r\n" + bytes(400))
+    clock.now_s += 3
+    if is_finished:
+        http.receive(bytes(500))
+        clock.now_s += 30
+        http.respond(HttpResponse())
+        clock.now_s += 60
+    http.close()
+    assert transfers == [(900 if is_finished else 400, 3)]
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_a_download_is_timed_unless_it_is_a_stream(
+    http, client, clock, transfers, nursery, is_stream
+):
+    async def stream():
+        yield bytes(100_000)
+
+    http.receive(GET % 1)
+    http.respond(HttpResponse(200, bytes(100_000)))  # The client reads this one immediately.
+    client.room = 1000
+    http.receive(GET % 2)
+    if is_stream:
+        nursery.start_soon(http.respond_in_chunks, HttpResponse(200, stream()))
+    else:
+        http.respond(HttpResponse(200, bytes(100_000)))
+    await trio.testing.wait_all_tasks_blocked()
+    clock.now_s += 3
+    client.room = 1 << 30
+    client.more_room.set()
+    await trio.testing.wait_all_tasks_blocked()
+    assert http.is_idle
+    assert [took_s for _, took_s in transfers] == ([] if is_stream else [3])
 
 
 async def test_continue_is_sent_once_earlier_requests_are_answered(http, client, asked):
@@ -306,6 +356,7 @@ async def test_a_large_body_is_read_once_there_is_room_for_it(client, clock, ask
             start=nursery.start_soon,
             on_close=lambda: None,
             upload_quota=lambda: room,
+            on_transfer=lambda request, size_bytes, took_s: None,
         )
         for _ in range(2)
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import math
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -12,7 +13,7 @@ import trio.testing
 from dynamo_py.errors import Overloaded
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse, text_response
 from dynamo_py.http.protocol.responses import is_compressible
-from dynamo_py.http.serving.failures import problem_of
+from dynamo_py.http.serving.failures import problem_of, slow_transfer_of
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.http.serving.server import SWEEP_BATCH_SIZE, SWEEP_S, HttpServer
 from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
@@ -200,6 +201,31 @@ async def test_failures_that_no_other_part_sees_are_passed_on_for_the_diagnosis(
         await answer_to(client, b"any", b"Content-Length: 99999999999\r\n")
     assert [each.kind for each in failures] == ["HTTP 418", "HTTP 500", "HTTP 413"]
     assert {each.host for each in failures} == {"127.0.0.1"}
+
+
+@pytest.mark.parametrize(
+    ("route", "size_bytes", "took_s", "is_slow"),
+    [
+        ("buckets", 200_000, 1.1, False),
+        ("buckets", 200_000, 1.3, True),
+        ("buckets", 16_000_000, 10, False),
+        ("console", 200_000, 10, False),
+    ],
+)
+def test_a_transfer_is_slow_only_for_its_size(route, size_bytes, took_s, is_slow):
+    request = HttpRequest("PUT", (route,), user="bob", remote="h:1", parameters={"bucket": "b"})
+    expected = ("slow", "HTTP transfer", "bob", "h", "b", False, "") if is_slow else None
+    assert slow_transfer_of(request, size_bytes, took_s) == expected
+
+
+async def test_only_an_application_counts_as_using_a_bucket():
+    async with serving() as (server, connect):
+        for route in ("console", "buckets"):
+            server.routes.add("GET", f"/{route}/{{bucket}}", handle)
+        client = await connect()
+        for page, is_use in ((b"metrics", False), (b"console/b", False), (b"buckets/b", True)):
+            await answer_to(client, page)
+            assert math.isfinite(server.bucket_used_s) == is_use
 
 
 async def test_a_failed_or_throttled_login_is_a_problem_but_a_challenge_is_not():
