@@ -166,7 +166,7 @@ def test_a_limit_on_all_nodes_outranks_a_lag_and_shed_requests_are_no_further_cl
 def test_a_node_that_serves_other_clients_well_is_a_bystander(fields, is_shared, culprit):
     *others, n3 = traffic(load("bob", "a", 100))
     n3 = n3._replace(clients=[load("ann", "b", 100), *n3.clients * is_shared])
-    vitals = with_n3(clients=suffered(counts=[50], **fields))
+    vitals = with_n3(clients=suffered(counts=[50, 50], **fields))
     (finding,) = diagnose(Situation(STATUS, vitals=vitals, activity=[*others, n3]))
     assert finding.culprit == culprit
     assert "per user; the cause is unknown" not in finding.evidence
@@ -303,15 +303,13 @@ def test_a_node_flaps_only_if_most_others_have_seen_it_go_down_twice(outages, ex
     [
         (2, {}, "node_flapping: network between the nodes"),
         (2, {"uptime_ms": 15_000}, "node_flapping: node n1"),
-        (1, {"clients": suffered("slow", [50])}, "requests_slow: network between the nodes"),
+        (1, {"clients": suffered("slow", [500])}, "requests_slow: network between the nodes"),
     ],
 )
 def test_outages_of_most_nodes_without_a_restart_are_blamed_on_the_network(of_n1, fields, expected):
-    seen = [Outages("n1", of_n1, 20_000), Outages("n2", 1, 20_000), Outages("n3", 1, 20_000)]
-    vitals = [
-        report(each.name, outages=[n for n in seen if n.peer != each.name], **fields)
-        for each in THREE
-    ]
+    n1, n2, n3 = Outages("n1", of_n1, 20_000), Outages("n2", 1, 20_000), Outages("n3", 1, 20_000)
+    seen = {"n1": [], "n2": [n1, n3], "n3": [n1, n2]}
+    vitals = [report(name, outages=outages, **fields) for name, outages in seen.items()]
     assert lines(THREE, vitals) == f"warning {expected}"
 
 

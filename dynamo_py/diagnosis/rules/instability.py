@@ -27,26 +27,27 @@ NETWORK = "network between the nodes"
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about the members that do not run steadily."""
     yield from by_machine(found, _pausing)
-    outages = outages_of(found)
     cut_off = cut_off_by_network(found)
-    flapping = {
-        name: seen
-        for name, seen in outages.items()
-        if seen[0] >= OUTAGES_MIN and not found.is_down(found.status_of[name])
-    }
-    if flapping.keys() & cut_off:
-        count, age_ms = sum(outages[n][0] for n in cut_off), min(outages[n][1] for n in cut_off)
+    explained: list[str] = []
+    if any(each.outages >= OUTAGES_MIN for each in cut_off):
+        explained = sorted({each.peer for each in cut_off})
         yield Finding(
             Code.NODE_FLAPPING,
             Severity.WARNING,
             NETWORK,
-            f"other nodes have seen {found.machines.listed(cut_off)} go down {count} times in all,"
-            f" most recently {ago(age_ms)}, but none of them has restarted or paused",
+            f"other nodes have seen {found.machines.listed(explained)} go down, most recently"
+            f" {ago(min(each.age_ms for each in cut_off))}, but none has restarted or paused",
             f"check the {NETWORK} with {code('mtr')}, and test its MTU with"
             f" {code('ping -M do -s 1472 HOST')}",
-            tuple(cut_off),
+            tuple(explained),
         )
-        flapping = {name: seen for name, seen in flapping.items() if name not in cut_off}
+    flapping = {
+        name: seen
+        for name, seen in outages_of(found).items()
+        if seen[0] >= OUTAGES_MIN
+        and name not in explained
+        and not found.is_down(found.status_of[name])
+    }
     if flapping:
         names = sorted(flapping)
         count, age_ms = max(flapping.values())
@@ -82,17 +83,23 @@ def outages_of(found: Situation) -> dict[str, tuple[int, int]]:
     return agreed
 
 
-def cut_off_by_network(found: Situation) -> list[str]:
-    """Return the nodes that seemed to be down while they ran, if they are most of the nodes."""
-    names = [
-        name
-        for name, (_, age_ms) in outages_of(found).items()
-        if (vitals := found.vitals_of.get(name))
-        and vitals.uptime_ms > age_ms + DETECTION_MS
-        and not is_pausing(vitals.pauses)
+def cut_off_by_network(found: Situation) -> list[Outages]:
+    """Return the outages of nodes that kept running, if only the network can explain them.
+
+    They must affect most of the nodes. A single machine that is cut off also sees all others go
+    down, but it is then at one end of every outage.
+    """
+    steady = {name: each for name, each in found.vitals_of.items() if not is_pausing(each.pauses)}
+    seen = [
+        (observer, each)
+        for observer, vitals in steady.items()
+        for each in vitals.outages
+        if each.peer in steady and steady[each.peer].uptime_ms > each.age_ms + DETECTION_MS
     ]
-    are_most = 2 * found.count_units(names) > found.count_units(found.status_of)
-    return sorted(names) if are_most else []
+    if 2 * found.count_units({each.peer for _, each in seen}) <= found.count_units(found.status_of):
+        return []
+    ends = (set(found.machines.hosting([observer, each.peer])) for observer, each in seen)
+    return [] if len(set.intersection(*ends)) == 1 else [each for _, each in seen]
 
 
 def is_pausing(pauses: Pauses) -> bool:

@@ -279,12 +279,11 @@ def _absent_nodes(
 ) -> Iterator[tuple[str, str]]:
     """Yield the nodes that were down at the time or do not serve, each with the reason."""
     cut_off = cut_off_by_network(found)
+    if any(symptom.age_ms <= each.age_ms + OUTAGE_MS for each in cut_off):
+        yield NETWORK, "most nodes seemed to be down while they ran"
+    running = {each.peer for each in cut_off}
     for name, (_, age_ms) in outages_of(found).items():
-        if symptom.age_ms > age_ms + OUTAGE_MS:
-            continue
-        if name in cut_off:
-            yield NETWORK, "most nodes seemed to be down while they ran"
-        else:
+        if symptom.age_ms <= age_ms + OUTAGE_MS and name not in running:
             yield nodes_named([name]), f"it went down {ago(age_ms)}"
     for each in others:
         if each.code is Code.NOT_SERVING and not found.is_ignored(each):
