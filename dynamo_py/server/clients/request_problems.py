@@ -60,7 +60,8 @@ RETRY_GAP_S_MAX = 5.0
 LOSERS_MAX = 1024
 """Maximum number of combinations of a client and a key whose lost writes are followed."""
 BULK_SLOW_S = 2.5
-"""Replaces `SLOW_S` for a bulk write, which may have a thousand values."""
+"""Replaces `SLOW_S` for a bulk write, which may have a thousand values, and for a page of a scan,
+which a busy node delays in favour of gets and puts."""
 RECORDED_BY_HTTP = (InvalidRequest, PermissionDenied)
 """The errors that the HTTP server records for its clients, because its routes raise them too."""
 
@@ -79,8 +80,8 @@ _OPERATIONS: dict[type[Message], str] = {
 """The requests of applications. An operator sees the errors of the other requests directly, and a
 client sends a `Get` if a direct read fails."""
 _SLOW_S: dict[type[Message], float] = {
-    **dict.fromkeys((Get, Put, AskRoom, Commit, Scan, Find, ReadChanges), SLOW_S),
-    OverwriteMany: BULK_SLOW_S,
+    **dict.fromkeys((Get, Put, AskRoom, Commit, Find, ReadChanges), SLOW_S),
+    **dict.fromkeys((OverwriteMany, Scan), BULK_SLOW_S),
 }
 """The requests that are not listed wait on purpose, or are paced."""
 _QUOTE_NO_VALUES = (

@@ -93,7 +93,8 @@ def test_messages_that_can_quote_values_and_the_errors_of_operators_are_left_out
         (GET, 1, False, ["slow"]),
         (GET, 0.1, True, ["DeadlineExceeded"]),
         (Scan(0, KEY, b"", 1, Quorum(), 0), 0.3, False, []),
-        (Scan(0, KEY, b"", 1, Quorum(), 0), 1, False, ["slow"]),
+        (Scan(0, KEY, b"", 1, Quorum(), 0), 2, False, []),
+        (Scan(0, KEY, b"", 1, Quorum(), 0), 2.5, False, ["slow"]),
         (Scan(0, KEY, b"", 1, Quorum(), 0, patient=True), 9, False, []),
     ],
 )
