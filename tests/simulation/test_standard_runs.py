@@ -113,9 +113,10 @@ def test_extended_sessions_break_no_promise(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("topology", ["replicas", "regions"])
-def test_transactions_break_no_promise(topology):
-    assert faults_of(StandardRun(2, duration_s=10.0, workloads="transactions", topology=topology))
+@pytest.mark.parametrize(("topology", "seed"), [("replicas", 3), ("regions", 2)])
+def test_transactions_break_no_promise(topology, seed):
+    run = StandardRun(seed, duration_s=10.0, workloads="transactions", topology=topology)
+    assert faults_of(run)
 
 
 @pytest.mark.slow
