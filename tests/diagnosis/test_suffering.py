@@ -10,7 +10,7 @@ from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.node.connection_problems import ConnectionProblems
-from dynamo_py.node.vitals.disk import StallMeter
+from dynamo_py.node.vitals.disk import CommitStalls
 from dynamo_py.node.vitals.meter import recent_pauses
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.runtime.loop.timers import LoopLag
@@ -189,7 +189,7 @@ def test_an_expired_cursor_names_both_limits_of_the_change_log():
 
 def test_stalls_are_remembered_for_three_minutes_unless_the_process_has_paused():
     durations, lag = Histogram(), LoopLag()
-    meter = StallMeter(durations, lag, 0)
+    meter = CommitStalls(durations, lag, 0)
     durations.count_all([0.9, 2, 60])
     meter.sample(10)
     meter.sample(40)

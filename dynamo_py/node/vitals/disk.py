@@ -41,7 +41,7 @@ class _Stalls(NamedTuple):
     stalls: int
 
 
-class StallMeter:
+class CommitStalls:
     """Remembers when the histogram of commit ``durations`` has gained stalls."""
 
     def __init__(self, durations: Histogram, lag: LoopLag, now_s: float) -> None:
@@ -81,7 +81,7 @@ class DiskMeter:
         self, store: Committer, directory: Path | None, lag: LoopLag, monotonic: Callable[[], float]
     ) -> None:
         self._monotonic = monotonic
-        self._stalls = StallMeter(store.durations, lag, monotonic())
+        self._stalls = CommitStalls(store.durations, lag, monotonic())
         self._store = store
         self._directory = directory
         self._free: deque[tuple[float, int]] = deque(maxlen=SAMPLES_MAX)
