@@ -165,8 +165,8 @@ class Links(OutgoingLinks[Link]):
     async def run(self) -> None:
         """Open the links and keep them connected, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            for work in self._unstarted:
-                self._nursery.start_soon(work)
+            while self._unstarted:  # A task in the list would keep its destination alive.
+                self._nursery.start_soon(self._unstarted.pop(0))
             await self._sweep()
 
     # --- the trio implementation of the hooks in `OutgoingLinks` ----------------------------------
