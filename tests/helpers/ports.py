@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import atexit
 import os
+from collections import deque
+from contextlib import ExitStack
 
-from dyn_cli.dev.temporary import FIRST_PORT, LAST_PORT, free_base_port
+from dyn_cli.dev.temporary import FIRST_PORT, LAST_PORT, reserve_ports
 
 WORKERS_MAX = 4
 """As in the Makefile."""
+RESERVATIONS_MAX = 4
+"""No test uses more clusters at once, so older reservations belong to tests that have ended."""
+
+_reservations = deque(ExitStack() for _ in range(RESERVATIONS_MAX))
+for _each in _reservations:
+    atexit.register(_each.close)
 
 
 def free_ports(nodes: int) -> int:
@@ -18,8 +27,11 @@ def free_ports(nodes: int) -> int:
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     share = (LAST_PORT - FIRST_PORT) // WORKERS_MAX
     first = FIRST_PORT + worker % WORKERS_MAX * share
+    # Temporary clusters search the ports of all test processes, and skip only reserved ones.
+    _reservations.rotate()
+    _reservations[0].close()
     # Several runs of the tests at once begin at different places.
-    return free_base_port(nodes, first=first + os.getpid() * 100 % (share // 2))
+    return reserve_ports(_reservations[0], nodes, first=first + os.getpid() * 100 % (share // 2))
 
 
 def address_for_restarts() -> str:

@@ -5,6 +5,7 @@ Demos, benchmarks, studies and tests use this module to start their nodes.
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
@@ -60,6 +61,33 @@ def free_base_port(
         if all(_is_free(port) for port in ports):
             return base
     raise Refused(f"no free ports from {lowest} to {highest}")
+
+
+def reserve_ports(
+    reservation: ExitStack,
+    nodes: int,
+    *,
+    first: int | None = None,
+    ports_per_node: int = PORTS_PER_NODE,
+) -> int:
+    """Like `free_base_port`, but make all processes skip the ports until ``reservation`` is closed.
+
+    A port that is merely free may be found by another process before a node listens on it.
+    """
+    while True:
+        base = free_base_port(nodes, first=first, ports_per_node=ports_per_node)
+        with ExitStack() as markers:
+            try:
+                for node in range(nodes):
+                    marker = markers.enter_context(socket.socket())
+                    marker.bind(("127.0.0.1", base + PORT_STEP * node + MARKER_OFFSET))
+            except OSError as error:  # Another process may have reserved them since the search.
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                first = base + PORT_STEP * nodes
+            else:
+                reservation.push(markers.pop_all())
+                return base
 
 
 def _is_free(port: int) -> bool:
@@ -212,37 +240,22 @@ async def start_on_free_ports(
     tries_left = TRIES
     while True:
         tries_left -= 1
-        base_port = free_base_port(nodes, first=first_port)
-        wanted = new_cluster(
-            nodes=nodes,
-            base_port=base_port,
-            partitions=partitions,
-            replicas=replicas,
-            is_secure=is_secure,
-        )
-        cluster = DevCluster(DevDirectory(directory), wanted, source=source)
-        try:
-            with ExitStack() as attempt:
-                # Bind one unused port of each node. `free_base_port` skips ranges that are so
-                # marked.
-                for k in range(nodes):
-                    attempt.enter_context(_marker(base_port + PORT_STEP * k + MARKER_OFFSET))
+        with ExitStack() as attempt:
+            base_port = reserve_ports(attempt, nodes, first=first_port)
+            wanted = new_cluster(
+                nodes=nodes,
+                base_port=base_port,
+                partitions=partitions,
+                replicas=replicas,
+                is_secure=is_secure,
+            )
+            cluster = DevCluster(DevDirectory(directory), wanted, source=source)
+            try:
                 await cluster.up()
-                # The nodes are up, so keep the marker ports bound until `reservation` is closed.
+            except Refused as error:  # A program that ignores the markers may have taken a port.
+                if not tries_left or "in use" not in error.message:
+                    raise
+                first_port = base_port + PORT_STEP * nodes
+            else:
                 reservation.push(attempt.pop_all())
-            return cluster
-        except Refused as error:  # Another program may have taken a port since the check.
-            if not tries_left or "in use" not in error.message:
-                raise
-            first_port = base_port + PORT_STEP * nodes
-
-
-def _marker(port: int) -> socket.socket:
-    """Return a socket that occupies ``port``. Raises `Refused` if the port is taken."""
-    marker = socket.socket()
-    try:
-        marker.bind(("127.0.0.1", port))
-    except OSError:
-        marker.close()
-        raise Refused(f"port {port} is in use") from None
-    return marker
+                return cluster

@@ -6,13 +6,13 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import trio
 
 import dynamo_py
-from dyn_cli.dev.temporary import free_base_port, wait_until
+from dyn_cli.dev.temporary import reserve_ports, wait_until
 from dyn_cli.framework.failures import Failed
 from dynamo_py.runtime.lifetimes import background
 from shopping_cart.web.network import CuttableNetwork
@@ -102,16 +102,17 @@ async def running_cluster(directory: Path) -> AsyncIterator[Cluster]:
 
     The nodes are always stopped on exit. Raises `Failed` if they cannot run.
     """
-    base_port = free_base_port(NODES, ports_per_node=PORTS_PER_NODE)
-    cluster = Cluster(directory, base_port)
-    try:
-        async with background() as nursery:
-            await nursery.start(cluster.network.run)
-            await cluster.wait_ready()
-            yield cluster
-    except Failed:
-        print(cluster.log_end(), file=sys.stderr)
-        raise
-    finally:
-        with trio.CancelScope(shield=True):
-            await cluster.stop()
+    with ExitStack() as reservation:
+        base_port = reserve_ports(reservation, NODES, ports_per_node=PORTS_PER_NODE)
+        cluster = Cluster(directory, base_port)
+        try:
+            async with background() as nursery:
+                await nursery.start(cluster.network.run)
+                await cluster.wait_ready()
+                yield cluster
+        except Failed:
+            print(cluster.log_end(), file=sys.stderr)
+            raise
+        finally:
+            with trio.CancelScope(shield=True):
+                await cluster.stop()

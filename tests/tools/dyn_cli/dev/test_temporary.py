@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
 
 from dyn_cli.dev import temporary
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.temporary import free_base_port, temporary_cluster
+from dyn_cli.dev.temporary import free_base_port, reserve_ports, temporary_cluster
 from dyn_cli.framework.failures import Refused
 
 
@@ -23,6 +25,15 @@ def test_only_a_search_without_a_first_port_wraps_around(monkeypatch):
     assert free_base_port(3) == 20_000
     with pytest.raises(Refused, match="no free ports from 22500"):
         free_base_port(3, first=22_500)
+
+
+@pytest.mark.parametrize("is_seen_by_search", [True, False])
+def test_reserved_ports_are_not_reserved_again(monkeypatch, is_seen_by_search):
+    with ExitStack() as reservation:
+        base = reserve_ports(reservation, 2)
+        if not is_seen_by_search:  # As if both processes had searched at the same moment.
+            monkeypatch.setattr(temporary, "_is_free", lambda port: True)
+        assert reserve_ports(reservation, 1, first=base) >= base + 20
 
 
 async def test_if_a_port_is_taken_at_the_last_moment_others_are_tried(tmp_path, monkeypatch):
