@@ -20,7 +20,7 @@ from dynamo_py.causality import (
     with_fields,
 )
 from dynamo_py.errors import ProtocolError
-from dynamo_py.wire import levels
+from dynamo_py.wire import levels, topics
 from dynamo_py.wire.client.values import (
     Fetched,
     Get,
@@ -53,6 +53,7 @@ def test_a_message_of_a_release_is_read_and_written_as_it_was(commit, level):
     for vector in json.loads(file.read_text("utf-8"))["messages"].values():
         body = bytes.fromhex(vector["bytes"])
         message = decode_body(vector["number"], body)
+        assert type(message) is topics.TABLE[vector["number"]]
         assert encode_body(message, level=level) == (vector["number"], body)
 
 
