@@ -93,8 +93,6 @@ class CoordinatorDependencies(NamedTuple):
     slow: SlowRequests
     on_unexpected: OnUnexpected
     pace: Pace | None
-    is_cut_at_risk: Callable[[], bool]
-    """Returns whether this node keeps so many old versions that a backup may lose its cut."""
     phases: Callable[[], Phases]
     """Returns the phases of the event loop."""
     regions: OtherRegions

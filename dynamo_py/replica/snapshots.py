@@ -24,8 +24,6 @@ from dynamo_py.wire.bitmaps import bitmap_of
 BYTES_MAX = 64 * 1024 * 1024
 """Maximum size of a node's snapshots for backups, and separately of those for programs. Beyond it,
 the user who needs the most loses their largest snapshot."""
-FILLING_SHARE = 0.25
-"""The share of `BYTES_MAX` from which a backup should hurry, so that it keeps its cut."""
 ENTRY_BYTES = 150
 """The size that is counted for each before-image in addition to its key and record."""
 FREED_RANGES_MAX = 64
@@ -341,11 +339,6 @@ class Snapshots:
     @property
     def _size_bytes(self) -> int:
         return sum(each.size_bytes for each in self.by_cut.values())
-
-    def is_filling(self) -> bool:
-        """Return whether the snapshots for backups have reached `FILLING_SHARE` of their bound."""
-        used = sum(each.size_bytes for each in self.of_kind(is_exact=False).values())
-        return used >= FILLING_SHARE * BYTES_MAX
 
     def table_usage(self) -> list[TableUsage]:
         """Return the size of the old versions for backups, and of those for programs."""

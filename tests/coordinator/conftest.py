@@ -256,7 +256,6 @@ class World:
             raise_again,
             phases=lambda: self.phases,
             pace=None,
-            is_cut_at_risk=bool,
             regions=cast(Any, None),
         )
         config = NodeConfig(name="n0", data_dir="unused")

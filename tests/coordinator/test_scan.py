@@ -243,13 +243,7 @@ def test_however_pages_are_cut_every_live_key_of_any_replica_comes_once(held, li
     replicas = cast(Any, TwoReplicas(held, limits, dead))
     clock = cast(Any, SimpleNamespace(monotonic=lambda: 0.0, wall_ms=lambda: 0))
     scanner = ScanCoordinator(
-        replicas,
-        clock,
-        hedge_s=0.05,
-        get_all=None,
-        pace=None,
-        is_cut_at_risk=bool,
-        phases=idle_phases,
+        replicas, clock, hedge_s=0.05, get_all=None, pace=None, phases=idle_phases
     )
 
     async def main() -> list[bytes]:
@@ -288,13 +282,7 @@ async def test_the_throttle_spaces_background_pages_and_shrinks_them(rate, autoj
     clock = cast(Any, SimpleNamespace(monotonic=trio.current_time, wall_ms=lambda: 0))
     pace = paced(rate)
     scanner = ScanCoordinator(
-        replicas,
-        clock,
-        hedge_s=0.05,
-        get_all=None,
-        pace=pace,
-        is_cut_at_risk=bool,
-        phases=idle_phases,
+        replicas, clock, hedge_s=0.05, get_all=None, pace=pace, phases=idle_phases
     )
 
     async def read_page() -> None:
@@ -314,13 +302,7 @@ async def test_paced_scans_over_many_tombstones_reply_before_their_deadline(auto
     clock = cast(Any, SimpleNamespace(monotonic=trio.current_time, wall_ms=lambda: 0))
     pace = paced(RATE_MIN)
     scanner = ScanCoordinator(
-        replicas,
-        clock,
-        hedge_s=0.05,
-        get_all=None,
-        pace=pace,
-        is_cut_at_risk=bool,
-        phases=idle_phases,
+        replicas, clock, hedge_s=0.05, get_all=None, pace=pace, phases=idle_phases
     )
 
     async def read_page() -> None:

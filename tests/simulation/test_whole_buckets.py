@@ -252,7 +252,7 @@ def test_a_drop_waits_for_what_hints_hold_or_says_that_keys_may_be_left() -> Non
     Simulation(nodes=5).run(main)
 
 
-def test_a_throttled_backup_hurries_before_it_would_lose_its_cut(monkeypatch) -> None:
+def test_a_throttled_backup_is_fast_enough_to_keep_its_cut(monkeypatch) -> None:
     monkeypatch.setattr(snapshots, "BYTES_MAX", snapshots.BYTES_MAX // 1000)
     monkeypatch.setattr(snapshots, "FREES_FROM_BYTES", snapshots.FREES_FROM_BYTES // 1000)
     keys = [f"key{number}" for number in range(3000)]
@@ -264,7 +264,7 @@ def test_a_throttled_backup_hurries_before_it_would_lose_its_cut(monkeypatch) ->
         async def overwrite() -> None:
             for key in reversed(keys):
                 await bucket.overwrite(key, b"new")
-                await trio.sleep(0.025)
+                await trio.sleep(0.012)
 
         async def read(part, start):
             page = await pages.read(part.partition, part.prefix, start, part.further)
