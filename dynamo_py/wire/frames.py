@@ -98,7 +98,7 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
 class Skipped(NamedTuple):
     """A filter for requests that will be rejected, so that `FrameDecoder` reads only their header.
 
-    A request is skipped if it meets all three conditions. The decoder appends its id to ``ids``.
+    A request is skipped if it meets all three conditions. The decoder appends it to ``found``.
     """
 
     numbers: frozenset[int]
@@ -107,8 +107,8 @@ class Skipped(NamedTuple):
     """Only requests whose timeout is shorter than this are skipped."""
     length_max: int
     """Only frames of at most this length are skipped."""
-    ids: list[int]
-    """The ids of the requests that have been skipped."""
+    found: list[tuple[int, int]]
+    """The id and the message number of each request that has been skipped."""
 
 
 def encode_frame(
@@ -298,8 +298,8 @@ class FrameDecoder:
     def _parse(self, data: memoryview, skipped: Skipped | None) -> tuple[list[Frame], int]:
         """Return the complete frames at the start of ``data``, and the offset at which they end.
 
-        Small requests with a short timeout that match ``skipped`` are not returned. Only their ids
-        are added to it.
+        Small requests with a short timeout that match ``skipped`` are not returned, but added to
+        `Skipped.found`.
         """
         frames: list[Frame] = []
         start, end = 0, len(data)
@@ -315,7 +315,7 @@ class FrameDecoder:
                 and number in skipped.numbers
                 and length <= skipped.length_max
             ):
-                skipped.ids.append(request_id)
+                skipped.found.append((request_id, number))
                 start = stop
                 continue
             # A flag may announce a trailer after the body: the send time, or the ids of further

@@ -155,7 +155,7 @@ async def test_a_request_that_would_wait_too_long_is_refused_unread(door):
     refusal = door.requests.refusal()
     assert refusal.answer.kind == "Overloaded"
     assert refusal.skipped.wait_ms / 1000 * WAIT_SHARE == pytest.approx(0.5)
-    refusal.on_rejected(7)
+    refusal.on_rejected([min(refusal.skipped.numbers)] * 7)
     assert door.in_flight_and_shed()[1] == 7
 
 

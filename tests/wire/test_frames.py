@@ -176,4 +176,4 @@ def test_requests_that_are_to_be_refused_are_skipped_however_the_stream_is_cut()
         decoder = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX)
         frames = decoder.feed(stream[:cut], skipped) + decoder.feed(stream[cut:], skipped)
         assert [frame.request_id for frame in frames] == [2, 3, 4, 5]
-        assert skipped.ids == [1, 6]
+        assert skipped.found == [(1, 12), (6, 12)]

@@ -147,8 +147,8 @@ class Refusal(NamedTuple):
 
     skipped: Skipped
     answer: Message
-    on_rejected: Callable[[int], None]
-    """Called with the number of requests that were rejected."""
+    on_rejected: Callable[[list[int]], None]
+    """Called with the message number of each request that was rejected."""
 
 
 class Timestamps(Protocol):
@@ -617,7 +617,7 @@ class LinkCore:
                 # The decoder reads only the headers of rejected requests, and adds their ids to
                 # `skipped`.
                 frames = self._decoder.feed(data, refusal.skipped)
-                if refusal.skipped.ids:
+                if refusal.skipped.found:
                     self._refuse_skipped(refusal)
             # A single frame suggests that requests go one at a time, so batching would gain
             # nothing.
@@ -625,10 +625,10 @@ class LinkCore:
             self._receive_frames(frames)
 
     def _refuse_skipped(self, refusal: Refusal) -> None:
-        ids = refusal.skipped.ids
+        ids = [request_id for request_id, _ in refusal.skipped.found]
         for start in range(0, len(ids), OTHER_IDS_MAX):
             self._reply_to_all(ids[start : start + OTHER_IDS_MAX], refusal.answer)
-        refusal.on_rejected(len(ids))
+        refusal.on_rejected([number for _, number in refusal.skipped.found])
 
     def _receive_frames(self, frames: Iterable[Frame]) -> None:
         """Deliver each reply, and then pass all requests that are still in time to the owner."""

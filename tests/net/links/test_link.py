@@ -383,7 +383,7 @@ async def test_requests_are_refused_by_their_head_where_too_many_arrive(linked, 
 
     def refusal(held_up_ms: int) -> link.Refusal:
         skipped = Skipped(frozenset({NUMBERS[GetTable]}), 10_000, 1000, [])
-        return link.Refusal(skipped, too_many, refused.append)
+        return link.Refusal(skipped, too_many, refused.extend)
 
     answers = new_answers()
     async with linked(refusal=refusal) as (ours, theirs):
@@ -394,4 +394,4 @@ async def test_requests_are_refused_by_their_head_where_too_many_arrive(linked, 
         await trio.testing.wait_all_tasks_blocked()
         assert answers.given.keys() == {"impatient", "impatient too"}
         assert {type(answer) for answer in answers.given.values()} == {Overloaded}
-    assert sum(refused) == 2
+    assert refused == [NUMBERS[GetTable]] * 2

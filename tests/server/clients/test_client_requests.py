@@ -24,7 +24,7 @@ from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.client.values import AskRoom, Fetched, Get, GetCopy, Put, Quorum, Scan, Stored
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import STALE_RING, Frame
-from dynamo_py.wire.messages import Done, Failure
+from dynamo_py.wire.messages import NUMBERS, Done, Failure
 
 KEY = b"b\0k"
 DIGEST = 42
@@ -373,12 +373,13 @@ async def test_a_redirect_is_not_counted_as_a_failure(door, reason):
     assert counted(door) == {"redirected"}
 
 
-@pytest.mark.parametrize(("waited_ms", "kinds"), [(80, []), (600, ["Overloaded"])])
-async def test_shed_requests_are_no_problem_if_only_short_timeouts_are_affected(
-    door, waited_ms, kinds
-):
-    door.requests.refusal(waited_ms).on_rejected(5)
-    assert [each.kind for each in problems_of(door)] == kinds
+@pytest.mark.parametrize("waited_ms", [80, 600])
+async def test_shed_requests_are_a_problem_unless_they_are_direct_reads(door, waited_ms):
+    shed = door.requests.refusal(waited_ms).on_rejected
+    shed([NUMBERS[GetCopy]] * 5)
+    assert problems_of(door) == []
+    shed([NUMBERS[kind] for kind in (Get, GetCopy, Put)])
+    assert [(each.kind, sum(each.counts)) for each in problems_of(door)] == [("Overloaded", 2)]
 
 
 async def test_a_late_get_has_failed_but_a_late_direct_read_has_not(door, autojump_clock):
