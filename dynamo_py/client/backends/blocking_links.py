@@ -286,7 +286,7 @@ class Pool:
         call.sweep_within(wait_s)
         link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
 
-    def offer(self, message: Message) -> bool:
+    def offer(self, message: Message, *, if_suspect: bool) -> bool:
         """Send a one-way ``message`` on an open link that no other call uses, if there is one."""
         for address, destination in list(self._destinations.items()):
             try:
@@ -297,13 +297,14 @@ class Pool:
                 self._close(link)
                 continue
             try:
-                if link.offer(message):
+                if link.offer(message, if_suspect=if_suspect):
                     return True
             finally:
                 self.give_back(address, link)
         call = current_call.get(None)
-        own = call.links.values() if call is not None and call.pool is self else ()
-        return any(link.offer(message) for link in sorted(own, key=lambda each: not each.answers))
+        own = list(call.links.values()) if call is not None and call.pool is self else []
+        own.sort(key=lambda each: not each.answers)
+        return any(link.offer(message, if_suspect=if_suspect) for link in own)
 
     def _borrowed(self, call: Call, address: str) -> BlockingLink | None:
         """Return the link to ``address`` that ``call`` has borrowed, unless it is lost."""

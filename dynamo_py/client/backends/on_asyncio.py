@@ -148,7 +148,7 @@ class AsyncioRequests(RemoteRequests):
             return
         if not self._loop.is_closed():
             self._check_loop()
-            self._reports.send()
+            self.send_last_report()
         self._links = ClosedLinks()
         if not self._loop.is_closed():
             await cancel(self._close_links())

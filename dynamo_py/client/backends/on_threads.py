@@ -258,7 +258,7 @@ class ThreadedRequests(RemoteRequests):
         """Close all connections. Safe to call more than once, and from any thread."""
         if self._process != process_id():
             self._restart_after_fork()  # Leaves the parent's connections open.
-        self._reports.send()
+        self.send_last_report()
         self._links = ClosedLinks()
         self._pool.close()
 

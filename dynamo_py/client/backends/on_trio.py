@@ -122,10 +122,6 @@ class TrioRequests(RemoteRequests):
     def _may_use_links(self) -> bool:
         return self._process == process_id() and get_ident() == self._thread
 
-    def send_last_report(self) -> None:
-        """Report the remaining problems. Call this before `run` is cancelled."""
-        self._reports.send()
-
     async def wait_connected(self) -> None:
         """Wait until any of the given addresses is connected, and then fetch the ring.
 

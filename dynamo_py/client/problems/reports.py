@@ -41,15 +41,14 @@ T = TypeVar("T")
 
 OnFailure = Callable[[DynamoError], None]
 """Receives the error that a call is about to raise to the application."""
+Offer = Callable[[ReportProblems], bool]
+"""Sends a report if that needs no waiting, and returns whether it has."""
 
 
 class ProblemReports:
     """The problems that one client has not reported yet."""
 
-    def __init__(
-        self, monotonic: Callable[[], float], offer: Callable[[ReportProblems], bool]
-    ) -> None:
-        """``offer`` sends a report if that needs no waiting, and returns whether it has."""
+    def __init__(self, monotonic: Callable[[], float], offer: Offer) -> None:
         self._monotonic = monotonic
         self._offer = offer
         self._unsent: dict[tuple[str, str, bytes, bytes], tuple[int, float]] = {}
@@ -108,8 +107,11 @@ class ProblemReports:
             self._offered = self._counted
             self.send()
 
-    def send(self) -> None:
-        """Report the unsent problems, if there are any. Keep them if no node is connected."""
+    def send(self, offer: Offer | None = None) -> None:
+        """Report the unsent problems, if there are any. Keep them if no node is connected.
+
+        ``offer`` replaces the usual way to send the report.
+        """
         unsent, now_s = self._unsent, self._monotonic()
         self.clear()
         problems = [
@@ -117,7 +119,7 @@ class ProblemReports:
             for source, (count, longest_s) in unsent.copy().items()
         ]
         is_recent = now_s - self._latest_s <= UNSENT_S_MAX
-        if problems and is_recent and not self._offer(ReportProblems(problems)):
+        if problems and is_recent and not (offer or self._offer)(ReportProblems(problems)):
             self._unsent, self.due_s = unsent, now_s + PAST_STEP_S
 
     def clear(self) -> None:

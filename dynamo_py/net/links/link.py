@@ -371,10 +371,15 @@ class LinkCore:
                 number, body = encode_body(message, self.level)
                 self._send(encode_frame(number, body, timestamp=self._timestamps.own()))
 
-    def offer(self, message: Message) -> bool:
-        """Send a one-way ``message`` immediately. Return False if it might not arrive."""
+    def offer(self, message: Message, *, if_suspect: bool) -> bool:
+        """Send a one-way ``message`` immediately. Return False if it might not arrive.
+
+        With ``if_suspect``, send it even if the other side has been silent.
+        """
         is_known = self.level >= DECLARED[type(message)].since
-        if not is_known or self._lost is not None or self._is_full or self.is_suspect:
+        if not is_known or self._lost is not None or self._is_full:
+            return False
+        if self.is_suspect and not if_suspect:
             return False
         self.tell(message)
         self._flush()  # The caller may close the link next.

@@ -187,9 +187,10 @@ class OutgoingLinks(Generic[L]):
             self._sweep_sooner.set()
         link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
 
-    def offer(self, message: Message) -> bool:
-        """Send a one-way ``message`` on any open link, and return whether one has taken it."""
-        return any(each.link is not None and each.link.offer(message) for each in self._active)
+    def offer(self, message: Message, *, if_suspect: bool) -> bool:
+        """Offer a one-way ``message`` to the open links, and return whether one has taken it."""
+        links = (each.link for each in self._active if each.link is not None)
+        return any(link.offer(message, if_suspect=if_suspect) for link in links)
 
     def _enqueue(self, destination: Destination[L], queued: Queued) -> None:
         """Make a message wait for a dial, or fail it if waiting is pointless."""
