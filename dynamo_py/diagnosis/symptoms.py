@@ -236,8 +236,10 @@ def _is_frequent(seen: Iterable[NodeProblem]) -> bool:
 def _is_one_stall(slow: Sequence[NodeProblem]) -> bool:
     """Return whether one short stall, which delays all requests in flight, explains ``slow``."""
     counts = _by_interval(slow)
+    steps = [each.steps_ago for each in counts]
     return (
-        len(counts) == len({each.node for each in counts})
+        max(steps) - min(steps) <= 1  # The nodes' intervals start at different times.
+        and len({(each.node, each.steps_ago) for each in counts}) == len({n.node for n in counts})
         and all(each.problem.longest_ms < STALL_MS_MAX for each in slow)
         and counts.total() < DELAYED_SHARE * sum(each.requests for each in counts)
     )

@@ -451,6 +451,34 @@ def test_a_node_that_keeps_crashing_is_named_while_it_runs():
     simulation(nodes=3, partitions=8).run(main)
 
 
+def test_a_node_that_is_cut_off_twice_is_named_instead_of_the_network():
+    async def main(sim):
+        await trio.sleep(6)
+        for _ in range(2):
+            sim.split([1], [2, 3, 4, 5])
+            await trio.sleep(8)
+            sim.heal()
+            await trio.sleep(3)
+        assert await warnings(sim) == [("node_flapping", "node n1")]
+
+    simulation(nodes=5, partitions=8).run(main)
+
+
+def test_programs_whose_nodes_were_all_silent_report_their_timeouts_when_they_close():
+    async def main(sim):
+        for number in range(3):
+            async with sim.client("app") as store:
+                await trio.sleep(0.5)
+                sim.network.slow({(host.machine, "app"): 8 for host in sim.hosts})
+                with pytest.raises(DynamoError):
+                    await store.bucket("b").put(f"k{number}", b"v", timeout=5)
+            await trio.sleep(2)
+            sim.heal()
+        assert [code for code, _ in await warnings(sim)] == ["requests_failing"]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
 def test_a_node_that_accepts_no_further_client_is_named():
     async def main(sim):
         await sim.store.admin.set_config("n3", {"server.client_connections_max": 1})

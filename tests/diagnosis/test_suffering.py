@@ -290,11 +290,32 @@ def test_long_or_frequent_pauses_are_a_warning_for_three_minutes(lags_s, is_warn
     assert recent_pauses(lag, RECENT_S) == Pauses()
 
 
+@pytest.mark.parametrize(("periods", "expected"), [(2, ""), (3, "warning node_pauses: node n3")])
+def test_pauses_that_make_requests_slow_are_a_warning_if_they_recur(periods, expected):
+    lag = LoopLag()
+    for period in range(periods):
+        lag.record(1.0, 30 * period)
+    assert lines(THREE, with_n3(pauses=recent_pauses(lag, 100))) == expected
+
+
+@pytest.mark.parametrize(("steps", "is_warning"), [((0, 0, 1), False), ((0, 2, 4), True)])
+def test_stalls_of_several_nodes_are_one_stall_only_if_they_coincide(steps, is_warning):
+    vitals = [
+        report(node.name, clients=suffered("slow", [30] + [0] * step, longest_ms=1800))
+        for node, step in zip(THREE, steps, strict=True)
+    ]
+    assert bool(lines(THREE, vitals)) == is_warning
+
+
+def outages_of(peer, count, age_ms=20_000, *, first_age_ms=0, longest_ms=5000):
+    return Outages(peer, count, age_ms, max(age_ms, first_age_ms), longest_ms)
+
+
 @pytest.mark.parametrize(("outages", "expected"), [(1, ""), (2, "warning node_flapping: node n3")])
 def test_a_node_flaps_only_if_most_others_have_seen_it_go_down_twice(outages, expected):
-    of_n3 = [Outages("n3", outages, 0)]
-    cut_off = report("n3", outages=[Outages("n1", 5, 0), Outages("n2", 5, 0)])
-    vitals = [report("n1", outages=of_n3), report("n2", outages=of_n3), cut_off]
+    of_n3, refuted = outages_of("n3", outages), outages_of("n1", 1, longest_ms=150)
+    cut_off = report("n3", outages=[outages_of("n1", 5), outages_of("n2", 5)])
+    vitals = [report("n1", outages=[of_n3]), report("n2", outages=[of_n3, refuted]), cut_off]
     assert lines(THREE, vitals) == expected
 
 
@@ -303,11 +324,13 @@ def test_a_node_flaps_only_if_most_others_have_seen_it_go_down_twice(outages, ex
     [
         (2, {}, "node_flapping: network between the nodes"),
         (2, {"uptime_ms": 15_000}, "node_flapping: node n1"),
+        (2, {"uptime_ms": 45_000}, "node_flapping: node n1"),
         (1, {"clients": suffered("slow", [500])}, "requests_slow: network between the nodes"),
     ],
 )
 def test_outages_of_most_nodes_without_a_restart_are_blamed_on_the_network(of_n1, fields, expected):
-    n1, n2, n3 = Outages("n1", of_n1, 20_000), Outages("n2", 1, 20_000), Outages("n3", 1, 20_000)
+    n1 = outages_of("n1", of_n1, first_age_ms=50_000)
+    n2, n3 = outages_of("n2", 1), outages_of("n3", 1)
     seen = {"n1": [], "n2": [n1, n3], "n3": [n1, n2]}
     vitals = [report(name, outages=outages, **fields) for name, outages in seen.items()]
     assert lines(THREE, vitals) == f"warning {expected}"

@@ -17,10 +17,15 @@ LONG_PAUSE_MS = 2000
 """A single pause of this length needs attention."""
 PAUSED_MS, PAUSED_SHARE = 5000, 0.2
 """Shorter pauses do if they add up to this time, and to this share of their period."""
+SLOW_PERIODS = 3
+"""So do pauses that make a request slow, if they occur in this many intervals."""
 OUTAGES_MIN = 2
 """A single outage may be a planned restart."""
 DETECTION_MS = 5000
 """A node can be declared down this long after it has already restarted."""
+OUTAGE_MS_MIN = 1000
+"""A node that returns after being cut off spreads its belief that all others are down. They refute
+that sooner than this, so a shorter outage counts only if its node has restarted."""
 NETWORK = "network between the nodes"
 
 
@@ -72,7 +77,7 @@ def outages_of(found: Situation) -> dict[str, tuple[int, int]]:
     seen: defaultdict[str, list[Outages]] = defaultdict(list)
     for vitals in found.vitals_of.values():
         for each in vitals.outages:
-            if each.peer in found.status_of:
+            if each.peer in found.status_of and not _is_rumour(each, found):
                 seen[each.peer].append(each)
     agreed = {}
     for name, reports in seen.items():
@@ -94,7 +99,7 @@ def cut_off_by_network(found: Situation) -> list[Outages]:
         (observer, each)
         for observer, vitals in steady.items()
         for each in vitals.outages
-        if each.peer in steady and steady[each.peer].uptime_ms > each.age_ms + DETECTION_MS
+        if each.peer in steady and _kept_running(each, found) and not _is_rumour(each, found)
     ]
     if 2 * found.count_units({each.peer for _, each in seen}) <= found.count_units(found.status_of):
         return []
@@ -102,10 +107,19 @@ def cut_off_by_network(found: Situation) -> list[Outages]:
     return [] if len(set.intersection(*ends)) == 1 else [each for _, each in seen]
 
 
+def _kept_running(outages: Outages, found: Situation) -> bool:
+    vitals = found.vitals_of.get(outages.peer)
+    return vitals is not None and vitals.uptime_ms > outages.first_age_ms + DETECTION_MS
+
+
+def _is_rumour(outages: Outages, found: Situation) -> bool:
+    return outages.longest_ms < OUTAGE_MS_MIN and _kept_running(outages, found)
+
+
 def is_pausing(pauses: Pauses) -> bool:
     """Return whether these pauses need attention."""
     is_often = pauses.total_ms >= max(PAUSED_MS, PAUSED_SHARE * pauses.period_ms)
-    return is_often or pauses.longest_ms >= LONG_PAUSE_MS
+    return is_often or pauses.slow_periods >= SLOW_PERIODS or pauses.longest_ms >= LONG_PAUSE_MS
 
 
 def _pausing(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:

@@ -21,6 +21,7 @@ from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.loop.timers import LoopLag
 from dynamo_py.wire.client.vitals import (
     RECENT_S,
+    SLOW_S,
     ClientProblems,
     ExpiringCertificate,
     GetVitals,
@@ -260,7 +261,8 @@ def recent_pauses(lag: LoopLag, now_s: float) -> Pauses:
         sum(each.length_s for each in spans),
         now_s - spans[-1].last_s,
     )
-    return Pauses(sum(each.pauses for each in spans), *(max(0, round(s * 1000)) for s in seconds))
+    found = Pauses(sum(each.pauses for each in spans), *(max(0, round(s * 1000)) for s in seconds))
+    return found._replace(slow_periods=sum(each.longest_s >= SLOW_S for each in spans))
 
 
 async def _event_loop_lag_s() -> float:

@@ -151,6 +151,8 @@ class Pauses(NamedTuple):
     """The total length of the 10-second intervals in which they have ended."""
     age_ms: Counter = 0
     """The time since the latest one."""
+    slow_periods: Counter = 0
+    """The number of those intervals in which a delay has reached 1 s."""
 
 
 class Outages(NamedTuple):
@@ -162,6 +164,10 @@ class Outages(NamedTuple):
     """The number of times that it went down."""
     age_ms: Counter
     """The time since it last went down."""
+    first_age_ms: Counter
+    """The time since it first went down."""
+    longest_ms: Counter
+    """The longest time for which it stayed down."""
 
 
 class RejectedPeer(NamedTuple):
