@@ -6,6 +6,7 @@ Each test finds all three nodes up, uses buckets of its own, and may leave nodes
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 import trio
@@ -21,7 +22,8 @@ PARTITIONS = 32
 
 @pytest.fixture(scope="session")
 def _shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
-    base_port = free_ports(NODES_MAX)
+    reservation = ExitStack()
+    base_port = free_ports(NODES_MAX, reservation)
     wanted = new_cluster(
         nodes=3, base_port=base_port, partitions=PARTITIONS, replicas=3, is_secure=True
     )
@@ -30,7 +32,8 @@ def _shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevClu
         trio.run(cluster.up)
         yield cluster
     finally:
-        trio.run(cluster.down)
+        with reservation:
+            trio.run(cluster.down)
 
 
 @pytest.fixture

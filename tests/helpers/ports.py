@@ -19,19 +19,22 @@ for _each in _reservations:
     atexit.register(_each.close)
 
 
-def free_ports(nodes: int) -> int:
+def free_ports(nodes: int, reservation: ExitStack | None = None) -> int:
     """The base port of a cluster, among those of this test process alone.
 
     A port that is free now may be another cluster's, one of whose nodes is just being restarted.
+    A cluster that outlives its test module must pass its own ``reservation``.
     """
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     share = (LAST_PORT - FIRST_PORT) // WORKERS_MAX
     first = FIRST_PORT + worker % WORKERS_MAX * share
     # Temporary clusters search the ports of all test processes, and skip only reserved ones.
-    _reservations.rotate()
-    _reservations[0].close()
+    if reservation is None:
+        _reservations.rotate()
+        reservation = _reservations[0]
+        reservation.close()
     # Several runs of the tests at once begin at different places.
-    return reserve_ports(_reservations[0], nodes, first=first + os.getpid() * 100 % (share // 2))
+    return reserve_ports(reservation, nodes, first=first + os.getpid() * 100 % (share // 2))
 
 
 def address_for_restarts() -> str:
