@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from dyn_cli.cluster.repair import _check
+from dynamo_py.client.problems.reports import ProblemReports
 from dynamo_py.config import SIBLINGS_MAX, SecurityConfig
 from dynamo_py.diagnosis import stopping
 from dynamo_py.diagnosis.bundle import inputs_of
@@ -449,6 +450,22 @@ def test_a_node_that_keeps_crashing_is_named_while_it_runs():
         assert await warnings(sim) == [("node_flapping", "node n3")]
 
     simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_node_counts_the_requests_that_have_waited_for_its_short_pauses(monkeypatch):
+    monkeypatch.setattr(ProblemReports, "count", lambda *_, **__: None)  # Like an older client.
+
+    async def main(sim):
+        for _ in range(4):
+            await trio.sleep(6)
+            sim.pause(1)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(sim.store.bucket("b").get, "k")
+                await trio.sleep(1.1)
+                sim.resume(1)
+        assert [code for code, _ in await warnings(sim)] == ["requests_slow"]
+
+    simulation(nodes=1, replicas=1, partitions=4).run(main)
 
 
 def test_a_node_that_is_cut_off_twice_is_named_instead_of_the_network():

@@ -23,7 +23,7 @@ OUTAGES_MIN = 2
 """A single outage may be a planned restart."""
 DETECTION_MS = 5000
 """A node can be declared down this long after it has already restarted."""
-OUTAGE_MS_MIN = 1000
+OUTAGE_MS_MIN = 500
 """A node that returns after being cut off spreads its belief that all others are down. They refute
 that sooner than this, so a shorter outage counts only if its node has restarted."""
 NETWORK = "network between the nodes"
