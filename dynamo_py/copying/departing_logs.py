@@ -204,22 +204,13 @@ class DepartingLogs:
         self._displaceable[partition] = _Takeover(taken_over, giver, giver_keeps_log, {})
 
     async def extend_in_transfer(
-        self,
-        partition: int,
-        giver: bytes,
-        *,
-        giver_start: int,
-        may_copy: bool,
-        replaces_giver: bool,
+        self, partition: int, giver: bytes, *, may_copy: bool, replaces_giver: bool
     ) -> None:
         """Ask the other primaries about their logs, while this node takes over from ``giver``.
 
-        If ``may_copy`` is set, also copy each log that starts clearly earlier than the own log, or
-        that has served readers during an outage for which the own log has a gap. The replies are
-        always kept for `on_placement`, because a concurrent transfer can change which primary this
-        node displaces, and this node needs that primary's downtimes.
-
-        The own log's downtimes before ``giver_start`` come from another node than the giver.
+        If ``may_copy`` is set, also copy each log that starts clearly earlier than the own log. The
+        replies are always kept for `on_placement`, because a concurrent transfer can change which
+        primary this node displaces, and this node needs that primary's downtimes.
 
         Failures are ignored, and the method gives up after `TRANSFER_S_MAX`.
         """
@@ -236,34 +227,13 @@ class DepartingLogs:
                     logs[node] = replace(await self._page(node, partition, now), entries=[])
             if not may_copy:
                 return
-            outages = [period for each in logs.values() for period in each.downtimes]
-            self._drop_duplicates(partition, outages, until=giver_start)
             longest_first = sorted(logs, key=lambda each: logs[each].start)
             for node in longest_first:
                 own = self._log.coverage.get(partition)
-                if own is None:
-                    return
-                is_longer = own.start - logs[node].start > GAIN_MIN * (now - own.start)
-                # Only a witness can tell an outage from a rollback, and this node may be about to
-                # displace the last one.
-                if is_longer or _has_served(logs[node], overlaps(own.gaps, outages)):
+                # Copy the log if it adds more than `GAIN_MIN` of the own log's length.
+                if own and own.start - logs[node].start > GAIN_MIN * (now - own.start):
                     with suppress(DynamoError):
                         await self.inherit(partition, node)
-
-    def _drop_duplicates(self, partition: int, of_primaries: list[Period], *, until: int) -> None:
-        """Turn the downtimes before ``until`` into gaps, if they are among ``of_primaries``.
-
-        An abandoned transfer leaves a copy of another primary's downtimes behind.
-        """
-        own = self._log.coverage.get(partition)
-        if own is None:
-            return
-        known = _bounds(of_primaries)
-        dropped = [each for each in own.downtimes if each[1] <= until and known.intersection(each)]
-        if dropped:
-            downtimes = tuple(each for each in own.downtimes if each not in dropped)
-            gaps = as_gaps((*own.gaps, *dropped), own.start)
-            self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
 
     def on_placement(self, before: Placement) -> None:
         """Give each transferred log the downtimes of the primary that this node has displaced.
@@ -291,13 +261,10 @@ class DepartingLogs:
             if theirs := logs.get(displaced[view.me]):
                 # That node's clock may be ahead, and this node must not serve within its downtimes.
                 self._log.clock.observe(max((end for _, end in theirs.downtimes), default=0))
-                # The giver's downtimes from before the displaced primary's log stay, unless another
-                # log has them. They then become gaps, like those within a gap of the displaced log.
-                earlier = overlaps(own.downtimes, [(0, theirs.start)])
-                kept, dropped = ([], earlier) if is_duplicate else (earlier, [])
-                dropped += overlaps(own.downtimes, theirs.gaps)
-                downtimes = (*kept, *theirs.downtimes)
-                gaps = as_gaps((*own.gaps, *dropped), own.start)
+                # Keep the giver's downtimes only from before the displaced primary's log. Those
+                # within a gap of that log become gaps.
+                downtimes = (*overlaps(own.downtimes, [(0, theirs.start)]), *theirs.downtimes)
+                gaps = as_gaps((*own.gaps, *overlaps(own.downtimes, theirs.gaps)), own.start)
                 self._log.cover(partition, own._replace(downtimes=downtimes, gaps=gaps))
             elif own.downtimes and is_duplicate:
                 # The displaced primary seemed to be down, or has not answered in time. It later
@@ -435,12 +402,6 @@ class DepartingLogs:
                 known = _bounds(other.downtimes)
                 inherited = [each for each in inherited if known.isdisjoint(each)]
         return inherited
-
-
-def _has_served(log: LogEntries, periods: Iterable[Period]) -> bool:
-    """Return whether a log has served readers during a part of any of the ``periods``."""
-    unserved = as_gaps([(0, log.start), *log.gaps, *log.downtimes, (log.until, OPEN)], 0)
-    return any(overlaps([each], unserved) != [each] for each in periods)
 
 
 def _bounds(downtimes: Iterable[Period]) -> set[int]:

@@ -113,10 +113,9 @@ class LogHandover:
             if self._is_primary(partition):
                 return
             is_running = partition in self._log.coverage
-            giver_start = 0  # A new log has only the giver's downtimes.
             if is_running:
                 with suppress(ProtocolError):  # The giver runs a release without a log.
-                    giver_start = await self._continue_own(partition, giver)
+                    await self._continue_own(partition, giver)
             elif copied := await self._resume(partition, giver, trio.lowlevel.checkpoint):
                 await self._continue_copy(partition, copied)
             # Also copy the other primaries' longer logs, if the giver may not be the primary that
@@ -124,11 +123,7 @@ class LogHandover:
             # here, because another giver's transfer may then win.
             may_copy = is_running or not replaces_giver
             await self._departing.extend_in_transfer(
-                partition,
-                giver,
-                giver_start=giver_start,
-                may_copy=may_copy,
-                replaces_giver=replaces_giver,
+                partition, giver, may_copy=may_copy, replaces_giver=replaces_giver
             )
 
     def end(self, partition: int) -> None:
@@ -152,8 +147,8 @@ class LogHandover:
         if latest_start < start:  # The giver has extended its log since the copy began.
             await self._departing.inherit(partition, copied.giver)
 
-    async def _continue_own(self, partition: int, giver: bytes) -> int:
-        """Add the giver's log to this node's running log, and return the start of the giver's."""
+    async def _continue_own(self, partition: int, giver: bytes) -> None:
+        """Add the giver's log to a log that is already running on this node."""
         own = await self._departing.inherit(partition, giver)
         # Fetch the giver's entries since the own log started or last moved, and log them again now.
         # No reader has advanced this node's clock for the partition since then, so the own entries
@@ -169,7 +164,6 @@ class LogHandover:
         gaps = as_gaps((*common_gaps, *down_in_their_gaps), own.start)
         now = self._log.clock.now()
         await self._replace(partition, giver, own, Coverage(own.start, now, downtimes, gaps))
-        return copied.start
 
     async def _replace(
         self, partition: int, giver: bytes, own: Coverage, coverage: Coverage

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +10,7 @@ import trio
 from builders import build_context
 from dynamo_py.copying.departing_logs import DepartingLogs
 from dynamo_py.replica.change_log.clock import LogClock
-from dynamo_py.replica.change_log.rows import OPEN, Coverage
+from dynamo_py.replica.change_log.rows import Coverage
 from dynamo_py.wire.peer.change_log import LogEntries
 
 
@@ -52,9 +51,7 @@ def log_after_transfer(me, was, now, *, replaces_giver):
     view = SimpleNamespace(me=me, up={b"giver"}, preference_list=placement(*was).preference_list)
     departing = DepartingLogs(build_context(view=lambda: view), anti_entropy=None, log=log)
     extend = departing.extend_in_transfer
-    trio.run(
-        lambda: extend(0, b"giver", giver_start=0, may_copy=True, replaces_giver=replaces_giver)
-    )
+    trio.run(lambda: extend(0, b"giver", may_copy=True, replaces_giver=replaces_giver))
     view.placement = placement(*now)
     departing.on_placement(placement(*was))
     return logs[0]
@@ -73,26 +70,3 @@ def test_exactly_one_of_a_givers_receivers_keeps_its_downtime(silent):
 def test_a_downtime_is_kept_if_the_giver_may_have_stopped_its_log(me):
     log = log_after_transfer(me, [b"giver", b"silent"], [b"new0", b"new1"], replaces_giver=True)
     assert log.downtimes == OUTAGE
-
-
-@pytest.mark.parametrize(
-    ("of_primary", "giver_start", "is_dropped"),
-    [(OUTAGE, 50, True), (((11, 21),), 50, False), (OUTAGE, 1, False)],
-    ids=["left by an abandoned transfer", "only copy", "the giver's own"],
-)
-def test_a_downtime_that_a_bootstrapping_primary_has_becomes_a_gap(
-    monkeypatch, of_primary, giver_start, is_dropped
-):
-    async def page(self, node, partition, after):
-        return LogEntries([], 100, False, 1, of_primary, gaps=((1, OPEN),))
-
-    monkeypatch.setattr(DepartingLogs, "_page", page)
-    logs = {0: Coverage(1, 100, OUTAGE)}
-    clock = LogClock(lambda: 100, lambda start, end: None)
-    log = SimpleNamespace(entries=None, coverage=logs, cover=logs.__setitem__, clock=clock)
-    primaries = placement(b"giver", b"other").preference_list
-    view = SimpleNamespace(me=b"new", up={b"giver", b"other"}, preference_list=primaries)
-    departing = DepartingLogs(build_context(view=lambda: view), anti_entropy=None, log=log)
-    extend = partial(departing.extend_in_transfer, may_copy=True, replaces_giver=True)
-    trio.run(partial(extend, 0, b"giver", giver_start=giver_start))
-    assert (logs[0].downtimes, logs[0].gaps) == (((), OUTAGE) if is_dropped else (OUTAGE, ()))

@@ -395,7 +395,14 @@ async def test_a_transfer_does_not_replace_a_long_log_with_a_short_log(sim, buck
     assert dict((await read_all(bucket, cursor))[0]) == values
 
 
-@pytest.mark.parametrize(("skipped", "wiped"), [(1, 2), (2, 3), (3, 1)])
+EXPIRES_TOO_EARLY = pytest.mark.xfail(
+    raises=CursorExpired, reason="a stated limit: concurrent transfers displace the only witness"
+)
+
+
+@pytest.mark.parametrize(
+    ("skipped", "wiped"), [(1, 2), (2, 3), pytest.param(3, 1, marks=EXPIRES_TOO_EARLY)]
+)
 @simulated(partitions=16)
 async def test_a_transfer_does_not_copy_one_outage_into_two_logs(sim, bucket, skipped, wiped):
     # A write that the crash cuts off would be repaired later, and so be logged after the cursor.
