@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from dynamo_py.errors import ProtocolError
 from dynamo_py.wire.frames import (
@@ -31,8 +30,8 @@ tails = st.one_of(
     st.tuples(u32, st.just(())), st.tuples(st.just(0), st.lists(u32, max_size=5).map(tuple))
 )
 """A moment of sending, or the ids of further requests, or neither."""
-frames = st.tuples(st.builds(Frame, u8, flags, u32, u32, u64, st.binary(max_size=200)), tails).map(
-    lambda made: replace(made[0], sent_ms=made[1][0], other_ids=made[1][1], delay_ms=0)
+frames = st.tuples(st.tuples(u8, flags, u32, u32, u64, st.binary(max_size=200)), tails).map(
+    lambda both: Frame(*both[0], *both[1])
 )
 
 
@@ -79,7 +78,7 @@ def test_a_frame_is_complete_with_its_last_byte(sent):
 
 @pytest.mark.parametrize("vector", VECTORS["frames"])
 def test_a_frame_has_the_bytes_in_the_vectors(vector):
-    not_in_vectors = ("body", "sent_ms", "other_ids", "delay_ms")
+    not_in_vectors = ("body", "sent_ms", "other_ids", "delay_ms", "omitted_ms")
     fields = {name: vector[name] for name in Frame.__struct_fields__ if name not in not_in_vectors}
     frame = Frame(**fields, body=bytes.fromhex(vector["body"]))
     written = bytes.fromhex(vector["bytes"])
