@@ -8,6 +8,7 @@ from collections.abc import Callable, Set
 from heapq import nlargest
 
 import msgspec
+import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.wire.client.vitals import RECENT_S, Outages
@@ -22,7 +23,10 @@ class _Outage(msgspec.Struct, gc=False):
     node: bytes
     name: str
     start_s: float
-    end_s: float = math.inf
+    """The time on the node's monotonic clock."""
+    down_at: float
+    up_at: float = math.inf
+    """This time and `down_at` are on trio's clock, and give only the duration."""
 
 
 class OutageMeter:
@@ -35,15 +39,15 @@ class OutageMeter:
 
     def on_view(self, view: ClusterView) -> None:
         """Record the members that have gone down or come back since the previous view."""
-        now_s = self._monotonic()
+        now = trio.current_time()
         for node in sorted(self._up - view.up):
             if node in view.nodes:
-                self._outages.append(_Outage(node, view.name_of(node), now_s))
+                self._outages.append(_Outage(node, view.name_of(node), self._monotonic(), now))
         self._up = view.up
         self._outages = deque((it for it in self._outages if it.node in view.nodes), OUTAGES_MAX)
         for each in self._outages:
             if each.node in view.up:
-                each.end_s = min(each.end_s, now_s)
+                each.up_at = min(each.up_at, now)
 
     def report(self) -> list[Outages]:
         """Return the members with the most outages in the last `RECENT_S`."""
@@ -59,6 +63,6 @@ def _summary(outages: list[_Outage], now_s: float) -> Outages:
     seconds = (
         now_s - outages[-1].start_s,
         now_s - outages[0].start_s,
-        max(min(each.end_s, now_s) - each.start_s for each in outages),
+        max(min(each.up_at, trio.current_time()) - each.down_at for each in outages),
     )
     return Outages(outages[0].name, len(outages), *(max(0, round(s * 1000)) for s in seconds))
