@@ -11,6 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from itertools import chain
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
@@ -48,6 +49,7 @@ CONSTANTS: dict[str, dict[str, float]] = {
     "dynamo_py.storage.row_cache": {"CACHE_BYTES_MAX": 512 * KIB},
     "dynamo_py.strong.transactions.sharing": {"STREAKS_MAX": 32},
     "dynamo_py.strong.transactions.statistics": {"REMEMBERED_MAX": 8},
+    "gossip.config": {"forget_after_s": 240.0},
 }
 """The replaced constants, by module."""
 LRU_ENTRIES_MAX = 32
@@ -68,14 +70,15 @@ def shrink() -> None:
 
 
 def with_constants(source: str, constants: Mapping[str, float]) -> ast.Module:
-    """Parse a module, and replace the values of its constants.
+    """Parse a module, and replace the values of its constants, or of its classes' defaults.
 
     Assigning to the imported module would miss the default arguments and decorators that use them.
     Raises `LookupError` if the module lacks one of the constants.
     """
     tree = ast.parse(source)
     missing = dict(constants)
-    for statement in tree.body:
+    classes = [each for each in tree.body if isinstance(each, ast.ClassDef)]
+    for statement in chain(tree.body, *(each.body for each in classes)):
         match statement:
             case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
                 if name in missing:
