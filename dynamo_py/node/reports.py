@@ -140,6 +140,7 @@ class NodeReports:
             out_of_sync=encode_bitmap(bitmap_of(self._out_of_sync())),
             giving_reasons=blocked_transfers,
             warning_reasons=warnings,
+            without_address=[node for node, seen in view.nodes.items() if not seen.client_address],
         )
 
     def metrics(self) -> dict[str, float]:

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from dynamo_py.server.admin.metrics import LEGACY_NAMES
@@ -34,6 +35,24 @@ def test_the_status_shows_stored_keys_and_what_the_cluster_waits_for():
         assert status.converged, "the nodes that are up agree"
 
     Simulation(seed=1, nodes=3).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_a_cluster_is_converged_only_once_all_nodes_have_heard_from_the_new_members(seed):
+    async def main(sim: Simulation) -> None:
+        for _ in range(5):
+            sim.add()
+        while True:
+            status = await sim.store.admin.status()
+            if status.converged and [node.state for node in status.nodes] == ["up"] * 6:
+                break
+            await trio.sleep(0.01)
+        addresses = {host.config.listen for host in sim.hosts}
+        for node in sim.nodes.values():
+            assert {seen.client_address for seen in node.view.nodes.values()} == addresses
+
+    Simulation(seed=seed, nodes=1).run(main)
 
 
 def test_clients_get_the_same_ring_from_every_node():

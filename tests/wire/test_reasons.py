@@ -237,11 +237,12 @@ REASONS = list(WARNINGS.values())
     [
         (replace(STATUS, wait_reasons=REASONS, warning_reasons=REASONS), STATUS),
         (replace(FACTS, giving_reasons=REASONS, warning_reasons=REASONS), FACTS),
+        (replace(FACTS, without_address=[bytes(16)]), FACTS),
         (Sync([PAIR._replace(problem_kind="not_compared")], []), Sync([PAIR], [])),
         (Vitals([TYPED_VITALS]), Vitals([NodeVitals("n1", 0, certificates=[CERTIFICATE])])),
         (Changed(["a"], [], [sentences.other("a")]), Changed(["a"], [])),
     ],
-    ids=["status", "facts", "sync", "vitals", "changed"],
+    ids=["status", "facts", "addresses", "sync", "vitals", "changed"],
 )
 def test_release_0_5_gets_a_report_without_its_reasons(typed, plain):
     assert decode_body(*encode_body(typed)) == typed

@@ -45,7 +45,7 @@ class ClusterStatus:
         view = self._membership.view
         stats = await stats_of_all(self._peers, view)
         answered = all(stats[seen.node] is not None for seen in view.others_up)
-        is_agreed = answered and _is_agreed(view, stats)
+        is_agreed = answered and _is_agreed(view, stats) and _have_same_addresses(view, stats)
         ahead_ms = self._membership.clocks_ahead_ms
         # Comparing the whole cluster state takes more requests, so the stats must agree first.
         is_converged = is_agreed and (await self._membership.agreement()).is_converged
@@ -122,6 +122,16 @@ def _is_agreed(view: ClusterView, stats: Stats) -> bool:
     members = {found.members_digest for found in stats.values() if found}
     regions = {region for region, _ in tables}
     return len(members) == 1 and len(tables) == len(regions)
+
+
+def _have_same_addresses(view: ClusterView, stats: Stats) -> bool:
+    """Return whether gossip has told all nodes the addresses of the same live members.
+
+    A node learns of a new member before gossip delivers its addresses, and takes it to be down
+    until then.
+    """
+    lists = (found.without_address for found in stats.values() if found)
+    return len({view.up.intersection(each) for each in lists if each is not None}) <= 1
 
 
 def _warnings(view: ClusterView, stats: Stats) -> list[Reason]:

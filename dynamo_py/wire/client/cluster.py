@@ -230,7 +230,8 @@ class Status(Message, frozen=True):
     table_digest: str
     """A hash of the ownership table, in hexadecimal."""
     converged: bool
-    """Whether all live members report the same ownership table and the same list of members."""
+    """Whether all live members report the same ownership table and the same list of members, and
+    know each other's addresses."""
     nodes: list[NodeStatus]
     """The status of each member, sorted by name."""
     waiting_for: list[str]

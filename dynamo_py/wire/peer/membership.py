@@ -447,6 +447,9 @@ class NodeFacts(Message, frozen=True):
     warning_reasons: list[Reason] | None = None
     """A machine-readable form of each line of ``warnings``, in the same order. It is None if the
     node is below level 5."""
+    without_address: list[NodeId] | None = None
+    """The members whose client address the node does not know. It is None if the node is below
+    level 5."""
 
 
 @node_request(22, changes_state=False)
