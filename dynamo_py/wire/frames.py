@@ -93,8 +93,6 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
     """For a reply, the ids of the additional requests that it answers."""
     delay_ms: int = 0
     """How long the frame was delayed in transit. The receiver measures this; it is not sent."""
-    omitted_ms: int = 0
-    """The likely further delay, for the diagnosis. See `TransitDelay.omitted_ms`."""
 
 
 class Skipped(NamedTuple):

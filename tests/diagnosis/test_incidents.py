@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from dyn_cli.cluster.repair import _check
-from dynamo_py.client.problems.reports import ProblemReports
 from dynamo_py.config import SIBLINGS_MAX, SecurityConfig
 from dynamo_py.diagnosis import stopping
 from dynamo_py.diagnosis.bundle import inputs_of
@@ -452,18 +451,14 @@ def test_a_node_that_keeps_crashing_is_named_while_it_runs():
     simulation(nodes=3, partitions=8).run(main)
 
 
-def test_a_node_counts_the_requests_that_have_waited_for_its_short_pauses(monkeypatch):
-    monkeypatch.setattr(ProblemReports, "count", lambda *_, **__: None)  # Like an older client.
-
+@pytest.mark.parametrize("pause_s", [0.3, 30])
+def test_a_clock_that_is_being_corrected_makes_no_request_slow(pause_s):
     async def main(sim):
-        for _ in range(4):
-            await trio.sleep(6)
-            sim.pause(1)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(sim.store.bucket("b").get, "k")
-                await trio.sleep(1.1)
-                sim.resume(1)
-        assert [code for code, _ in await warnings(sim)] == ["requests_slow"]
+        sim.host(1).clock.drift(1.08)  # About the fastest slew of chrony's defaults.
+        for _ in range(round(90 / pause_s)):
+            await trio.sleep(pause_s)
+            await sim.store.bucket("b").overwrite("k", b"v")
+        assert await warnings(sim) == []
 
     simulation(nodes=1, replicas=1, partitions=4).run(main)
 

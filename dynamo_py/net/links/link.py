@@ -638,7 +638,7 @@ class LinkCore:
     def _receive_frames(self, frames: Iterable[Frame]) -> None:
         """Deliver each reply, and then pass all requests that are still in time to the owner."""
         requests = []
-        sent_ms = delay_ms = omitted_ms = 0
+        sent_ms = delay_ms = 0
         for frame in frames:
             if frame.timestamp:
                 self._timestamps.observe(frame.timestamp)
@@ -649,22 +649,21 @@ class LinkCore:
                 sent_ms = frame.sent_ms
                 if sent_ms:
                     delay_ms = int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
-                    omitted_ms = self._transit_delay.omitted_ms
                 else:
-                    delay_ms = omitted_ms = 0
+                    delay_ms = 0
             # A request without a delay or without a timeout cannot be late.
-            if not (delay_ms or omitted_ms) or not frame.wait_ms:
+            if not delay_ms or not frame.wait_ms:
                 requests.append(frame)
-            elif delayed := self._with_delay(frame, delay_ms, omitted_ms):
+            elif delayed := self._with_delay(frame, delay_ms):
                 requests.append(delayed)
         if requests:
             self._handle(self, requests)
 
-    def _with_delay(self, frame: Frame, delay_ms: int, omitted_ms: int) -> Frame | None:
+    def _with_delay(self, frame: Frame, delay_ms: int) -> Frame | None:
         """Return a request with its transit delay filled in, or reject it and return None."""
         # A short delay is normal for a busy event loop, and does not count towards the timeout.
         if delay_ms < SHORT_MS:
-            return replace(frame, delay_ms=delay_ms, omitted_ms=omitted_ms)
+            return replace(frame, delay_ms=delay_ms)
         # `_receive_part` uses this delay to reject the next part of a backlog without decoding it.
         self._last_delay_ms = delay_ms
         if delay_ms >= frame.wait_ms:
@@ -673,8 +672,7 @@ class LinkCore:
         if self._owner.sheds_load and self._shed_if_held_up(frame, delay_ms):
             return None
         # The handler's requests to other nodes must time out when the caller's request does.
-        wait_ms = frame.wait_ms - delay_ms
-        return replace(frame, wait_ms=wait_ms, delay_ms=delay_ms, omitted_ms=omitted_ms)
+        return replace(frame, wait_ms=frame.wait_ms - delay_ms, delay_ms=delay_ms)
 
     def _receive_reply(self, frame: Frame) -> None:
         """Pass a reply to the callback of each request that it answers."""

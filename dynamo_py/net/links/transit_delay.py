@@ -22,8 +22,6 @@ WINDOW_S = 10.0
 """The length of a measuring window. The minimum offset is taken over the last two windows."""
 DRIFT = 0.1
 """Maximum drift between two clocks that is tolerated, as a fraction of the elapsed time."""
-USUAL_DRIFT = 0.001
-"""Maximum drift between two clocks that work properly. NTP slews each by at most half of this."""
 SHORT_MS = 20.0
 """Delays below this value are normal for a busy event loop, and never cause a rejection. They are
 measured without allowing for clock drift, so they may be overestimated."""
@@ -42,10 +40,10 @@ class _WindowMinimum(NamedTuple):
     offset_ms: float
     measured_s: float
 
-    def at(self, now_s: float, drift: float) -> float:
+    def at(self, now_s: float) -> float:
         """Return the largest value to which clock drift may have raised this offset by
         ``now_s``."""
-        return self.offset_ms + (now_s - self.measured_s) * 1000 * drift
+        return self.offset_ms + (now_s - self.measured_s) * 1000 * DRIFT
 
 
 class TransitDelay:
@@ -64,9 +62,6 @@ class TransitDelay:
         """The minimum of the previous window, if there is one, followed by the current window's."""
         self._window_start_s = -math.inf
         """The start time of the current window."""
-        self.omitted_ms = 0
-        """The part of the latest frame's likely delay that `delay_ms` has left out, because a
-        faulty clock could explain it. Reject no request because of it."""
 
     @property
     def has_send_times(self) -> bool:
@@ -83,17 +78,14 @@ class TransitDelay:
             self._first = offset
         delay_ms = offset - self._first - self._offset_ms_min
         if 0.0 <= delay_ms < SHORT_MS and now_s - self._window_start_s <= WINDOW_S:
-            self.omitted_ms = 0
             return delay_ms  # The common case, in which no window would change.
         # Wrap to within half a cycle of the first frame's offset, whatever the clocks' epochs are.
         offset = (offset - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
         # A frame's delay is its offset above the smallest offset of the last two windows.
         # `at` raises each minimum by the possible clock drift, so that drift is not taken for
         # delay.
-        minimums = [minimum.at(now_s, DRIFT) for minimum in self._windows]
+        minimums = [minimum.at(now_s) for minimum in self._windows]
         delay_ms = offset - min(minimums, default=offset)
-        likely_min = min((each.at(now_s, USUAL_DRIFT) for each in self._windows), default=offset)
-        self.omitted_ms = max(0, int(offset - likely_min - max(0.0, delay_ms)))
         if now_s - self._window_start_s > WINDOW_S:
             # Start a new window, and keep only the previous one.
             self._windows = [*self._windows[-1:], _WindowMinimum(offset, now_s)]

@@ -62,8 +62,6 @@ class ClientJob(msgspec.Struct, gc=False):
     process."""
     user: str | None = None
     """The user who sent the request, or None for an anonymous client or for this process."""
-    omitted_ms: int = 0
-    """See `Frame.omitted_ms`."""
     quota_bytes: int = 0
     """The share of the upload quota that the request holds."""
     is_local: bool = False

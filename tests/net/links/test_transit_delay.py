@@ -35,22 +35,6 @@ def test_a_delay_as_short_as_a_busy_event_loop_causes_is_measured():
     assert transit_delay.delay_ms(sent(1.0), 1.5) > 0.0
 
 
-@pytest.mark.parametrize("wait_ms", [5, 30, 300, 1200])
-def test_the_omitted_part_completes_a_delay(wait_ms):
-    transit_delay, sent = TransitDelay(), moments()
-    for second in range(9):
-        transit_delay.delay_ms(sent(second), second)
-    delay_ms = transit_delay.delay_ms(sent(9), 9 + wait_ms / 1000)
-    assert delay_ms + transit_delay.omitted_ms == pytest.approx(wait_ms, abs=12)
-    assert transit_delay.delay_ms(sent(11), 11) + transit_delay.omitted_ms == 0
-
-
-def test_the_usual_drift_of_an_idle_day_is_no_delay():
-    transit_delay, sent = TransitDelay(), moments(rate=0.9995)
-    transit_delay.delay_ms(sent(0), 0)
-    assert transit_delay.delay_ms(sent(86_400), 86_400) + transit_delay.omitted_ms == 0
-
-
 def test_the_smallest_difference_of_the_window_before_still_counts():
     transit_delay, sent = TransitDelay(), moments()
     transit_delay.delay_ms(sent(0.0), 0.0)
