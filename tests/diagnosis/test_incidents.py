@@ -463,17 +463,31 @@ def test_a_clock_that_is_being_corrected_makes_no_request_slow(pause_s):
     simulation(nodes=1, replicas=1, partitions=4).run(main)
 
 
-def test_a_node_that_is_cut_off_twice_is_named_instead_of_the_network():
+@pytest.mark.parametrize("layout", [{"nodes": 5}, {"regions": {"eu": 3, "us": 2}, "far_s": 0.15}])
+def test_a_node_that_is_cut_off_twice_is_named_instead_of_the_network(layout):
     async def main(sim):
         await trio.sleep(6)
         for _ in range(2):
             sim.split([1], [2, 3, 4, 5])
-            await trio.sleep(8)
+            await trio.sleep(15)
             sim.heal()
-            await trio.sleep(3)
+            await trio.sleep(6)
         assert await warnings(sim) == [("node_flapping", "node n1")]
 
-    simulation(nodes=5, partitions=8).run(main)
+    simulation(**layout, partitions=8).run(main)
+
+
+def test_the_network_is_named_if_it_separates_all_nodes_twice():
+    async def main(sim):
+        await trio.sleep(6)
+        for _ in range(2):
+            sim.split([1], [2], [3])
+            await trio.sleep(10)
+            sim.heal()
+            await trio.sleep(6)
+        assert await warnings(sim) == [("node_flapping", "network between the nodes")]
+
+    simulation(nodes=3, partitions=8).run(main)
 
 
 def test_programs_whose_nodes_were_all_silent_report_their_timeouts_when_they_close():

@@ -307,13 +307,13 @@ def test_stalls_of_several_nodes_are_one_stall_only_if_they_coincide(steps, is_w
     assert bool(lines(THREE, vitals)) == is_warning
 
 
-def outages_of(peer, count, age_ms=20_000, *, first_age_ms=0, longest_ms=5000):
-    return Outages(peer, count, age_ms, max(age_ms, first_age_ms), longest_ms)
+def outages_of(peer, count, age_ms=20_000, *, first_age_ms=0, rumours=0):
+    return Outages(peer, count + rumours, age_ms, max(age_ms, first_age_ms), count)
 
 
 @pytest.mark.parametrize(("outages", "expected"), [(1, ""), (2, "warning node_flapping: node n3")])
 def test_a_node_flaps_only_if_most_others_have_seen_it_go_down_twice(outages, expected):
-    of_n3, refuted = outages_of("n3", outages), outages_of("n1", 1, longest_ms=150)
+    of_n3, refuted = outages_of("n3", outages, rumours=1), outages_of("n1", 0, rumours=2)
     cut_off = report("n3", outages=[outages_of("n1", 5), outages_of("n2", 5)])
     vitals = [report("n1", outages=[of_n3]), report("n2", outages=[of_n3, refuted]), cut_off]
     assert lines(THREE, vitals) == expected

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import code
@@ -23,9 +23,6 @@ OUTAGES_MIN = 2
 """A single outage may be a planned restart."""
 DETECTION_MS = 5000
 """A node can be declared down this long after it has already restarted."""
-OUTAGE_MS_MIN = 500
-"""A node that returns after being cut off spreads its belief that all others are down. They refute
-that sooner than this, so a shorter outage counts only if its node has restarted."""
 NETWORK = "network between the nodes"
 
 
@@ -76,8 +73,8 @@ def outages_of(found: Situation) -> dict[str, tuple[int, int]]:
     """
     seen: defaultdict[str, list[Outages]] = defaultdict(list)
     for vitals in found.vitals_of.values():
-        for each in vitals.outages:
-            if each.peer in found.status_of and not _is_rumour(each, found):
+        for each in _without_rumours(vitals.outages, found):
+            if each.peer in found.status_of:
                 seen[each.peer].append(each)
     agreed = {}
     for name, reports in seen.items():
@@ -98,8 +95,8 @@ def cut_off_by_network(found: Situation) -> list[Outages]:
     seen = [
         (observer, each)
         for observer, vitals in steady.items()
-        for each in vitals.outages
-        if each.peer in steady and _kept_running(each, found) and not _is_rumour(each, found)
+        for each in _without_rumours(vitals.outages, found)
+        if each.peer in steady and _kept_running(each, found)
     ]
     if 2 * found.count_units({each.peer for _, each in seen}) <= found.count_units(found.status_of):
         return []
@@ -112,8 +109,17 @@ def _kept_running(outages: Outages, found: Situation) -> bool:
     return vitals is not None and vitals.uptime_ms > outages.first_age_ms + DETECTION_MS
 
 
-def _is_rumour(outages: Outages, found: Situation) -> bool:
-    return outages.longest_ms < OUTAGE_MS_MIN and _kept_running(outages, found)
+def _without_rumours(reports: Iterable[Outages], found: Situation) -> Iterator[Outages]:
+    """Yield only the outages that followed a suspicion, or whose node has restarted.
+
+    A node that returns after being cut off spreads its belief that all others are down. Nobody else
+    has suspected them.
+    """
+    for each in reports:
+        if not _kept_running(each, found):
+            yield each
+        elif each.suspected:
+            yield each._replace(outages=each.suspected)
 
 
 def is_pausing(pauses: Pauses) -> bool:

@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Set
 from heapq import nlargest
+from typing import NamedTuple
 
-import msgspec
 import trio
 
-from dynamo_py.cluster.view import ClusterView
+from dynamo_py.cluster.view import SUSPECT, ClusterView
 from dynamo_py.wire.client.vitals import RECENT_S, Outages
 
 OUTAGES_MAX = 128
 """Maximum number of outages that are remembered."""
 REPORTED_MAX = 16
 """Maximum number of members in a report."""
+SUSPECTED_S_MIN = 0.5
+"""A member that stops answering is a suspect for longer than this before it is declared down."""
 
 
-class _Outage(msgspec.Struct, gc=False):
+class _Outage(NamedTuple):
     node: bytes
     name: str
     start_s: float
-    """The time on the node's monotonic clock."""
-    down_at: float
-    up_at: float = math.inf
-    """This time and `down_at` are on trio's clock, and give only the duration."""
+    was_suspected: bool
 
 
 class OutageMeter:
@@ -35,19 +33,22 @@ class OutageMeter:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._up: Set[bytes] = frozenset()
+        self._suspects: dict[bytes, float] = {}
+        """The start of each current suspicion, on trio's clock."""
         self._outages: deque[_Outage] = deque(maxlen=OUTAGES_MAX)
 
     def on_view(self, view: ClusterView) -> None:
-        """Record the members that have gone down or come back since the previous view."""
+        """Record the members that have gone down since the previous view."""
         now = trio.current_time()
         for node in sorted(self._up - view.up):
             if node in view.nodes:
-                self._outages.append(_Outage(node, view.name_of(node), self._monotonic(), now))
+                was_suspected = now - self._suspects.get(node, now) >= SUSPECTED_S_MIN
+                outage = _Outage(node, view.name_of(node), self._monotonic(), was_suspected)
+                self._outages.append(outage)
         self._up = view.up
+        suspects = (node for node, seen in view.nodes.items() if seen.state == SUSPECT)
+        self._suspects = {node: self._suspects.get(node, now) for node in suspects}
         self._outages = deque((it for it in self._outages if it.node in view.nodes), OUTAGES_MAX)
-        for each in self._outages:
-            if each.node in view.up:
-                each.up_at = min(each.up_at, now)
 
     def report(self) -> list[Outages]:
         """Return the members with the most outages in the last `RECENT_S`."""
@@ -60,9 +61,7 @@ class OutageMeter:
 
 
 def _summary(outages: list[_Outage], now_s: float) -> Outages:
-    seconds = (
-        now_s - outages[-1].start_s,
-        now_s - outages[0].start_s,
-        max(min(each.up_at, trio.current_time()) - each.down_at for each in outages),
-    )
-    return Outages(outages[0].name, len(outages), *(max(0, round(s * 1000)) for s in seconds))
+    first, last = outages[0], outages[-1]
+    age_ms, first_age_ms = (max(0, round((now_s - each.start_s) * 1000)) for each in (last, first))
+    suspected = sum(each.was_suspected for each in outages)
+    return Outages(first.name, len(outages), age_ms, first_age_ms, suspected)

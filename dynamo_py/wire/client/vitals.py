@@ -166,8 +166,9 @@ class Outages(NamedTuple):
     """The time since it last went down."""
     first_age_ms: Counter
     """The time since it first went down."""
-    longest_ms: Counter
-    """The longest time for which it stayed down."""
+    suspected: Counter
+    """The number of these outages that followed a suspicion. The others are stops that the member
+    has announced, or claims of a node that was cut off."""
 
 
 class RejectedPeer(NamedTuple):
