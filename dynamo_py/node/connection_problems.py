@@ -74,6 +74,12 @@ class ConnectionProblems:
         """Record a slow upload or download."""
         self._recent.record(source, took_s=took_s)
 
+    def refused(self, count_by_reason: Mapping[str, int]) -> None:
+        """Record the connections that were refused because the process lacked a resource."""
+        for reason, count in count_by_reason.items():
+            source = ProblemSource(Overloaded.__name__, CONNECT)
+            self._recent.record(source, example=reason, times=count)
+
     def sample_shed_handshakes(self, total: int) -> None:
         """Record the client port's new shed handshakes. Call this before `sample`."""
         if new := total - self._shed:

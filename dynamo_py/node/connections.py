@@ -343,6 +343,7 @@ class Connections:
 
     def sample_rejections(self) -> None:
         """Add the rejections that only the ports have counted to `problems`."""
+        self._rejections.refused(self.environment.take_refusals())
         if (listener := self._listeners.get(CLIENT)) is not None:
             self._rejections.sample_shed_handshakes(listener.shed_handshakes)
         for port in (listener, self.http_server):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -319,5 +319,8 @@ class Environment(ClockAndRandom, frozen=True):
     """Creates the `DiskReads` of a node. If it is None, the event loop makes all reads."""
     file_usage: Callable[[], tuple[int, int]] = process_limits.file_usage
     """Returns the number of the process's open file descriptors, and their limit or 0."""
+    take_refusals: Callable[[], Mapping[str, int]] = dict
+    """Returns, by reason, how many incoming connections a resource limit has refused since the last
+    call."""
     sisters: Sisters = NO_SISTERS
     """The nodes that are started together with this node."""

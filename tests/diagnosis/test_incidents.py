@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dyn_cli.cluster.repair import _check
 from dynamo_py.config import SIBLINGS_MAX, SecurityConfig
@@ -447,6 +448,22 @@ def test_a_node_that_keeps_crashing_is_named_while_it_runs():
             sim.restart(3)
             await trio.sleep(10)
         assert await warnings(sim) == [("node_flapping", "node n3")]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_connections_that_were_refused_for_lack_of_descriptors_are_remembered():
+    async def main(sim):
+        connections, refusals = sim.nodes[2].connections, [{"out of file descriptors": 30}]
+        connections.environment = replace(
+            connections.environment, take_refusals=lambda: refusals.pop() if refusals else {}
+        )
+        await trio.sleep(60)
+        first, *_ = await findings(sim)
+        assert (first.code, first.culprit) == ("connections_refused", "node n2")
+        assert first.evidence.startswith("30 connections")
+        assert first.evidence.endswith("out of file descriptors")
+        assert "client_connections_max" not in first.remedy
 
     simulation(nodes=3, partitions=8).run(main)
 

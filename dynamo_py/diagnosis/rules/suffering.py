@@ -136,7 +136,7 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
                 f"read the log of {culprit}, and use {code('ss -tn')} to look for a client that"
                 " opens too many connections"
             )
-            if "HTTP" not in _example(symptom):  # The HTTP port's limit is no setting.
+            if "client port" in _example(symptom):  # The other limits are no settings.
                 remedy += f", or raise {code('server.client_connections_max')}"
         case Suffering.SHED:
             name = Code.CONNECTIONS_REFUSED

@@ -11,7 +11,8 @@ import random
 import socket
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -73,16 +74,17 @@ log = get_logger(__name__)
 
 def real_environment() -> Environment:
     """Return the environment of this process. The operating system seeds its random generator."""
-    own = clock_and_random()
+    own, transport = clock_and_random(), TcpTransport()
     return Environment(
         own.clock,
         own.random,
-        TcpTransport(),
+        transport,
         in_thread,
         current_phases,
         syncing_by_uring,
         look_up,
         disk_reads=ReadThreads,
+        take_refusals=transport.take_refusals,
     )
 
 
@@ -298,8 +300,12 @@ class TcpConnection:
 class TcpListening:
     """A listening TCP port, bound to one or more addresses."""
 
-    def __init__(self, listeners: list[trio.SocketListener]) -> None:
-        """Take over the sockets of ``listeners``, which cannot be used afterwards."""
+    def __init__(self, listeners: list[trio.SocketListener], refusals: Counter[str]) -> None:
+        """Take over the sockets of ``listeners``, which cannot be used afterwards.
+
+        ``refusals`` counts the connections that a resource limit refuses, by reason.
+        """
+        self._refusals = refusals
         self._sockets = [socket.socket(fileno=each.socket.detach()) for each in listeners]
         self._address = _text(self._sockets[0].getsockname())
         self._accepted = 0
@@ -327,7 +333,7 @@ class TcpListening:
                 if self._sockets[0].fileno() == -1:
                     # `aclose` has closed the socket, which now has the descriptor -1.
                     raise trio.ClosedResourceError from None
-                is_limit = self._log_refusal(error)
+                is_limit = self._record_refusal(error)
                 has_client_left = getattr(error, "errno", None) == errno.ECONNABORTED
                 # A resource limit may pass, and a client that left is harmless. Both lead to a
                 # retry.
@@ -350,13 +356,14 @@ class TcpListening:
                     return TcpConnection(connected, _text(remote))
                 connected.close()  # The client can try another node immediately.
                 # Log it like the system's own error for too many open files.
-                self._log_refusal(OSError(errno.EMFILE, ""))
+                self._record_refusal(OSError(errno.EMFILE, ""))
         return None
 
-    def _log_refusal(self, error: Exception) -> bool:
-        """Return whether ``accept`` failed because of a resource limit, and log the error if so."""
+    def _record_refusal(self, error: Exception) -> bool:
+        """Return whether ``accept`` failed because of a resource limit. If so, count and log it."""
         reason = explanation(error)
         if reason is not None:
+            self._refusals[reason] += 1
             log.error("new connections are refused", address=self._address, reason=reason)
         return reason is not None
 
@@ -405,6 +412,15 @@ async def look_up(address: str) -> Sequence[str]:
 class TcpTransport:
     """Opens and accepts TCP connections."""
 
+    def __init__(self) -> None:
+        self._refusals: Counter[str] = Counter()
+
+    def take_refusals(self) -> Mapping[str, int]:
+        """See `Environment.take_refusals`."""
+        taken = dict(self._refusals)
+        self._refusals.clear()
+        return taken
+
     async def connect(self, address: str) -> Connection:
         """Open a connection to ``host:port``."""
         host, port = split_address(address)
@@ -428,12 +444,13 @@ class TcpTransport:
         host, port = split_address(address)
         try:
             if host in _BOTH_FAMILIES:
-                return TcpListening(await _listen_on_both(port, *_BOTH_FAMILIES[host]))
+                both = await _listen_on_both(port, *_BOTH_FAMILIES[host])
+                return TcpListening(both, self._refusals)
             # A host name may resolve to several addresses. Only the first is kept.
             listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
             for extra in listeners[1:]:
                 await extra.aclose()
-            return TcpListening(listeners[:1])
+            return TcpListening(listeners[:1], self._refusals)
         except OSError as error:
             raise WrongState(f"cannot listen on {address}: {reason_of(error)}") from error
         except UnicodeError as error:

@@ -115,7 +115,8 @@ async def test_work_is_done_in_the_event_loop_if_no_thread_can_be_had(monkeypatc
 
 
 async def test_connections_leave_file_descriptors_for_the_node(monkeypatch, caplog):
-    listening = await TcpTransport().listen("127.0.0.1:0")
+    environment = real_environment()
+    listening = await environment.transport.listen("127.0.0.1:0")
     limits = iter([8, 8_000_000])  # Of the first connection, and of the second one.
     monkeypatch.setattr("dynamo_py.runtime.process_limits.files_max", lambda: next(limits))
     clients = [await TcpTransport().connect(listening.address) for _ in range(2)]
@@ -123,7 +124,10 @@ async def test_connections_leave_file_descriptors_for_the_node(monkeypatch, capl
     assert await clients[0].receive_some(1) == b""
     await accepted.send_all(b"x")
     assert await clients[1].receive_some(1) == b"x"
-    assert "out of file descriptors: ulimit -n is" in caplog.text
+    ((reason, count),) = environment.take_refusals().items()
+    assert (count, environment.take_refusals()) == (1, {})
+    assert reason.startswith("out of file descriptors: ulimit -n is")
+    assert reason in caplog.text
     for each in (*clients, accepted, listening):
         await each.aclose()
 

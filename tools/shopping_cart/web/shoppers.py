@@ -32,6 +32,7 @@ class OneSideTransport(TcpTransport):
     """
 
     def __init__(self, nodes: Iterable[DemoNode]) -> None:
+        super().__init__()
         self._addresses = {node.client for node in nodes}
 
     async def connect(self, address: str) -> Connection:
