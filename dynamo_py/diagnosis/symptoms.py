@@ -17,6 +17,7 @@ from dynamo_py.wire.client.vitals import (
     DELAYED_SHARE,
     LARGE,
     LOGIN,
+    QUEUED,
     SHED,
     SLOW,
     STARVED,
@@ -73,6 +74,8 @@ class Suffering(Enum):
     """Queries read page after page without a match."""
     STARVED = auto()
     """Clients keep losing against other writers."""
+    QUEUED = auto()
+    """Clients get a lock only after a long wait."""
     REJECTED = auto()
     """The requests cannot succeed unless the client, its rights or its data change."""
     LOCKED_OUT = auto()
@@ -81,6 +84,16 @@ class Suffering(Enum):
     """A node has refused connections because of a limit."""
     SHED = auto()
     """A node has refused TLS handshakes to save CPU time."""
+
+
+_BY_KIND = {
+    SLOW: Suffering.SLOW,
+    DELAYED: Suffering.SLOW,
+    STARVED: Suffering.STARVED,
+    QUEUED: Suffering.QUEUED,
+    UNSELECTIVE: Suffering.UNSELECTIVE,
+}
+"""The problems that are no errors."""
 
 
 class NodeProblem(NamedTuple):
@@ -176,12 +189,8 @@ def _suffering_of(problem: ClientProblem) -> Suffering:
         return Suffering.SHED if problem.kind == SHED else Suffering.REFUSED
     if problem.operation == TRANSFER:
         return Suffering.SLOW_TRANSFER
-    if problem.kind in (SLOW, DELAYED):
-        return Suffering.SLOW
-    if problem.kind == STARVED:
-        return Suffering.STARVED
-    if problem.kind == UNSELECTIVE:
-        return Suffering.UNSELECTIVE
+    if problem.kind in _BY_KIND:
+        return _BY_KIND[problem.kind]
     is_failure = problem.kind in _TRANSIENT or problem.kind in OF_NODES
     return Suffering.FAILING if is_failure else Suffering.REJECTED
 

@@ -592,7 +592,7 @@ def test_a_slow_path_from_the_clients_to_one_node_names_the_node():
 
 @pytest.mark.parametrize("renews", [False, True])
 @pytest.mark.parametrize("work_s", [0.5, 2])
-def test_losing_a_lock_is_a_problem_but_waiting_for_it_is_not(work_s, renews):
+def test_losing_a_lock_is_a_problem_but_a_short_wait_is_not(work_s, renews):
     async def main(sim):
         async def work():
             for _ in range(3):
@@ -608,6 +608,23 @@ def test_losing_a_lock_is_a_problem_but_waiting_for_it_is_not(work_s, renews):
         assert await warnings(sim) == [("requests_rejected", "lock billing")] * (work_s > 1)
 
     simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("layout", [{"nodes": 3}, {"regions": {"eu": 1, "us": 1}, "replicas": 1}])
+def test_a_long_queue_for_a_lock_is_named_after_it_has_ended(layout):
+    async def work(store):
+        async with store.lock("job", wait=30):
+            await trio.sleep(2)
+
+    async def main(sim):
+        far = {"region": "us"} if "regions" in layout else {}
+        async with sim.client("app", **far) as store, trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(work, store)
+        assert await warnings(sim) == [("contended_key", "lock job")]
+        assert (await findings(sim))[0].evidence.startswith("3 requests")
+
+    simulation(**layout, partitions=8).run(main)
 
 
 def test_finds_that_keep_reading_without_a_match_and_a_missing_index_name_the_bucket(monkeypatch):

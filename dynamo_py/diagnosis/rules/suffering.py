@@ -24,7 +24,7 @@ from dynamo_py.diagnosis.rules.instability import NETWORK, cut_off_by_network, o
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.symptoms import OF_DISKS, OF_ONE_NODE, NodeProblem, Suffering, Symptom
 from dynamo_py.diagnosis.words import NAMED_MAX, ago, client, counted, listed, nodes_named
-from dynamo_py.wire.client.vitals import DELAYED_S, SLOW_S
+from dynamo_py.wire.client.vitals import DELAYED_S, QUEUED_S, SLOW_S
 
 PAUSED_MS_MIN, LAG_MS_MIN = 1000, 30
 """The total of a node's pauses, and the lag of its event loop, from which it can stand out."""
@@ -130,6 +130,9 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
                 f"run fewer concurrent transactions and updates on {culprit}, make them shorter, or"
                 f" spread them over more keys; {command('top')} shows the effect"
             )
+        case Suffering.QUEUED:
+            name = Code.CONTENDED_KEY
+            remedy = f"hold {culprit} for less time, or spread the work over more locks"
         case Suffering.REFUSED:
             name = Code.CONNECTIONS_REFUSED
             remedy = (
@@ -170,7 +173,7 @@ def _culprits(symptom: Symptom, found: Situation) -> list[str]:
         main = symptom.main(client_of)
         return [main] if main else _names(symptom.ranked(client_of)) or [_CLUSTER]
     # A starving or waiting client is the victim, and any node would have to read the same records.
-    is_of_data = symptom.suffering in (Suffering.STARVED, Suffering.UNSELECTIVE)
+    is_of_data = symptom.suffering in (Suffering.STARVED, Suffering.QUEUED, Suffering.UNSELECTIVE)
     is_of_data |= symptom.main(kind_of) == "Locked"
     dimensions = (key_of, bucket_of) if is_of_data else (key_of, bucket_of, node_of, client_of)
     if names := list(outliers(symptom, found, *dimensions)):
@@ -239,6 +242,7 @@ def _outcome(symptom: Symptom) -> tuple[str, str]:
             "conditional write",
             f"lost again, after their clients had kept losing for up to {longest}",
         ),
+        Suffering.QUEUED: ("request", f"waited between {QUEUED_S:g} s and {longest} for a lock"),
         Suffering.REFUSED: ("connection", "had to be refused or closed"),
         Suffering.SHED: ("connection", "had to be refused"),
         Suffering.LOCKED_OUT: ("connection", "failed"),

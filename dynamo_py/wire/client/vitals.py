@@ -16,6 +16,7 @@ PROBLEM_STEPS_MAX = RECENT_S // PAST_STEP_S
 SLOW, SLOW_S = "slow", 1.0
 DELAYED, DELAYED_S = "delayed", 0.25
 LARGE, LARGE_BYTES = "large", 64 * 1024
+QUEUED, QUEUED_S = "queued", 5.0
 STARVED, UNSELECTIVE = "starved", "unselective"
 """The values of `ClientProblem.kind` that are no errors, with their thresholds."""
 CONNECT, TLS, LOGIN = "connect", "tls", "login"
@@ -99,7 +100,8 @@ class ClientProblem(NamedTuple):
     that took a second, ``delayed`` for a get or put that took 250 ms, or ``starved`` for a conflict
     of a client that has kept losing on one key for 2 s. The kind ``large`` is a possible cause of
     problems: a write of 64 KiB or, while `GetActivity` has the node measure, a get of that size.
-    The kind ``unselective`` is a page of a `Find` that ended early with no match for ``where``."""
+    The kind ``unselective`` is a page of a `Find` that ended early with no match for ``where``.
+    The kind ``queued`` is a lock that was acquired after a wait of 5 s."""
     operation: str
     """The kind of request, such as ``get`` or ``feed``. It is ``connect``, ``tls`` or ``login`` if
     the client could not open a connection, and ``HTTP transfer`` if the client was slow to send a
