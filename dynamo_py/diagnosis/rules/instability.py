@@ -139,7 +139,7 @@ def _pausing(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[
     )
     remedy = (
         f"check {subject.name} for swapping, a CPU quota, a busy hypervisor or other programs, with"
-        f" {code('vmstat 1')}"
+        f" {code('vmstat 1')}; a very large set or map can block the node too"
     )
     culprit = subject.culprit
     yield Finding(Code.NODE_PAUSES, Severity.WARNING, culprit, evidence, remedy, (node.name,))
