@@ -303,7 +303,7 @@ class TcpListening:
     def __init__(self, listeners: list[trio.SocketListener], refusals: Counter[str]) -> None:
         """Take over the sockets of ``listeners``, which cannot be used afterwards.
 
-        ``refusals`` counts the connections that a resource limit refuses, by reason.
+        ``refusals`` counts the connections that are closed for lack of descriptors, by reason.
         """
         self._refusals = refusals
         self._sockets = [socket.socket(fileno=each.socket.detach()) for each in listeners]
@@ -333,7 +333,7 @@ class TcpListening:
                 if self._sockets[0].fileno() == -1:
                     # `aclose` has closed the socket, which now has the descriptor -1.
                     raise trio.ClosedResourceError from None
-                is_limit = self._record_refusal(error)
+                is_limit = self._log_refusal(error)
                 has_client_left = getattr(error, "errno", None) == errno.ECONNABORTED
                 # A resource limit may pass, and a client that left is harmless. Both lead to a
                 # retry.
@@ -356,14 +356,15 @@ class TcpListening:
                     return TcpConnection(connected, _text(remote))
                 connected.close()  # The client can try another node immediately.
                 # Log it like the system's own error for too many open files.
-                self._record_refusal(OSError(errno.EMFILE, ""))
+                error = OSError(errno.EMFILE, "")
+                self._log_refusal(error)
+                self._refusals[explanation(error) or ""] += 1
         return None
 
-    def _record_refusal(self, error: Exception) -> bool:
-        """Return whether ``accept`` failed because of a resource limit. If so, count and log it."""
+    def _log_refusal(self, error: Exception) -> bool:
+        """Return whether ``accept`` failed because of a resource limit, and log the error if so."""
         reason = explanation(error)
         if reason is not None:
-            self._refusals[reason] += 1
             log.error("new connections are refused", address=self._address, reason=reason)
         return reason is not None
 
