@@ -17,6 +17,7 @@ Source: Gray and Cheriton 1989 (leases).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -47,7 +48,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.process_id import process_id
-from dynamo_py.wire.client.vitals import SLOW_S
+from dynamo_py.wire.client.vitals import QUEUED_S, SLOW_S
 from dynamo_py.wire.keys import routing_key, short_key
 from dynamo_py.wire.locks import LOCK_PREFIX, LOCKS, Claim, decode_claim, encode_claim
 
@@ -116,6 +117,9 @@ class _PollingPace:
     def __init__(self) -> None:
         self._holder_id: str | None = None
         self._since_s = 0.0
+        self._first_poll_s = math.inf
+        self.queued_s = 0.0
+        """The time from the first rejected poll to the last one that had other waiters ahead."""
 
     def pause_s(self, holder: Claim | None, waiters_ahead: int, now_s: float) -> float:
         """Return the maximum pause before the next poll. ``holder`` is None for a free lock.
@@ -123,6 +127,9 @@ class _PollingPace:
         The pause grows with the position in the queue, and with the time for which this waiter has
         seen the same holder.
         """
+        self._first_poll_s = min(self._first_poll_s, now_s)
+        if waiters_ahead:
+            self.queued_s = now_s - self._first_poll_s
         holder_id = "" if holder is None else holder.id
         if holder_id != self._holder_id:
             self._holder_id, self._since_s = holder_id, now_s
@@ -205,8 +212,10 @@ class Lease:
             if self._is_loss_reported:
                 return
             self._is_loss_reported = True
-        scope = LOCK_PREFIX + self._name.encode(errors="replace")
-        self._requests.report_failure(operation, scope, error)
+        self._requests.report_failure(operation, self._reported_key(), error)
+
+    def _reported_key(self) -> bytes:
+        return LOCK_PREFIX + self._name.encode(errors="replace")
 
     @property
     def left(self) -> float:
@@ -332,6 +341,8 @@ class Lease:
             try:
                 if token := await self._store(self._claim(waited_s, will_retry), TIMEOUT_S):
                     self.token = token
+                    if pace.queued_s >= QUEUED_S:
+                        self._requests.report_queued(self._reported_key(), pace.queued_s)
                     return
                 # The claim was stored, but may have expired before the reply arrived.
                 if is_stored and not time_left():

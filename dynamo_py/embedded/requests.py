@@ -118,6 +118,9 @@ class EmbeddedRequests:
     def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
         """Do nothing, because only the clients of a cluster send reports."""
 
+    def report_queued(self, key: bytes, queued_s: float) -> None:
+        """Do nothing, like `report_failure`."""
+
     def write_id(self) -> bytes:
         """See `Requests.write_id`."""
         return self._random.getrandbits(128).to_bytes(16, "big")

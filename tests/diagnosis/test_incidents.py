@@ -619,12 +619,29 @@ def test_a_long_queue_for_a_lock_is_named_after_it_has_ended(layout):
     async def main(sim):
         far = {"region": "us"} if "regions" in layout else {}
         async with sim.client("app", **far) as store, trio.open_nursery() as nursery:
-            for _ in range(6):
+            for _ in range(7):
                 nursery.start_soon(work, store)
         assert await warnings(sim) == [("contended_key", "lock job")]
-        assert (await findings(sim))[0].evidence.startswith("3 requests")
+        assert "according to their clients" in (await findings(sim))[0].evidence
 
     simulation(**layout, partitions=8).run(main)
+
+
+def test_neither_an_outage_nor_a_single_standby_is_a_queue_for_a_lock():
+    async def work(store, name):
+        async with store.lock(name, ttl=30, wait=30):
+            await trio.sleep(6)
+
+    async def main(sim):
+        sim.split([1], [2], [3])
+        async with trio.open_nursery() as nursery:
+            for name in "aabbcc":
+                nursery.start_soon(work, sim.store, name)
+            await trio.sleep(8)
+            sim.heal()
+        assert "contended_key" not in dict(await warnings(sim))
+
+    simulation(nodes=3, partitions=8).run(main)
 
 
 def test_finds_that_keep_reading_without_a_match_and_a_missing_index_name_the_bucket(monkeypatch):

@@ -24,7 +24,7 @@ from dynamo_py.diagnosis.rules.instability import NETWORK, cut_off_by_network, o
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.symptoms import OF_DISKS, OF_ONE_NODE, NodeProblem, Suffering, Symptom
 from dynamo_py.diagnosis.words import NAMED_MAX, ago, client, counted, listed, nodes_named
-from dynamo_py.wire.client.vitals import DELAYED_S, QUEUED_S, SLOW_S
+from dynamo_py.wire.client.vitals import DELAYED_S, QUEUED, QUEUED_S, SLOW_S
 
 PAUSED_MS_MIN, LAG_MS_MIN = 1000, 30
 """The total of a node's pauses, and the lag of its event loop, from which it can stand out."""
@@ -49,6 +49,7 @@ _EXPLAINED_BY = {
     Suffering.SLOW_TRANSFER: {Code.NODE_PAUSES, Code.LARGE_VALUES},
     Suffering.SHED: {Code.NODE_PAUSES},
     Suffering.STARVED: {Code.CONTENDED_KEY, Code.HELD_KEY},
+    Suffering.QUEUED: _BAD_DISKS | _BAD_LINKS | _BAD_NODES,
     Suffering.REFUSED: {Code.FILE_LIMIT, Code.UNUSABLE_ADDRESS},
 }
 """The warnings that can cause each kind of suffering. See `_explains`."""
@@ -97,7 +98,7 @@ def _explains(cause: Finding, suffering: Suffering, seen: NodeProblem) -> bool:
         return False
     if kind == "TooManySiblings":
         return cause.code is Code.SIBLINGS
-    if kind == "Locked":
+    if kind == "Locked" or (kind == QUEUED and cause.code is Code.STUCK_LOCK):
         return cause.code is Code.STUCK_LOCK and cause.culprit == key_of(seen)
     if cause.code is Code.UNUSABLE_ADDRESS and seen.problem.is_reported and seen.node:
         return seen.node in cause.nodes
@@ -132,7 +133,7 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
             )
         case Suffering.QUEUED:
             name = Code.CONTENDED_KEY
-            remedy = f"hold {culprit} for less time, or spread the work over more locks"
+            remedy = f"shorten the queues for {culprit}: hold each lock briefly, or use more locks"
         case Suffering.REFUSED:
             name = Code.CONNECTIONS_REFUSED
             remedy = (
@@ -242,7 +243,10 @@ def _outcome(symptom: Symptom) -> tuple[str, str]:
             "conditional write",
             f"lost again, after their clients had kept losing for up to {longest}",
         ),
-        Suffering.QUEUED: ("request", f"waited between {QUEUED_S:g} s and {longest} for a lock"),
+        Suffering.QUEUED: (
+            "request",
+            f"waited between {QUEUED_S:g} s and {longest} behind other waiters for a lock",
+        ),
         Suffering.REFUSED: ("connection", "had to be refused or closed"),
         Suffering.SHED: ("connection", "had to be refused"),
         Suffering.LOCKED_OUT: ("connection", "failed"),

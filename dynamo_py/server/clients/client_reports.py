@@ -14,6 +14,7 @@ from dynamo_py.server.clients.recent_problems import ProblemSource, RecentProble
 from dynamo_py.wire.client.buckets import may_read_any
 from dynamo_py.wire.client.vitals import (
     DELAYED,
+    QUEUED,
     REPORTED_ERRORS,
     REPORTED_OPERATIONS,
     REPORTED_PROBLEMS_MAX,
@@ -38,7 +39,7 @@ def record_report(
 ) -> None:
     """Count a report in ``recent``. ``name_of`` returns a member's name for its id, or ""."""
     for each in report.problems[:REPORTED_PROBLEMS_MAX]:
-        is_known = each.kind in REPORTED_ERRORS or each.kind in (SLOW, DELAYED)
+        is_known = each.kind in REPORTED_ERRORS or each.kind in (SLOW, DELAYED, QUEUED)
         if not (is_known and each.operation in REPORTED_OPERATIONS and each.times):
             continue
         bucket = _bucket_of(each.scope, rights)

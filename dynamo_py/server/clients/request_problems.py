@@ -28,7 +28,6 @@ from dynamo_py.errors import (
     QuorumNotMet,
 )
 from dynamo_py.server.clients.client_loads import Client
-from dynamo_py.server.clients.lock_queues import WAIT_S_MAX
 from dynamo_py.server.clients.recent_problems import ProblemSource, RecentProblems
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import CountKeys, SetBucket
@@ -43,8 +42,6 @@ from dynamo_py.wire.client.vitals import (
     DELAYED_S,
     LARGE,
     LARGE_BYTES,
-    QUEUED,
-    QUEUED_S,
     SLOW,
     SLOW_S,
     STARVED,
@@ -148,12 +145,6 @@ class RequestProblems:
         """Record a page that has used up its allowance of work without a match for ``where``."""
         if asked.where and not page.keys and page.next_start is not None and not page.is_building:
             self._record(UNSELECTIVE, client, asked)
-
-    def lock_written(self, client: Client, asked: Put) -> None:
-        """Record a successful write of a lock if it ends a long wait."""
-        claim = decode_claim(asked.value)
-        if claim is not None and (waited_s := claim.waited_s or 0.0) >= QUEUED_S:
-            self._record(QUEUED, client, asked, took_s=min(waited_s, WAIT_S_MAX))
 
     def lock_refused(self, client: Client, asked: Put, error: ConditionFailed) -> None:
         """Record a failed write of a lock if it shows that a holder has lost the lock."""

@@ -101,7 +101,7 @@ class ClientProblem(NamedTuple):
     of a client that has kept losing on one key for 2 s. The kind ``large`` is a possible cause of
     problems: a write of 64 KiB or, while `GetActivity` has the node measure, a get of that size.
     The kind ``unselective`` is a page of a `Find` that ended early with no match for ``where``.
-    The kind ``queued`` is a lock that was acquired after a wait of 5 s."""
+    The kind ``queued`` is a lock that a client got after 5 s behind other waiters."""
     operation: str
     """The kind of request, such as ``get`` or ``feed``. It is ``connect``, ``tls`` or ``login`` if
     the client could not open a connection, and ``HTTP transfer`` if the client was slow to send a
@@ -321,7 +321,7 @@ class ReportedProblem(NamedTuple):
     """The calls of one client that had the same problem since its previous report."""
 
     kind: str
-    """``slow`` or ``delayed`` as in `ClientProblem`, or the error of the calls:
+    """``slow``, ``delayed`` or ``queued`` as in `ClientProblem`, or the error of the calls:
     ``DeadlineExceeded``, ``NodeUnavailable``, ``InvalidRequest``, ``UnreadableValue``,
     ``SiblingsFound``, ``Locked``, ``LockLost``, ``SnapshotLost`` or ``CursorExpired``."""
     operation: str

@@ -87,7 +87,7 @@ class _Condition(NamedTuple):
 
 CONDITIONS = {
     CONVERGED: _Condition(
-        "all live nodes agree on members and token owners",
+        "all live nodes agree on members, addresses and token owners",
         lambda ignored: _pending_agreement,
         "converged at table version {0.table_version}",
     ),
