@@ -59,7 +59,8 @@ class AuditSharing:
         """Send each reachable member its missing lines. Return whether any member is behind."""
         view = self._view()
         others = {node: seen for node, seen in view.nodes.items() if node != view.me}
-        # Forget the members that are gone. A new member starts at 0, and gets all kept lines.
+        # Forget the members that are gone. A new member starts at 0, so it gets all kept lines
+        # together with the next one.
         self._sent = {node: self._sent.get(node, 0) for node in others}
         behind = [node for node, count in self._sent.items() if count < self._count]
         for node in behind:
