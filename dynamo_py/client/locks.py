@@ -111,7 +111,7 @@ class _PollingPace:
 
     A free lock stays idle until the first waiter polls again. A waiter therefore polls often while
     it is near the front of the queue and the holder changes quickly, and backs off while one holder
-    keeps the lock.
+    keeps the lock. The same polls also give `queued_s`.
     """
 
     def __init__(self) -> None:

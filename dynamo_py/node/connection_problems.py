@@ -75,7 +75,7 @@ class ConnectionProblems:
         self._recent.record(source, took_s=took_s)
 
     def refused(self, count_by_reason: Mapping[str, int]) -> None:
-        """Record the connections that were refused because the process lacked a resource."""
+        """Record the connections that were refused for lack of file descriptors."""
         for reason, count in count_by_reason.items():
             source = ProblemSource(Overloaded.__name__, CONNECT)
             self._recent.record(source, example=reason, times=count)

@@ -320,7 +320,7 @@ class Environment(ClockAndRandom, frozen=True):
     file_usage: Callable[[], tuple[int, int]] = process_limits.file_usage
     """Returns the number of the process's open file descriptors, and their limit or 0."""
     take_refusals: Callable[[], Mapping[str, int]] = dict
-    """Returns, by reason, how many incoming connections a resource limit has refused since the last
-    call."""
+    """Returns, by reason, how many incoming connections were refused for lack of file descriptors
+    since the last call."""
     sisters: Sisters = NO_SISTERS
     """The nodes that are started together with this node."""

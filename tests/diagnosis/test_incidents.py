@@ -480,15 +480,18 @@ def test_a_clock_that_is_being_corrected_makes_no_request_slow(pause_s):
     simulation(nodes=1, replicas=1, partitions=4).run(main)
 
 
-@pytest.mark.parametrize("layout", [{"nodes": 5}, {"regions": {"eu": 3, "us": 2}, "far_s": 0.15}])
-def test_a_node_that_is_cut_off_twice_is_named_instead_of_the_network(layout):
+@pytest.mark.parametrize(
+    ("layout", "cut_s", "healed_s"),
+    [({"nodes": 5}, 8, 3), ({"regions": {"eu": 3, "us": 2}, "far_s": 0.15}, 15, 6)],
+)
+def test_a_node_that_is_cut_off_twice_is_named_instead_of_the_network(layout, cut_s, healed_s):
     async def main(sim):
         await trio.sleep(6)
         for _ in range(2):
             sim.split([1], [2, 3, 4, 5])
-            await trio.sleep(15)
+            await trio.sleep(cut_s)
             sim.heal()
-            await trio.sleep(6)
+            await trio.sleep(healed_s)
         assert await warnings(sim) == [("node_flapping", "node n1")]
 
     simulation(**layout, partitions=8).run(main)
