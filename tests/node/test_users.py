@@ -169,10 +169,11 @@ async def test_nodes_get_names_of_their_own_one_after_the_other_while_requests_g
 @pytest.mark.slow
 async def test_each_member_records_who_has_joined_and_who_has_changed_users(secure, tmp_path):
     cluster = secure.cluster
-    await cluster.start_many(3)
+    await cluster.start_many(2)
     async with secure.admin_at("n2") as store:
         await store.admin.add_user("ann", password="password")
         await store.admin.grant("ann", "write", bucket="carts")
+    await cluster.start("n3")
 
     def lines(name: str) -> set[tuple[object, ...]]:
         file = tmp_path / name / "audit.log"

@@ -1,7 +1,8 @@
 """Replicates the audit lines about membership and user changes to all other members.
 
 Someone who can edit one node's log therefore cannot hide who became an admin. A member that is down
-receives the lines when it returns, unless this node has restarted in the meantime.
+receives the lines when it returns, and a new member when it joins, unless this node has restarted
+in the meantime.
 """
 
 from __future__ import annotations
@@ -48,6 +49,11 @@ class AuditSharing:
         self._count += 1
         self._wake.set()
 
+    def on_view(self, view: ClusterView) -> None:
+        """Start sending the kept lines if ``view`` has a new member."""
+        if self._lines and any(node != view.me and node not in self._sent for node in view.nodes):
+            self._wake.set()
+
     async def run(self) -> None:
         """Send lines until cancelled. This sleeps while all members are up to date."""
         while True:
@@ -59,8 +65,7 @@ class AuditSharing:
         """Send each reachable member its missing lines. Return whether any member is behind."""
         view = self._view()
         others = {node: seen for node, seen in view.nodes.items() if node != view.me}
-        # Forget the members that are gone. A new member starts at 0, so it gets all kept lines
-        # together with the next one.
+        # Forget the members that are gone. A new member starts at 0, and gets all kept lines.
         self._sent = {node: self._sent.get(node, 0) for node in others}
         behind = [node for node, count in self._sent.items() if count < self._count]
         for node in behind:

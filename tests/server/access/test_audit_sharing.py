@@ -76,3 +76,16 @@ async def test_a_member_that_is_down_for_long_gets_the_last_lines(members, nurse
     members.up = {b"3"}
     await trio.sleep(2)
     assert members.got[b"3"] == [b"7", b"8", b"9"]
+
+
+@pytest.mark.slow
+async def test_a_member_that_joins_later_gets_the_earlier_lines(members, nursery):
+    sharing = AuditSharing(members, members.view)
+    nursery.start_soon(sharing.run)
+    del members.levels[b"3"]
+    sharing.add(b"first")
+    await trio.sleep(60)
+    members.levels[b"3"] = LEVEL_WITH_AUDITED
+    sharing.on_view(members.view())
+    await trio.sleep(2)
+    assert members.got == {b"2": [b"first"], b"3": [b"first"]}
