@@ -98,7 +98,7 @@ def test_the_heap_meter_tells_small_objects_from_large_blocks():
 def test_growth_is_split_at_the_moments_with_the_least_memory():
     def use(at_s):
         passing = 9_000_000 * (at_s % 2 == 0)
-        return HeapUse(at_s, 10**7 + 30_000 * at_s + passing, 0, 0, 10_000 * at_s, passing)
+        return HeapUse(at_s, 10**7 + 30_000 * at_s + passing, 0, 0, 10_000 * at_s, passing, 0, 0, 0)
 
     grown = growth_by_part([use(at_s) for at_s in range(1000, 1101)], 1000, 100)
     assert {part: mb for part, mb in grown.items() if mb} == {"SQLite": 0.5, "rest": 1.0}

@@ -18,6 +18,9 @@ import trio
 
 INTERVAL_S = 3.0
 REPORT_BYTES_MAX = 16 * 1024
+THREAD_HEAP_ALIGNMENT = 64 * 1024 * 1024
+"""glibc gives further threads their own heaps, which start at multiples of this address."""
+_MAPPING = re.compile(r"([0-9a-f]+)-[0-9a-f]+ ")
 _IN_BLOCKS = re.compile(rb"# bytes in allocated blocks += +([\d,]+)")
 _IN_ARENAS = re.compile(rb"bytes/arena += +([\d,]+)")
 _RESIDENT_KIB = re.compile(r"RssAnon:\s+(\d+)")
@@ -37,16 +40,23 @@ class HeapUse(NamedTuple):
     sqlite: int
     other_blocks: int
     """All other blocks from ``malloc``, such as large Python objects and OpenSSL's buffers."""
+    heap_blocks: int
+    """The blocks in the heaps of ``malloc``. Very large blocks have their own pages instead."""
+    main_heap: int
+    """The resident memory of the main thread's heap."""
+    thread_heaps: int
+    """The resident memory of the other threads' heaps."""
 
     def parts(self) -> dict[str, int]:
         """Return parts that add up to `resident`."""
-        return {
+        known = {
             "small objects": self.small_objects,
             "gaps between them": self.arenas - self.small_objects,
             "SQLite": self.sqlite,
             "other blocks": self.other_blocks,
-            "rest": self.resident - self.arenas - self.sqlite - self.other_blocks,
+            "gaps between blocks": self.main_heap + self.thread_heaps - self.heap_blocks,
         }
+        return {**known, "rest": self.resident - sum(known.values())}
 
 
 class _MallocInfo(ctypes.Structure):
@@ -82,7 +92,8 @@ class HeapMeter:
         (resident_kib,) = _RESIDENT_KIB.findall(Path(f"/proc/{os.getpid()}/status").read_text())
         other = blocks.uordblks + blocks.hblkhd - sqlite
         resident = int(resident_kib) * 1024
-        return HeapUse(time.monotonic(), resident, small_objects, arenas, sqlite, other)
+        heaps = blocks.uordblks, *_resident_heaps()
+        return HeapUse(time.monotonic(), resident, small_objects, arenas, sqlite, other, *heaps)
 
     def _python_report(self) -> bytes:
         # `sys._debugmallocstats` would print the same report into the node's log.
@@ -90,6 +101,22 @@ class HeapMeter:
         ctypes.pythonapi["_PyObject_DebugMallocStats"](file)
         self._libc.fclose(file)
         return self._report.value
+
+
+def _resident_heaps() -> tuple[int, int]:
+    """Return the resident bytes of the main thread's heap, and of all other heaps."""
+    main = threads = 0
+    is_main = is_of_thread = False
+    with Path("/proc/self/smaps").open() as lines:  # Reading it whole would disturb the heap.
+        for line in lines:
+            if line.startswith("Anonymous:"):
+                size = int(line.split()[1]) * 1024
+                main += size * is_main
+                threads += size * is_of_thread
+            elif mapping := _MAPPING.match(line):
+                is_main = line.endswith("[heap]\n")
+                is_of_thread = not is_main and int(mapping[1], 16) % THREAD_HEAP_ALIGNMENT == 0
+    return main, threads
 
 
 async def record_heap(path: Path) -> None:
