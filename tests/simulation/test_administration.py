@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.server.admin.metrics import LEGACY_NAMES
 from dynamo_py.testing import Simulation
-from dynamo_py.wire.client.cluster import GetRing, Ring
+from dynamo_py.wire.client.cluster import GetRing, GetStatus, Ring
 from dynamo_py.wire.keys import routing_key
 
 BUCKET = "bucket"
@@ -53,6 +55,27 @@ def test_a_cluster_is_converged_only_once_all_nodes_have_heard_from_the_new_memb
             assert {seen.client_address for seen in node.view.nodes.values()} == addresses
 
     Simulation(seed=seed, nodes=1).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_node_that_has_just_joined_is_not_converged_while_the_others_seem_down(seed):
+    async def watch(sim: Simulation, number: int) -> None:
+        while True:
+            with suppress(KeyError, NodeUnavailable, WrongState):  # The node is still starting.
+                status = await sim.nodes[number].requests.ask(GetStatus(), timeout_s=5)
+                if status.converged:
+                    assert {node.state for node in status.nodes} == {"up"}
+                    return
+            await trio.sleep(0.01)
+
+    async def main(sim: Simulation) -> None:
+        async with trio.open_nursery() as nursery:
+            for number in (4, 5, 6):
+                sim.add()
+                nursery.start_soon(watch, sim, number)
+
+    Simulation(seed=seed, nodes=3, partitions=8).run(main)
 
 
 def test_clients_get_the_same_ring_from_every_node():

@@ -26,6 +26,9 @@ UNKNOWN = -1
 
 Stats = Mapping[bytes, NodeFacts | None]
 
+GOSSIP_MS = 5000
+"""A member whose addresses gossip has not delivered within this time is really down."""
+
 
 class ClusterStatus:
     """Reports the status of the cluster from one node's point of view."""
@@ -46,6 +49,7 @@ class ClusterStatus:
         stats = await stats_of_all(self._peers, view)
         answered = all(stats[seen.node] is not None for seen in view.others_up)
         is_agreed = answered and _is_agreed(view, stats) and _have_same_addresses(view, stats)
+        is_agreed = is_agreed and not self._awaits_addresses(view)
         ahead_ms = self._membership.clocks_ahead_ms
         # Comparing the whole cluster state takes more requests, so the stats must agree first.
         is_converged = is_agreed and (await self._membership.agreement()).is_converged
@@ -69,6 +73,14 @@ class ClusterStatus:
             wait_reasons=wait_reasons,
             warning_reasons=warnings,
         )
+
+    def _awaits_addresses(self, view: ClusterView) -> bool:
+        """Return whether a member may seem down only because gossip has not yet described it.
+
+        A node that has just joined sees all others like that, so it has no member to compare with.
+        """
+        unknown = (node for node, seen in view.nodes.items() if not seen.client_address)
+        return any(node not in view.up and self._state_ms(node) < GOSSIP_MS for node in unknown)
 
     def _record_states(self, view: ClusterView) -> None:
         """Remember since when each member has been in its current state, such as up or down."""
