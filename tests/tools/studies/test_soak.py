@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -93,6 +95,27 @@ def test_the_heap_meter_tells_small_objects_from_large_blocks():
     after = meter.measure()
     assert after.small_objects - before.small_objects == pytest.approx(4.5e6, rel=0.5)
     assert after.other_blocks - before.other_blocks == pytest.approx(len(held[1]), rel=0.5)
+
+
+HOLES = """
+from studies.soak.heap import HeapMeter
+from concurrent.futures import ThreadPoolExecutor
+
+def gaps_from_holes():
+    before = meter.measure().parts()["gaps between blocks"]
+    held.append([b"x" * size for size in [1000] * 20_000][::2])
+    return meter.measure().parts()["gaps between blocks"] - before
+
+meter, held = HeapMeter(), []
+print(ThreadPoolExecutor().submit(gaps_from_holes).result(), gaps_from_holes())
+"""
+
+
+@pytest.mark.slow
+def test_the_heap_meter_finds_the_gaps_between_blocks_in_the_heaps_of_all_threads():
+    # A new process has no earlier gaps that the blocks could fill.
+    printed = subprocess.check_output([sys.executable, "-c", HOLES], text=True)
+    assert [*map(int, printed.split())] == pytest.approx([10.5e6] * 2, rel=0.2)
 
 
 def test_growth_is_split_at_the_moments_with_the_least_memory():
