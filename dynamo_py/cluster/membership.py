@@ -322,6 +322,11 @@ class Membership:
         unknown = {node for node in self.regular_partners() if self._agent.member(node) is None}
         return unknown.union(self.view.units.apart_from(self._me, partners))
 
+    def has_announced_stop(self, node: bytes) -> bool:
+        """Return whether ``node`` is down because it has stopped gracefully."""
+        member = self._agent.member(node)
+        return member is not None and member.state is gossip.State.LEFT
+
     def progress_of(self, node: bytes) -> int:
         """Return the count of committed batches that ``node`` last published, or 0.
 

@@ -8,6 +8,7 @@ from dynamo_py.diagnosis.findings import Code, Finding
 from dynamo_py.diagnosis.markup import rendered
 from dynamo_py.diagnosis.rules import (
     addresses,
+    client_hosts,
     clients,
     data,
     disks,
@@ -31,6 +32,7 @@ _RULES = (
     instability.findings,
     addresses.findings,
     links.findings,
+    client_hosts.findings,
     progress.findings,
     data.findings,
     clients.findings,

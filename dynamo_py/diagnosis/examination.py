@@ -129,6 +129,8 @@ def _with_recent_past(vitals: NodeVitals, direct: NodeVitals) -> NodeVitals:
         pauses=direct.pauses,
         outages=direct.outages,
         has_http_clients=direct.has_http_clients,
+        client_hosts=direct.client_hosts,
+        distances=direct.distances,
     )
 
 

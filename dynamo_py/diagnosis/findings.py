@@ -30,6 +30,7 @@ class Code(StrEnum):
     NODE_PAUSES = auto()
     BROKEN_LINK = auto()
     LOSSY_LINK = auto()
+    LOSSY_CLIENT_LINK = auto()
     NODE_FLAPPING = auto()
     UNUSABLE_ADDRESS = auto()
     LARGE_VALUES = auto()
@@ -94,6 +95,8 @@ class Finding(NamedTuple):
     """The nodes whose other symptoms this finding can explain, or that show the symptom."""
     bucket: str = ""
     """If set, the finding can explain only the failures in this bucket."""
+    hosts: tuple[str, ...] = ()
+    """If set, the finding can explain only the problems that the clients on these hosts see."""
 
     @property
     def rank(self) -> tuple[int, int]:

@@ -106,7 +106,7 @@ class Situation:
     @cached_property
     def symptoms(self) -> list[Symptom]:
         """The ways in which clients have recently suffered."""
-        return list(symptoms_of(self.vitals_of.values(), has_regions=bool(self.regions)))
+        return list(symptoms_of([*self.vitals_of.values()], has_regions=bool(self.regions)))
 
     @cached_property
     def machines(self) -> Machines:

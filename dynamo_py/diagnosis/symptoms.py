@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple, TypeVar
 
+from dynamo_py.diagnosis.distances import may_leave_region, unusual_from_ms
 from dynamo_py.wire.client.vitals import (
     CONNECT,
     DELAYED,
@@ -149,13 +150,15 @@ class Symptom(NamedTuple):
         return ranked[0][0] if ranked and ranked[0][1] >= MAIN_SHARE * self.total else None
 
 
-def symptoms_of(vitals: Iterable[NodeVitals], *, has_regions: bool) -> Iterator[Symptom]:
-    """Yield the symptoms. With several regions, a request of 250 ms can be normal."""
+def symptoms_of(vitals: Sequence[NodeVitals], *, has_regions: bool) -> Iterator[Symptom]:
+    """Yield the symptoms. Between distant regions, a request of 250 ms is normal."""
+    unusual_ms = unusual_from_ms(vitals) if has_regions else 0
     groups: defaultdict[tuple[Suffering, str], list[NodeProblem]] = defaultdict(list)
     for node in vitals:
         answered, problems = node.clients or ((), ())
         for problem in problems:
-            if problem.kind == LARGE or (problem.kind == DELAYED and has_regions):
+            is_usual = problem.longest_ms < unusual_ms and may_leave_region(problem)
+            if problem.kind == LARGE or (problem.kind == DELAYED and is_usual):
                 continue
             suffering = _suffering_of(problem)
             # Each kind of rejection has its own remedy.

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 
 from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.server.access.access_control import AccessControl
-from dynamo_py.server.clients.client_loads import client_at
+from dynamo_py.server.clients.client_loads import Client, client_at
 from dynamo_py.server.clients.recent_problems import ProblemSource, RecentProblems
 from dynamo_py.wire.client.vitals import CONNECT, LOGIN, SHED, TLS
 from dynamo_py.wire.handshake import Login
@@ -80,12 +81,22 @@ class ConnectionProblems:
             source = ProblemSource(Overloaded.__name__, CONNECT)
             self._recent.record(source, example=reason, times=count)
 
-    def sample_shed_handshakes(self, total: int) -> None:
-        """Record the client port's new shed handshakes. Call this before `sample`."""
+    def sample_shed_handshakes(self, total: int, latest: Sequence[str]) -> None:
+        """Record the client port's new shed handshakes. Call this before `sample`.
+
+        ``latest`` are the addresses of the latest ones, from which each host's share is estimated.
+        """
         if new := total - self._shed:
             self._shed = total
             self._recorded["client_connections_refused_total"] += new  # That includes them.
-            self._recent.record(ProblemSource(SHED, CONNECT), example=_WHY_SHED, times=new)
+            known = list(latest)[-new:]
+            # Spread the new handshakes evenly over the known addresses.
+            times: Counter[Client] = Counter()
+            for place, remote in enumerate(known):
+                times[client_at(None, remote)] += (new + place) // len(known)
+            for client, count in times.items():
+                source = ProblemSource(SHED, CONNECT, *client)
+                self._recent.record(source, example=_WHY_SHED, times=count)
 
     def sample(self, metrics: Mapping[str, float]) -> None:
         """Record the rejections that the ports' ``metrics`` have gained since the last call."""

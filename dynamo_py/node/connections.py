@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -341,11 +341,17 @@ class Connections:
         members = () if self._view is None else self._view.nodes.values()
         return hosts_of_cluster(self._config, [each.peer_address for each in members])
 
+    def of_clients(self) -> Iterator[Connection]:
+        """Yield the established connections of the client port and of the HTTP port."""
+        for port in (self._listeners.get(CLIENT), self.http_server):
+            if port is not None:
+                yield from port.connections
+
     def sample_rejections(self) -> None:
         """Add the rejections that only the ports have counted to `problems`."""
         self._rejections.refused(self.environment.take_refusals())
         if (listener := self._listeners.get(CLIENT)) is not None:
-            self._rejections.sample_shed_handshakes(listener.shed_handshakes)
+            self._rejections.sample_shed_handshakes(listener.shed_handshakes, listener.shed_from)
         for port in (listener, self.http_server):
             if port is not None:
                 self._rejections.sample(port.metrics())

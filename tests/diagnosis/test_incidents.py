@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from functools import partial
+from itertools import permutations, product
 
 import pytest
 import trio
@@ -497,6 +498,22 @@ def test_a_node_that_is_cut_off_twice_is_named_instead_of_the_network(layout, cu
     simulation(**layout, partitions=8).run(main)
 
 
+@pytest.mark.parametrize(("restarts", "expected"), [(1, []), (2, [("node_flapping", "node n3")])])
+def test_the_claims_of_a_node_that_was_cut_off_add_no_outage_to_a_restart(restarts, expected):
+    async def main(sim):
+        await trio.sleep(10)
+        sim.split([1], [2, 3, 4, 5])
+        await trio.sleep(15)
+        sim.heal()
+        await trio.sleep(20)
+        for _ in range(restarts):
+            sim.host(3).restart_gracefully()
+            await trio.sleep(15)
+        assert await warnings(sim) == expected
+
+    simulation(nodes=5, partitions=8).run(main)
+
+
 def test_the_network_is_named_if_it_separates_all_nodes_twice():
     async def main(sim):
         await trio.sleep(6)
@@ -785,3 +802,60 @@ def test_a_path_that_is_slow_for_only_one_client_names_the_node():
         assert await warnings(sim) == [("requests_slow", "node n2")]
 
     simulation(nodes=3, partitions=8).run(main)
+
+
+async def use(store, bucket, seconds):
+    """Write and read ever new keys for this long."""
+    with trio.move_on_after(seconds):
+        for number in range(10**6):
+            await store.bucket(bucket).overwrite(f"k{number}", b"v")
+            await store.bucket(bucket).get(f"k{number}", r="all" if bucket == "b" else None)
+            await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize(
+    ("sources", "targets", "expected"),
+    [
+        ([1, 2, 3], ["app"], ("lossy_client_link", "network of client at app")),
+        ([2], ["app"], ("lossy_client_link", "network between n2 and client at app")),
+        ([2], ["app", 1, 3], ("lossy_link", "network of n2")),
+    ],
+)
+def test_lost_replies_name_the_network_that_loses_them(sources, targets, expected):
+    async def main(sim):
+        def machine(name):
+            return name if name == "app" else sim.host(name).machine
+
+        async with sim.client("app") as store:
+            sim.network.lose([(machine(a), machine(b)) for a in sources for b in targets], 0.1)
+            await use(store, "b", 60)
+            assert await warnings(sim) == [expected]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("far_s", [0.02, 0.15])
+def test_a_link_between_regions_is_named_if_it_is_slower_than_usual_and_clients_wait(far_s):
+    async def main(sim):
+        async with sim.client("app", region="us") as store:
+            await use(store, "strong/b", 30)
+            assert await warnings(sim) == []
+            sim.network.slow(dict.fromkeys(paths(sim, *product((1, 2, 3), (4, 5))), 0.3))
+            await trio.sleep(30)
+            assert await warnings(sim) == []
+            await use(store, "strong/b", 30)
+            assert await warnings(sim) == [("requests_slow", "link between regions eu and us")]
+
+    simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=far_s).run(main)
+
+
+def test_delayed_local_reads_are_a_symptom_even_if_another_region_is_far():
+    async def main(sim):
+        async with sim.client("app", region="eu") as store:
+            end = sim.network.slow(dict.fromkeys(paths(sim, *permutations((1, 2, 3), 2)), 0.15))
+            await use(store, "b", 40)
+            end()
+            await trio.sleep(30)
+            assert [code for code, _ in await warnings(sim)] == ["requests_slow"]
+
+    simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=0.15).run(main)

@@ -19,6 +19,7 @@ from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.client.vitals import (
     RECENT_S,
+    ClientHost,
     ClientProblem,
     ClientProblems,
     DiskVitals,
@@ -58,7 +59,8 @@ def with_n3(**fields):
         (suffered("slow", [9, 9], "HTTP transfer"), ""),
         (suffered("slow", [10, 10], "HTTP transfer"), f"requests_slow: {ANN}"),
         (suffered("HandshakeRefused", [19], "connect"), ""),
-        (suffered("HandshakeRefused", [1] * 4, "connect"), "connections_refused: node n3"),
+        (suffered("HandshakeRefused", [1] * 4, "connect"), f"connections_refused: {ANN}"),
+        (suffered("HandshakeRefused", [20], "connect", host=""), "connections_refused: node n3"),
         (suffered("delayed", [249] * 9), ""),
         (suffered("delayed", [900] * 2), ""),
         (suffered("delayed", [250] * 3), "requests_slow: node n3"),
@@ -136,12 +138,18 @@ def everywhere(*problems, **of_n3):
     ],
 )
 def test_a_name_stands_out_only_in_comparison_with_its_traffic(problems, loads, culprit):
-    failures = [suffered("QuorumNotMet", [n], user=user, bucket=b) for user, b, n in problems]
+    failures = [suffered("WriteExpired", [n], user=user, bucket=b) for user, b, n in problems]
     activity = traffic(*(load(*each) for each in loads))
     assert lines(THREE, everywhere(*failures), activity) == f"warning requests_failing: {culprit}"
     # A lag counts only if nothing else does.
     expected = f"warning requests_failing: {culprit.replace('cluster', 'node n3')}"
     assert lines(THREE, everywhere(*failures, lag_ms=34), activity) == expected
+
+
+def test_a_client_is_not_blamed_for_replicas_that_do_not_answer():
+    activity = traffic(load("ann", "b", 100), load("bob", "b", 900))
+    vitals = everywhere(suffered("QuorumNotMet", [50]))
+    assert lines(THREE, vitals, activity) == "warning requests_failing: cluster"
 
 
 def test_a_limit_on_all_nodes_outranks_a_lag_and_shed_requests_are_no_further_client():
@@ -176,10 +184,31 @@ def test_shed_handshakes_do_not_count_towards_the_connection_limit():
     recent = RecentProblems(lambda: 0.0)
     problems = ConnectionProblems(recent)
     for total, count in ((3, 0), (20, 1)):
-        problems.sample_shed_handshakes(total)
+        problems.sample_shed_handshakes(total, ["a:1", "b:1", "b:2", "b:3"])
         problems.sample({"client_connections_refused_total": total})
         findings = diagnose(Situation(STATUS, vitals=with_n3(clients=recent.report(0))))
-        assert ["reuse their connections" in each.remedy for each in findings] == [True] * count
+        assert [each.culprit for each in findings] == ["client at b"] * count
+    assert findings[0].evidence.startswith("20 connections")
+    assert "reuse connections" in findings[0].remedy
+
+
+@pytest.mark.parametrize(
+    ("held", "culprit"), [(31, "node n3"), (39, "node n3"), (40, "node n3 and client at a")]
+)
+def test_refused_connections_name_a_host_that_holds_most_of_the_others(held, culprit):
+    hosts = [ClientHost("a", held, 0, 0), ClientHost("b", 20 * (held > 31), 0, 0)]
+    refused = suffered("Overloaded", [3], "connect", host="")
+    expected = f"warning connections_refused: {culprit}"
+    assert lines(THREE, with_n3(clients=refused, client_hosts=hosts)) == expected
+
+
+def test_a_lossy_client_explains_only_the_problems_that_it_has_reported():
+    lossy = [ClientHost("h", 1, 100, 10)]
+    for fields, count in (({}, 1), ({"host": "other"}, 2), ({"is_reported": False}, 2)):
+        clients = suffered("slow", [50, 50], **{"is_reported": True, **fields})
+        findings = diagnose(Situation(STATUS, vitals=with_n3(clients=clients, client_hosts=lossy)))
+        assert len(findings) == count
+        assert findings[0].culprit == "network between n3 and client at h"
 
 
 def test_an_expired_cursor_names_both_limits_of_the_change_log():
@@ -307,15 +336,15 @@ def test_stalls_of_several_nodes_are_one_stall_only_if_they_coincide(steps, is_w
     assert bool(lines(THREE, vitals)) == is_warning
 
 
-def outages_of(peer, count, age_ms=20_000, *, first_age_ms=0, rumours=0):
-    return Outages(peer, count + rumours, age_ms, max(age_ms, first_age_ms), count)
+def outages_of(peer, count, age_ms=20_000, *, first_age_ms=0):
+    return Outages(peer, count, age_ms, max(age_ms, first_age_ms))
 
 
 @pytest.mark.parametrize(("outages", "expected"), [(1, ""), (2, "warning node_flapping: node n3")])
 def test_a_node_flaps_only_if_most_others_have_seen_it_go_down_twice(outages, expected):
-    of_n3, refuted = outages_of("n3", outages, rumours=1), outages_of("n1", 0, rumours=2)
+    of_n3 = outages_of("n3", outages)
     cut_off = report("n3", outages=[outages_of("n1", 5), outages_of("n2", 5)])
-    vitals = [report("n1", outages=[of_n3]), report("n2", outages=[of_n3, refuted]), cut_off]
+    vitals = [report("n1", outages=[of_n3]), report("n2", outages=[of_n3]), cut_off]
     assert lines(THREE, vitals) == expected
 
 

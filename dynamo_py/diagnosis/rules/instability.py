@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import code
@@ -73,7 +73,7 @@ def outages_of(found: Situation) -> dict[str, tuple[int, int]]:
     """
     seen: defaultdict[str, list[Outages]] = defaultdict(list)
     for vitals in found.vitals_of.values():
-        for each in _without_rumours(vitals.outages, found):
+        for each in vitals.outages:
             if each.peer in found.status_of:
                 seen[each.peer].append(each)
     agreed = {}
@@ -95,7 +95,7 @@ def cut_off_by_network(found: Situation) -> list[Outages]:
     seen = [
         (observer, each)
         for observer, vitals in steady.items()
-        for each in _without_rumours(vitals.outages, found)
+        for each in vitals.outages
         if each.peer in steady and _kept_running(each, found)
     ]
     if 2 * found.count_units({each.peer for _, each in seen}) <= found.count_units(found.status_of):
@@ -107,19 +107,6 @@ def cut_off_by_network(found: Situation) -> list[Outages]:
 def _kept_running(outages: Outages, found: Situation) -> bool:
     vitals = found.vitals_of.get(outages.peer)
     return vitals is not None and vitals.uptime_ms > outages.first_age_ms + DETECTION_MS
-
-
-def _without_rumours(reports: Iterable[Outages], found: Situation) -> Iterator[Outages]:
-    """Yield only the outages that followed a suspicion, or whose node has restarted.
-
-    A node that returns after being cut off spreads its belief that all others are down. Nobody else
-    has suspected them.
-    """
-    for each in reports:
-        if not _kept_running(each, found):
-            yield each
-        elif each.suspected:
-            yield each._replace(outages=each.suspected)
 
 
 def is_pausing(pauses: Pauses) -> bool:

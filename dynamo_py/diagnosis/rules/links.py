@@ -230,7 +230,7 @@ def _faults_seen_by(
         peer, round_trip_ms, packets, lost, _ = link
         if peer in vitals.unreachable:
             continue
-        if lost >= max(LOST_MIN, LOST_SHARE_MIN * packets):
+        if is_lossy(packets, lost):
             evidence = f"{name} loses {share(lost, packets)} of its packets to {peer}"
             yield peer, _Fault(Code.LOSSY_LINK, evidence)
         # Links between regions are slow by nature, so only local links are judged by speed.
@@ -241,6 +241,11 @@ def _faults_seen_by(
             if round_trip_ms >= max(SLOW_MS, LAG_FACTOR * lag_ms) and not is_own_queue:
                 evidence = f"a round trip from {name} to {peer} takes {round_trip_ms:,} ms"
                 yield peer, _Fault(Code.SLOW_LINK, evidence)
+
+
+def is_lossy(packets: int, lost: int) -> bool:
+    """Return whether a link needs attention that has lost this many of its packets."""
+    return lost >= max(LOST_MIN, LOST_SHARE_MIN * packets)
 
 
 def _likeliest_culprit(

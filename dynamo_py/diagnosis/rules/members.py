@@ -12,6 +12,7 @@ from dynamo_py.config import PARTITIONS_MAX
 from dynamo_py.diagnosis.condensing import LISTED_MAX
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if, warning_if
 from dynamo_py.diagnosis.markup import code, command, with_commands, without_code
+from dynamo_py.diagnosis.rules.client_hosts import hoarder
 from dynamo_py.diagnosis.rules.outages import BRIEF_OUTAGE_MS
 from dynamo_py.diagnosis.shared_faults import Affected, by_machine
 from dynamo_py.diagnosis.situation import Situation
@@ -164,6 +165,9 @@ def _file_limit(node: NodeStatus, subject: Affected, found: Situation) -> Iterat
     remedy = (
         f"restart {service} with a higher {code('ulimit -n')} (LimitNOFILE= of a systemd service)"
     )
+    if held := hoarder([node.name], found):
+        evidence += f"; {held[0]} holds {held[1]:,} connections"
+        remedy = f"check {held[0]} for a leak of connections, or {remedy}"
     severity = critical_if(is_exhausted)
     yield Finding(Code.FILE_LIMIT, severity, subject.culprit, evidence, remedy, (node.name,))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from statistics import median
 
+from dynamo_py.diagnosis.distances import detours_of, may_leave_region
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import code, command, without_code
 from dynamo_py.diagnosis.outliers import (
@@ -20,6 +21,7 @@ from dynamo_py.diagnosis.outliers import (
     node_of,
     outliers,
 )
+from dynamo_py.diagnosis.rules.client_hosts import hoarder
 from dynamo_py.diagnosis.rules.instability import NETWORK, cut_off_by_network, outages_of
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.symptoms import OF_DISKS, OF_ONE_NODE, NodeProblem, Suffering, Symptom
@@ -96,6 +98,11 @@ def _explains(cause: Finding, suffering: Suffering, seen: NodeProblem) -> bool:
     # The load on one bucket can slow down the others, but their errors are a problem of their own.
     if cause.bucket not in ("", seen.problem.bucket) and suffering is not Suffering.SLOW:
         return False
+    if cause.hosts:
+        is_on_the_way = suffering is Suffering.SLOW_TRANSFER or (
+            seen.problem.is_reported and suffering in (Suffering.FAILING, Suffering.SLOW)
+        )
+        return is_on_the_way and seen.problem.host in cause.hosts
     if kind == "TooManySiblings":
         return cause.code is Code.SIBLINGS
     if kind == "Locked" or (kind == QUEUED and cause.code is Code.STUCK_LOCK):
@@ -140,13 +147,16 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
                 f"read the log of {culprit}, and use {code('ss -tn')} to look for a client that"
                 " opens too many connections"
             )
+            if held := hoarder(_nodes(symptom), found):
+                culprit = f"{culprit} and {held[0]}"
+                remedy = f"make {held[0]} close some of its {held[1]:,} connections"
             if "client port" in _example(symptom):  # The other limits are no settings.
                 remedy += f", or raise {code('server.client_connections_max')}"
         case Suffering.SHED:
             name = Code.CONNECTIONS_REFUSED
             remedy = (
-                f"make the clients of {culprit} reuse their connections, or give it more CPU time;"
-                " its log has their addresses"
+                f"make {symptom.main(client_of) or 'the clients'} reuse connections, or give"
+                f" {found.machines.named(_nodes(symptom))} more CPU time"
             )
         case Suffering.LOCKED_OUT:
             name = Code.LOGINS_FAILING
@@ -166,6 +176,8 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
 
 def _culprits(symptom: Symptom, found: Situation) -> list[str]:
     """Return the names that stand out, among those that can cause this kind of suffering."""
+    if symptom.suffering is Suffering.SHED and (main := symptom.main(client_of)):
+        return [main]
     if symptom.suffering in (Suffering.REFUSED, Suffering.SHED):
         return [found.machines.named(_nodes(symptom))]
     if symptom.suffering is Suffering.SLOW_TRANSFER:  # Only the two ends can be at fault.
@@ -176,7 +188,9 @@ def _culprits(symptom: Symptom, found: Situation) -> list[str]:
     # A starving or waiting client is the victim, and any node would have to read the same records.
     is_of_data = symptom.suffering in (Suffering.STARVED, Suffering.QUEUED, Suffering.UNSELECTIVE)
     is_of_data |= symptom.main(kind_of) == "Locked"
-    dimensions = (key_of, bucket_of) if is_of_data else (key_of, bucket_of, node_of, client_of)
+    dimensions = [key_of, bucket_of] if is_of_data else [key_of, bucket_of, node_of, client_of]
+    if symptom.main(kind_of) == "QuorumNotMet":  # No client keeps a replica from answering.
+        dimensions = [each for each in dimensions if each is not client_of]
     if names := list(outliers(symptom, found, *dimensions)):
         return names
     if symptom.suffering in (Suffering.FAILING, Suffering.SLOW):
@@ -257,7 +271,9 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
     is_slow = symptom.suffering is Suffering.SLOW
     is_at_limit = symptom.main(kind_of) in _OF_LIMITS and bool(_example(symptom))
     reasons = dict(_absent_nodes(symptom, found, others))
-    for name in _culprits(symptom, found):
+    detour = dict(_detour(symptom, found))
+    reasons |= detour
+    for name in () if detour else _culprits(symptom, found):
         if name != _CLUSTER:
             reasons.setdefault(name, "it has most of these requests")
     if not reasons and not is_at_limit:
@@ -296,6 +312,15 @@ def _absent_nodes(
     for each in others:
         if each.code is Code.NOT_SERVING and not found.is_ignored(each):
             yield each.culprit, "it serves no requests"
+
+
+def _detour(symptom: Symptom, found: Situation) -> Iterator[tuple[str, str]]:
+    """Yield the link between regions for which most of the requests may have waited, if any."""
+    if symptom.main(lambda each: may_leave_region(each.problem)):
+        for each in detours_of(found.vitals_of.values())[:1]:
+            regions = listed(sorted((found.status_of[each.node].region, each.region)))
+            reason = f"a round trip takes {each.round_trip_ms:,} ms instead of {each.usual_ms:,} ms"
+            yield f"link between regions {regions}", reason
 
 
 def _suspects(found: Situation, others: Sequence[Finding]) -> Iterator[tuple[str, str]]:

@@ -110,6 +110,11 @@ class HttpServer:
         self._closed = 0
         """Number of connections that were closed because of a limit."""
 
+    @property
+    def connections(self) -> list[Connection]:
+        """The open connections."""
+        return [each.connection for each in self._open]
+
     def metrics(self) -> dict[str, float]:
         """Return the server's metrics by name."""
         return {

@@ -9,7 +9,8 @@ Two limits keep unauthenticated connections from using up the resources that cli
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Set
 from functools import partial
 
 import msgspec
@@ -36,6 +37,8 @@ from dynamo_py.wire.messages import Hello
 
 CONNECTIONS_MAX = 4096
 """Default maximum number of established connections on one port."""
+SHED_ADDRESSES_MAX = 64
+"""Maximum number of remembered addresses whose TLS handshake was refused."""
 HANDSHAKES_MAX = 1024
 """Maximum number of unfinished handshakes on one port."""
 HELD_BYTES_MAX = 1024 * 1024 * 1024
@@ -100,6 +103,8 @@ class Listener:
         """The number of connections that were closed because of a limit."""
         self.shed_handshakes = 0
         """The number of those connections whose TLS handshake was refused."""
+        self.shed_from: deque[str] = deque(maxlen=SHED_ADDRESSES_MAX)
+        """The addresses of the latest of them."""
         self._shed = 0
         """The number of requests rejected for waiting too long, on links that are now closed."""
         self._failed = 0
@@ -109,6 +114,11 @@ class Listener:
     def handle_new_links(self, handle: Handle) -> None:
         """Use ``handle`` as the request handler of all links that are accepted from now on."""
         self._owner = self._owner._replace(handle=handle)
+
+    @property
+    def connections(self) -> Set[Connection]:
+        """The established connections."""
+        return self._admitted
 
     def metrics(self) -> dict[str, float]:
         """Return this port's metrics by name."""
@@ -202,7 +212,9 @@ class Listener:
         # These two errors mean that a limit was reached. They have their own counter.
         if isinstance(error, Overloaded | HandshakeRefused):
             self._refused += 1
-            self.shed_handshakes += isinstance(error, HandshakeRefused)
+            if isinstance(error, HandshakeRefused):
+                self.shed_handshakes += 1
+                self.shed_from.append(connection.remote)
             log.warning("connection refused", remote=connection.remote, reason=error.message)
             return
         self._failed += 1

@@ -75,6 +75,18 @@ class LinkMeter:
             samples.append(link.connection.path_stats())
             self._samples[link] = samples
 
+    def round_trips_to_regions_s(self) -> dict[str, list[float]]:
+        """Return the kernel's estimates for the open links to each other region, by its name."""
+        view = self._view()
+        if not view.remote:
+            return {}
+        trips_s: dict[str, list[float]] = {view.regions[each].name: [] for each in view.remote}
+        for seen, link in self._open_links():
+            trip_s = link.connection.path_stats().round_trip_s
+            if trip_s and seen.region in view.remote:
+                trips_s[view.regions[seen.region].name].append(trip_s)
+        return trips_s
+
     def _recent(self, link: Link) -> PathStats:
         # Subtract the oldest sample, so that the counters cover about the last minute.
         first = self._samples.get(link, [PathStats()])[0]

@@ -13,7 +13,9 @@ from dynamo_py.config import NodeConfig, value_of
 from dynamo_py.diagnosis.rules.settings import COMPARED_SETTINGS
 from dynamo_py.node.background import Background
 from dynamo_py.node.parts import LocalParts, MemberParts
+from dynamo_py.node.vitals.client_hosts import ClientHostMeter
 from dynamo_py.node.vitals.disk import DiskMeter
+from dynamo_py.node.vitals.distances import DistanceMeter
 from dynamo_py.node.vitals.last_backup import LastBackup
 from dynamo_py.node.vitals.links import LinkMeter
 from dynamo_py.node.vitals.outages import OutageMeter
@@ -72,12 +74,14 @@ class VitalsMeter:
         self._notes = notes
         self._problems = problems
         self._loop_lag = local.timers.lag
-        self._outages = OutageMeter(local.clock.monotonic)
+        self._outages = OutageMeter(local.clock.monotonic, member.membership.has_announced_stop)
         member.membership.observe(self._outages.on_view)
         self._disk = DiskMeter(
             self._store, local.storage.own_directory, self._loop_lag, local.clock.monotonic
         )
         self._links = LinkMeter(local.connections.links, member.view)
+        self._distances = DistanceMeter()
+        self._client_hosts = ClientHostMeter(local.connections.of_clients)
         self._backup = LastBackup(self._store)
         self._started_s = self._progressed_s = local.clock.monotonic()
         self._work_left: tuple[object, ...] = ()
@@ -93,6 +97,8 @@ class VitalsMeter:
             while True:
                 self._disk.sample()
                 self._links.sample()
+                self._distances.sample(self._links.round_trips_to_regions_s())
+                self._client_hosts.sample()
                 self._background.jobs.sample()
                 self._note_progress()
                 await trio.sleep(SAMPLE_S)
@@ -199,6 +205,8 @@ class VitalsMeter:
             outages=self._outages.report(),
             has_started=self._has_started(),
             has_http_clients=http is not None and now_s - http.bucket_used_s < RECENT_S,
+            client_hosts=self._client_hosts.report(),
+            distances=self._distances.report(),
         )
 
     def _own_rejection(self) -> list[RejectedPeer]:

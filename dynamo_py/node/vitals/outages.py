@@ -24,14 +24,21 @@ class _Outage(NamedTuple):
     node: bytes
     name: str
     start_s: float
-    was_suspected: bool
 
 
 class OutageMeter:
-    """Counts each member's changes from up to down. Pass every new view to `on_view`."""
+    """Counts each member's changes from up to down. Pass every new view to `on_view`.
 
-    def __init__(self, monotonic: Callable[[], float]) -> None:
+    An outage counts only if it follows a suspicion, or if the member has announced its stop. A node
+    that returns after being cut off spreads its belief that all others are down, although no other
+    node has suspected them.
+    """
+
+    def __init__(
+        self, monotonic: Callable[[], float], has_announced_stop: Callable[[bytes], bool]
+    ) -> None:
         self._monotonic = monotonic
+        self._has_announced_stop = has_announced_stop
         self._up: Set[bytes] = frozenset()
         self._suspects: dict[bytes, float] = {}
         """The start of each current suspicion, on trio's clock."""
@@ -42,9 +49,10 @@ class OutageMeter:
         now = trio.current_time()
         for node in sorted(self._up - view.up):
             if node in view.nodes:
+                outage = _Outage(node, view.name_of(node), self._monotonic())
                 was_suspected = now - self._suspects.get(node, now) >= SUSPECTED_S_MIN
-                outage = _Outage(node, view.name_of(node), self._monotonic(), was_suspected)
-                self._outages.append(outage)
+                if was_suspected or self._has_announced_stop(node):
+                    self._outages.append(outage)
         self._up = view.up
         suspects = (node for node, seen in view.nodes.items() if seen.state == SUSPECT)
         self._suspects = {node: self._suspects.get(node, now) for node in suspects}
@@ -63,5 +71,4 @@ class OutageMeter:
 def _summary(outages: list[_Outage], now_s: float) -> Outages:
     first, last = outages[0], outages[-1]
     age_ms, first_age_ms = (max(0, round((now_s - each.start_s) * 1000)) for each in (last, first))
-    suspected = sum(each.was_suspected for each in outages)
-    return Outages(first.name, len(outages), age_ms, first_age_ms, suspected)
+    return Outages(first.name, len(outages), age_ms, first_age_ms)

@@ -403,6 +403,11 @@ class NetworkPath:
         """Whether segments arrive: the route is not blocked, and the target's kernel responds."""
         return self.target.is_up and not self.is_blocked
 
+    @property
+    def latency_s(self) -> float:
+        """The time that a segment takes without jitter and loss."""
+        return self._least_s + self.delay_s
+
     def arrival(self, leaves_in_s: float = 0.0) -> float:
         """Draw the arrival time of a segment that leaves ``leaves_in_s`` from now.
 
@@ -716,8 +721,9 @@ class SimulatedConnection:
         return b""
 
     def path_stats(self) -> PathStats:
-        """Return the number of segments that were sent and lost."""
-        return PathStats(self.pipe.sent + self.pipe.lost, self.pipe.lost)
+        """Return the number of segments that were sent and lost, and the round trip."""
+        round_trip_s = self.pipe.route.latency_s + self._peer.pipe.route.latency_s
+        return PathStats(self.pipe.sent + self.pipe.lost, self.pipe.lost, round_trip_s)
 
     def unacknowledged_bytes(self) -> int:
         """Return the number of bytes in flight."""

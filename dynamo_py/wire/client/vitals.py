@@ -168,9 +168,30 @@ class Outages(NamedTuple):
     """The time since it last went down."""
     first_age_ms: Counter
     """The time since it first went down."""
-    suspected: Counter
-    """The number of these outages that followed a suspicion. The others are stops that the member
-    has announced, or claims of a node that was cut off."""
+
+
+class ClientHost(NamedTuple):
+    """The connections from one host to a node's client port and HTTP port."""
+
+    host: str
+    """The clients' address, as in `ClientLoad`."""
+    connections: Counter
+    """The number of open connections."""
+    packets: Counter
+    """The number of packets that the node has sent on the measured connections in a minute."""
+    lost: Counter
+    """The number of these packets that were lost, or 0 if the losses did not recur."""
+
+
+class Distance(NamedTuple):
+    """The kernel's estimate of a round trip from a node to another region."""
+
+    region: str
+    """The name of the other region."""
+    round_trip_ms: Counter
+    """The latest estimate, which is the median over the node's links to that region."""
+    usual_ms: Counter
+    """The lowest such estimate in the last hour."""
 
 
 class RejectedPeer(NamedTuple):
@@ -279,6 +300,10 @@ class NodeVitals(NamedTuple):
     """Whether the node has finished the checks of its data that follow a start."""
     has_http_clients: bool = False
     """Whether an application has used a bucket over the HTTP port in the last three minutes."""
+    client_hosts: list[ClientHost] = []
+    """The hosts of the node's clients that have the most connections or lose the most packets."""
+    distances: list[Distance] = []
+    """The round trips to the other regions."""
 
 
 @message(217, since=4)

@@ -199,6 +199,7 @@ async def test_a_refused_handshake_counts_as_a_refused_connection(network, ident
         assert await received(await network.connect("n1:1")) == b""
         figures = listener.metrics()
     assert figures["client_connections_refused_total"] == listener.shed_handshakes == 1
+    assert len(listener.shed_from) == 1
     assert figures["client_handshakes_failed_total"] == 0
 
 
