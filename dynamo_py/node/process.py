@@ -35,6 +35,7 @@ from dynamo_py.runtime.loop.garbage import (
     collect_young_objects_only,
     release_free_memory,
     release_large_blocks,
+    share_one_heap,
 )
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.memory_limits import MemoryLimits
@@ -80,9 +81,10 @@ def run(
     See `Environment.sisters` for ``sisters``.
     """
     with StopSignals() as signals:
-        # Raise the limit on open files, and let the allocator return large blocks to the system.
+        # Raise the limit on open files, and let the allocator return unused memory to the system.
         allow_all_files()
         release_large_blocks()
+        share_one_heap()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # Do this before the commit log is read, which creates very many objects.
         collect_young_objects_only()

@@ -45,7 +45,7 @@ KEPT_BYTES = 16 * 1024 * 1024
 """Maximum amount of free memory that the C library keeps at the end of its heap. With a lower
 value, it would constantly release memory and request it again."""
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # From glibc's malloc.h.
 
 
 def collect_young_objects_only() -> None:
@@ -143,6 +143,18 @@ def release_large_blocks() -> None:
     if set_option is not None:
         set_option(_M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)
         set_option(_M_TRIM_THRESHOLD, KEPT_BYTES)
+
+
+def share_one_heap() -> None:
+    """Make all threads that start from now on allocate from the main thread's heap.
+
+    By default, glibc gives each thread a heap of its own, whose end `release_free_memory` cannot
+    return. Each heap would therefore stay as large as it has ever been, with up to `KEPT_BYTES`
+    unused.
+    """
+    set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # Only glibc has it.
+    if set_option is not None:
+        set_option(_M_ARENA_MAX, 1)
 
 
 def release_free_memory() -> None:

@@ -170,13 +170,15 @@ def test_a_heap_that_has_grown_for_good_is_collected_only_once(monkeypatch):
     assert collected == [True]
 
 
-LARGE_VALUES_COME_AND_GO = """
+MEASURING = """
 import dynamo_py.runtime.loop.garbage as garbage
 
 def held_mb():
     lines = open("/proc/self/status").read().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon")) // 1024
+"""
 
+LARGE_VALUES_COME_AND_GO = """
 def small_ones(large_bytes):
     both = [(bytes([n]) * large_bytes, bytes([n]) * 200_000) for n in range(100)]
     return [small for _, small in both]
@@ -195,8 +197,31 @@ print(at_once - before, later - held_mb())
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc can give it back")
 def test_memory_that_large_values_have_used_goes_back_to_the_system():
-    command = [sys.executable, "-c", LARGE_VALUES_COME_AND_GO]
+    command = [sys.executable, "-c", MEASURING + LARGE_VALUES_COME_AND_GO]
     printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     more_mb, given_back_mb = map(int, printed.split())
     assert more_mb < 30, "400 MB of large blocks have come and gone"
     assert given_back_mb > 60
+
+
+THREADS_COME_AND_GO = """
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+
+def use_12_mb(_):
+    blocks = [bytes([n]) * 50_000 for n in range(240)]
+    barrier.wait()
+
+garbage.release_large_blocks()
+garbage.share_one_heap()
+before, barrier = held_mb(), Barrier(4)
+list(ThreadPoolExecutor(4).map(use_12_mb, range(4)))
+garbage.release_free_memory()
+print(held_mb() - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc can give it back")
+def test_memory_that_other_threads_have_used_goes_back_to_the_system():
+    command = [sys.executable, "-c", MEASURING + THREADS_COME_AND_GO]
+    assert int(subprocess.check_output(command)) < 5
