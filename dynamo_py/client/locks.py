@@ -17,7 +17,6 @@ Source: Gray and Cheriton 1989 (leases).
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -62,6 +61,9 @@ it replaces the claim. With NTP, clock rates usually differ by less than 1 in 2,
 NODE_DRIFT = 0.05
 """Safety margin like `DRIFT`, applied to the age of a claim as reported by a node. A node's clock
 may run this much too fast."""
+TENURE_S_MAX = 1.5
+"""Maximum time with which one holder counts towards `QUEUED_S`. A standby that waits for a leader,
+or a waiter during an outage, is in no long queue."""
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
 """A client that waits for a lock pauses for a random time between polls. `_PollingPace` chooses the
@@ -117,9 +119,8 @@ class _PollingPace:
     def __init__(self) -> None:
         self._holder_id: str | None = None
         self._since_s = 0.0
-        self._first_poll_s = math.inf
         self.queued_s = 0.0
-        """The time from the first rejected poll to the last one that had other waiters ahead."""
+        """The time that the earlier holders have kept this waiter waiting. See `TENURE_S_MAX`."""
 
     def pause_s(self, holder: Claim | None, waiters_ahead: int, now_s: float) -> float:
         """Return the maximum pause before the next poll. ``holder`` is None for a free lock.
@@ -127,11 +128,10 @@ class _PollingPace:
         The pause grows with the position in the queue, and with the time for which this waiter has
         seen the same holder.
         """
-        self._first_poll_s = min(self._first_poll_s, now_s)
-        if waiters_ahead:
-            self.queued_s = now_s - self._first_poll_s
         holder_id = "" if holder is None else holder.id
         if holder_id != self._holder_id:
+            if self._holder_id is not None:
+                self.queued_s += min(TENURE_S_MAX, now_s - self._since_s)
             self._holder_id, self._since_s = holder_id, now_s
         by_position_s = (waiters_ahead + 1) * POLL_S_MIN
         held_s = now_s - self._since_s
