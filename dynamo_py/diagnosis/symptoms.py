@@ -11,7 +11,8 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple, TypeVar
 
-from dynamo_py.diagnosis.distances import may_leave_region, unusual_from_ms
+from dynamo_py.diagnosis.distances import may_leave_region, slower_link
+from dynamo_py.wire.client.activity import PAST_STEP_S
 from dynamo_py.wire.client.vitals import (
     CONNECT,
     DELAYED,
@@ -127,6 +128,12 @@ class Symptom(NamedTuple):
         return min(each.problem.age_ms for each in self.seen)
 
     @property
+    def first_age_ms(self) -> int:
+        """The longest time that can have passed since the earliest problem."""
+        steps = (each.steps_ago for each in _by_interval(self.seen))
+        return max(self.age_ms, max(steps, default=0) * PAST_STEP_S * 1000)
+
+    @property
     def is_significant(self) -> bool:
         """Whether the problems are too many to be chance."""
         return bool(self.seen) and _is_significant(self.suffering, self.seen)
@@ -151,19 +158,20 @@ class Symptom(NamedTuple):
 
 
 def symptoms_of(vitals: Sequence[NodeVitals], *, has_regions: bool) -> Iterator[Symptom]:
-    """Yield the symptoms. Between distant regions, a request of 250 ms is normal."""
-    unusual_ms = unusual_from_ms(vitals) if has_regions else 0
+    """Yield the symptoms. Between regions, a request of 250 ms can be normal."""
+    distances = {node.node: node.distances for node in vitals}
     groups: defaultdict[tuple[Suffering, str], list[NodeProblem]] = defaultdict(list)
     for node in vitals:
         answered, problems = node.clients or ((), ())
         for problem in problems:
-            is_usual = problem.longest_ms < unusual_ms and may_leave_region(problem)
-            if problem.kind == LARGE or (problem.kind == DELAYED and is_usual):
+            name = problem.node if problem.is_reported else node.node
+            is_far = has_regions and problem.kind == DELAYED and may_leave_region(problem)
+            is_usual = is_far and not slower_link(problem, distances.get(name, ()))
+            if problem.kind == LARGE or is_usual:
                 continue
             suffering = _suffering_of(problem)
             # Each kind of rejection has its own remedy.
             kind = problem.kind if suffering is Suffering.REJECTED else ""
-            name = problem.node if problem.is_reported else node.node
             groups[suffering, kind].append(NodeProblem(name, problem, answered))
     for (suffering, _), seen in groups.items():
         # Reports are judged separately, so that they can neither hide nor change the nodes' counts.

@@ -639,7 +639,7 @@ def test_a_long_queue_for_a_lock_is_named_after_it_has_ended(layout):
     async def main(sim):
         far = {"region": "us"} if "regions" in layout else {}
         async with sim.client("app", **far) as store, trio.open_nursery() as nursery:
-            for _ in range(7):
+            for _ in range(8):
                 nursery.start_soon(work, store)
         assert await warnings(sim) == [("contended_key", "lock job")]
         assert "according to their clients" in (await findings(sim))[0].evidence
@@ -647,7 +647,25 @@ def test_a_long_queue_for_a_lock_is_named_after_it_has_ended(layout):
     simulation(**layout, partitions=8).run(main)
 
 
-def test_neither_an_outage_nor_a_single_standby_is_a_queue_for_a_lock():
+def test_an_outage_does_not_turn_a_short_queue_into_a_long_one():
+    async def work(store):
+        async with store.lock("job", ttl=30, wait=60):
+            await trio.sleep(0.3)
+
+    async def main(sim):
+        async with trio.open_nursery() as nursery:
+            for _ in range(10):
+                nursery.start_soon(work, sim.store)
+            await trio.sleep(0.5)
+            sim.split([1], [2], [3])
+            await trio.sleep(6)
+            sim.heal()
+        assert "contended_key" not in dict(await warnings(sim))
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_neither_an_outage_nor_a_few_standbys_are_a_queue_for_a_lock():
     async def work(store, name):
         async with store.lock(name, ttl=30, wait=30):
             await trio.sleep(6)
@@ -655,7 +673,7 @@ def test_neither_an_outage_nor_a_single_standby_is_a_queue_for_a_lock():
     async def main(sim):
         sim.split([1], [2], [3])
         async with trio.open_nursery() as nursery:
-            for name in "aabbcc":
+            for name in "aaabbbccc":
                 nursery.start_soon(work, sim.store, name)
             await trio.sleep(8)
             sim.heal()
@@ -844,7 +862,9 @@ def test_a_link_between_regions_is_named_if_it_is_slower_than_usual_and_clients_
             await trio.sleep(30)
             assert await warnings(sim) == []
             await use(store, "strong/b", 30)
-            assert await warnings(sim) == [("requests_slow", "link between regions eu and us")]
+            ((code, culprit),) = await warnings(sim)
+            assert code == "requests_slow"
+            assert culprit.startswith("link between regions eu and us")
 
     simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=far_s).run(main)
 

@@ -49,8 +49,17 @@ def test_all_connections_are_counted_but_the_work_and_the_report_are_bounded():
     meter = ClientHostMeter(lambda: connections)
     meter.sample()
     assert sum(each.reads for each in connections) == client_hosts.MEASURED_MAX
-    assert len(meter.report()) == client_hosts.REPORTED_MAX
+    assert len(meter.report()) == client_hosts.REPORTED_MAX + 1
+    assert sum(each.connections for each in meter.report()) == 1000
     assert ClientHost("h600", 400, 0, 0) in meter.report()
+
+
+def test_a_host_with_many_connections_does_not_keep_another_from_being_measured():
+    connections = [*(Counted("many:1") for _ in range(1000)), Counted("few:1")]
+    meter = ClientHostMeter(lambda: connections)
+    meter.sample()
+    meter.sample()
+    assert connections[-1].reads == 1
 
 
 def test_a_longer_route_becomes_the_usual_one_after_an_hour():

@@ -8,6 +8,7 @@ import pytest
 
 from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
+from dynamo_py.diagnosis.distances import slower_link
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.node.connection_problems import ConnectionProblems
 from dynamo_py.node.vitals.disk import CommitStalls
@@ -23,6 +24,7 @@ from dynamo_py.wire.client.vitals import (
     ClientProblem,
     ClientProblems,
     DiskVitals,
+    Distance,
     LinkVitals,
     Outages,
     Pauses,
@@ -200,6 +202,54 @@ def test_refused_connections_name_a_host_that_holds_most_of_the_others(held, cul
     refused = suffered("Overloaded", [3], "connect", host="")
     expected = f"warning connections_refused: {culprit}"
     assert lines(THREE, with_n3(clients=refused, client_hosts=hosts)) == expected
+
+
+def test_a_host_is_compared_with_the_connections_of_the_unlisted_hosts_too():
+    refused = suffered("Overloaded", [3], "connect", host="")
+    for others in (20, 130):
+        hosts = [ClientHost("", others, 0, 0), ClientHost("a", 33, 0, 0)]
+        vitals = with_n3(clients=refused, client_hosts=hosts)
+        assert lines(THREE, vitals) == "warning connections_refused: node n3"
+
+
+@pytest.mark.parametrize(("used", "is_named"), [(900, True), (1001, False)])
+def test_a_lack_of_descriptors_names_a_host_that_holds_half_of_them(used, is_named):
+    hosts = [ClientHost("a", 500, 0, 0)]
+    vitals = with_n3(open_files=used, open_files_max=1100, client_hosts=hosts)
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert ("client at a holds 500 connections" in finding.evidence) == is_named
+
+
+def test_a_machine_that_loses_packets_to_all_others_explains_its_losses_to_clients():
+    nodes = [member(f"n{k}", machine=name) for k, name in enumerate("abcc", 1)]
+    links = [LinkVitals(peer, 1, 100, 10 * (peer != "n4")) for peer in ("n1", "n2", "n4")]
+    vitals = [*with_n3(links=links, client_hosts=[ClientHost("h", 1, 100, 10)]), report("n4")]
+    assert lines(nodes, vitals) == "warning lossy_link: network of n3"
+
+
+@pytest.mark.parametrize(
+    ("distances", "longest_ms", "region"),
+    [
+        ([("us", 400, 80)], 410, "us"),
+        ([("us", 400, 80)], 300, None),
+        ([("us", 200, 80)], 1200, None),
+        ([("us", 400, 300)], 410, None),
+        pytest.param([("us", 0, 0)], 310, None, id="behind a proxy"),
+        pytest.param([("uk", 130, 20), ("us", 300, 300)], 310, None, id="another is farther"),
+    ],
+)
+def test_a_slower_link_between_regions_explains_only_delays_that_fit(distances, longest_ms, region):
+    (problem,) = suffered("delayed", [1], "put", longest_ms=longest_ms).problems
+    found = slower_link(problem, [Distance(*each) for each in distances])
+    assert (found and found.region) == region
+
+
+@pytest.mark.parametrize(("uptime_ms", "culprit"), [(20_000, "node n1"), (100_000, "cluster")])
+def test_a_restart_explains_no_problems_that_began_long_after_it(uptime_ms, culprit):
+    slow, down = suffered("slow", [50, 50]), [outages_of("n1", 1, 110_000)]
+    others = [report(name, clients=slow, outages=down) for name in ("n2", "n3")]
+    vitals = [report("n1", clients=slow, uptime_ms=uptime_ms), *others]
+    assert lines(THREE, vitals) == f"warning requests_slow: {culprit}"
 
 
 def test_a_lossy_client_explains_only_the_problems_that_it_has_reported():

@@ -21,8 +21,7 @@ def findings(found: Situation) -> Iterator[Finding]:
     lossy = [
         (name, each)
         for name, vitals in found.vitals_of.items()
-        # If all of a node's links lose packets, another finding blames the node's network.
-        if not (vitals.links and all(is_lossy(link.packets, link.lost) for link in vitals.links))
+        if not _has_lossy_network(name, found)
         for each in vitals.client_hosts
         if is_lossy(each.packets, each.lost)
     ]
@@ -47,6 +46,13 @@ def findings(found: Situation) -> Iterator[Finding]:
     )
 
 
+def _has_lossy_network(name: str, found: Situation) -> bool:
+    """Return whether all links to other machines lose packets, which is another finding."""
+    own = found.machines.of[name].names
+    links = [each for each in found.vitals_of[name].links if each.peer not in own]
+    return bool(links) and all(is_lossy(each.packets, each.lost) for each in links)
+
+
 def hoarder(nodes: Iterable[str], found: Situation) -> tuple[str, int] | None:
     """Return the client that holds most of these nodes' connections, and their number, if any."""
     connections: Counter[str] = Counter()
@@ -54,6 +60,6 @@ def hoarder(nodes: Iterable[str], found: Situation) -> tuple[str, int] | None:
         for each in found.vitals_of[name].client_hosts if name in found.vitals_of else ():
             connections[each.host] += each.connections
     for host, count in connections.most_common(1):
-        if count >= max(HOARDED_MIN, MAIN_SHARE * connections.total()):
+        if host and count >= max(HOARDED_MIN, MAIN_SHARE * connections.total()):
             return client("", host), count
     return None

@@ -165,7 +165,7 @@ def _file_limit(node: NodeStatus, subject: Affected, found: Situation) -> Iterat
     remedy = (
         f"restart {service} with a higher {code('ulimit -n')} (LimitNOFILE= of a systemd service)"
     )
-    if held := hoarder([node.name], found):
+    if (held := hoarder([node.name], found)) and 2 * held[1] >= used:
         evidence += f"; {held[0]} holds {held[1]:,} connections"
         remedy = f"check {held[0]} for a leak of connections, or {remedy}"
     severity = critical_if(is_exhausted)

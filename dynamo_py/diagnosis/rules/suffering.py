@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from statistics import median
 
-from dynamo_py.diagnosis.distances import detours_of, may_leave_region
+from dynamo_py.diagnosis.distances import slower_link
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import code, command, without_code
 from dynamo_py.diagnosis.outliers import (
@@ -271,9 +271,8 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
     is_slow = symptom.suffering is Suffering.SLOW
     is_at_limit = symptom.main(kind_of) in _OF_LIMITS and bool(_example(symptom))
     reasons = dict(_absent_nodes(symptom, found, others))
-    detour = dict(_detour(symptom, found))
-    reasons |= detour
-    for name in () if detour else _culprits(symptom, found):
+    reasons.update(_slower_links(symptom, found))
+    for name in _culprits(symptom, found):
         if name != _CLUSTER:
             reasons.setdefault(name, "it has most of these requests")
     if not reasons and not is_at_limit:
@@ -307,20 +306,30 @@ def _absent_nodes(
         yield NETWORK, "most nodes seemed to be down while they ran"
     running = {each.peer for each in cut_off}
     for name, (_, age_ms) in outages_of(found).items():
-        if symptom.age_ms <= age_ms + OUTAGE_MS and name not in running:
+        vitals = found.vitals_of.get(name)
+        was_back = vitals and symptom.first_age_ms + OUTAGE_MS < vitals.uptime_ms < age_ms
+        if symptom.age_ms <= age_ms + OUTAGE_MS and name not in running and not was_back:
             yield nodes_named([name]), f"it went down {ago(age_ms)}"
     for each in others:
         if each.code is Code.NOT_SERVING and not found.is_ignored(each):
             yield each.culprit, "it serves no requests"
 
 
-def _detour(symptom: Symptom, found: Situation) -> Iterator[tuple[str, str]]:
+def _slower_links(symptom: Symptom, found: Situation) -> Iterator[tuple[str, str]]:
     """Yield the link between regions for which most of the requests may have waited, if any."""
-    if symptom.main(lambda each: may_leave_region(each.problem)):
-        for each in detours_of(found.vitals_of.values())[:1]:
-            regions = listed(sorted((found.status_of[each.node].region, each.region)))
-            reason = f"a round trip takes {each.round_trip_ms:,} ms instead of {each.usual_ms:,} ms"
-            yield f"link between regions {regions}", reason
+    reasons: dict[str, str] = {}
+
+    def link_of(seen: NodeProblem) -> str:
+        vitals = found.vitals_of.get(seen.node)
+        if not (link := vitals and slower_link(seen.problem, vitals.distances)):
+            return ""
+        regions = listed(sorted((found.status_of[seen.node].region, link.region)))
+        name = f"link between regions {regions}"
+        reasons[name] = f"a round trip takes {link.round_trip_ms:,} ms, not {link.usual_ms:,} ms"
+        return name
+
+    if name := symptom.main(link_of):
+        yield name, reasons[name]
 
 
 def _suspects(found: Situation, others: Sequence[Finding]) -> Iterator[tuple[str, str]]:

@@ -17,7 +17,7 @@ from dynamo_py.server.clients.client_loads import client_at
 from dynamo_py.wire.client.vitals import ClientHost
 
 MEASURED_MAX = 512
-"""Maximum number of connections whose counters are read for one sample."""
+"""Maximum number of connections whose counters are read for one sample. The hosts share it."""
 LOSSY_SAMPLES_MIN = 3
 """Losses count only if they occur in this many samples. A host that vanishes also loses the packets
 that were in flight, but only once."""
@@ -42,12 +42,13 @@ class ClientHostMeter:
     def sample(self) -> None:
         """Count each host's connections, and their packets since the previous sample."""
         before, self._counters = self._counters, {}
+        per_host_max = max(1, MEASURED_MAX // max(1, len(self._open)))
         self._open = Counter()
         sample = _Sample(Counter(), Counter())
         for connection in self._connections():
             _, host = client_at(None, connection.remote)
             self._open[host] += 1
-            if len(self._counters) >= MEASURED_MAX:
+            if self._open[host] > per_host_max or len(self._counters) >= MEASURED_MAX:
                 continue
             now = self._counters[connection] = connection.path_stats()
             first = before.get(connection, now)
@@ -58,15 +59,16 @@ class ClientHostMeter:
         self._samples.append(sample)
 
     def report(self) -> list[ClientHost]:
-        """Return the hosts with the most connections, and those that lose the most packets."""
+        """Return the hosts with the most connections or losses, and one entry for all others."""
         hosts = [self._measured(host) for host in sorted(self._open)]
         lossy = (each for each in hosts if each.lost)
-        return sorted(
-            {
-                *nlargest(REPORTED_MAX, hosts, key=lambda each: each.connections),
-                *nlargest(REPORTED_MAX, lossy, key=lambda each: each.lost / each.packets),
-            }
-        )
+        shown = {
+            *nlargest(REPORTED_MAX, hosts, key=lambda each: each.connections),
+            *nlargest(REPORTED_MAX, lossy, key=lambda each: each.lost / each.packets),
+        }
+        if others := self._open.total() - sum(each.connections for each in shown):
+            shown.add(ClientHost("", others, 0, 0))
+        return sorted(shown)
 
     def _measured(self, host: str) -> ClientHost:
         packets = sum(each.packets[host] for each in self._samples)

@@ -101,7 +101,7 @@ class ClientProblem(NamedTuple):
     of a client that has kept losing on one key for 2 s. The kind ``large`` is a possible cause of
     problems: a write of 64 KiB or, while `GetActivity` has the node measure, a get of that size.
     The kind ``unselective`` is a page of a `Find` that ended early with no match for ``where``.
-    The kind ``queued`` is a lock that a client got after 5 s behind other waiters."""
+    The kind ``queued`` is a lock that a client got after 5 s behind several other holders."""
     operation: str
     """The kind of request, such as ``get`` or ``feed``. It is ``connect``, ``tls`` or ``login`` if
     the client could not open a connection, and ``HTTP transfer`` if the client was slow to send a
@@ -174,7 +174,7 @@ class ClientHost(NamedTuple):
     """The connections from one host to a node's client port and HTTP port."""
 
     host: str
-    """The clients' address, as in `ClientLoad`."""
+    """The clients' address, as in `ClientLoad`. It is empty for the sum of all unlisted hosts."""
     connections: Counter
     """The number of open connections."""
     packets: Counter
