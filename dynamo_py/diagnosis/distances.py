@@ -15,7 +15,9 @@ SLOWER_FACTOR, SLOWER_MS_MIN = 1.5, 100
 
 def may_leave_region(problem: ClientProblem) -> bool:
     """Return whether these requests may have waited for another region. Any put may ask to."""
-    return problem.operation != "get" or not problem.bucket or problem.bucket.startswith(STRONG)
+    # A client names no bucket for its delays, but reports only those of ordinary gets as gets.
+    is_ordinary = not problem.bucket.startswith(STRONG) if problem.bucket else problem.is_reported
+    return not (problem.operation == "get" and is_ordinary)
 
 
 def slower_link(problem: ClientProblem, distances: Sequence[Distance]) -> Distance | None:

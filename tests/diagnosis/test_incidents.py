@@ -879,3 +879,40 @@ def test_delayed_local_reads_are_a_symptom_even_if_another_region_is_far():
             assert [code for code, _ in await warnings(sim)] == ["requests_slow"]
 
     simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=0.15).run(main)
+
+
+def test_a_client_that_is_far_from_its_nodes_is_a_symptom_with_several_regions_too():
+    async def main(sim):
+        async with sim.client("app", region="eu") as store:
+            sim.network.slow({(host.machine, "app"): 0.3 for host in sim.hosts})
+            async with trio.open_nursery() as nursery:
+                for _ in range(4):
+                    nursery.start_soon(use, store, "b", 30)
+        first, *_ = await findings(sim)
+        assert (first.code, first.severity) == ("requests_slow", Severity.WARNING)
+        assert "from client at app" in first.evidence
+
+    simulation(regions={"eu": 3, "us": 2}, partitions=8, far_s=0.15).run(main)
+
+
+def test_nodes_that_were_down_together_are_named_after_their_restart():
+    async def main(sim):
+        await trio.sleep(60)
+        async with background() as nursery:
+            nursery.start_soon(use_despite_errors, sim.store)
+            sim.crash(1)
+            sim.crash(2)
+            await trio.sleep(6)
+            sim.restart(1)
+            sim.restart(2)
+            await trio.sleep(15)
+        ((code, culprit),) = await warnings(sim)
+        assert code == "requests_failing"
+        assert culprit.startswith(("node n1 and node n2", "node n1, node n2"))
+
+    async def use_despite_errors(store):
+        while True:
+            with suppress(DynamoError):
+                await use(store, "strong/b", 10)
+
+    simulation(nodes=3, partitions=8).run(main)

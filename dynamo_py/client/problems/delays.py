@@ -17,6 +17,7 @@ from contextvars import Context
 from typing import Any
 
 from dynamo_py.client.problems.reports import ProblemReports
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.vitals import DELAYED, DELAYED_S, DELAYED_SHARE, SLOW, SLOW_S
 
 WATCH_S = 30.0
@@ -50,8 +51,8 @@ class Delays:
         self._punctual_since_s = -math.inf
         self._window_ends_s = -math.inf
         self._requests: Counter[bytes] = Counter()
-        self._delays: dict[bytes, tuple[int, float]] = {}
-        """The number and the longest duration of each node's delays in this window."""
+        self._delays: dict[tuple[bytes, str], tuple[int, float]] = {}
+        """The number and the longest duration of this window's delays, by node and operation."""
 
     def note(self, node: bytes, operation: str, key: bytes, began_s: float, took_s: float) -> None:
         """Record how long the node with the id ``node`` has made a request for ``key`` wait."""
@@ -70,16 +71,21 @@ class Delays:
         if took_s >= SLOW_S:
             self._reports.count(SLOW, operation, key, node, took_s=took_s)
         else:
-            count, longest_s = self._delays.get(node, (0, 0.0))
-            self._delays[node] = count + 1, max(longest_s, took_s)
+            # Only these gets never wait for another region, so the diagnosis judges them apart.
+            source = node, "get" if operation == "get" and not is_strong(key) else "request"
+            count, longest_s = self._delays.get(source, (0, 0.0))
+            self._delays[source] = count + 1, max(longest_s, took_s)
 
     def _end_window(self, now_s: float) -> None:
-        requests, delays = self._requests, self._delays
+        requests, delays = self._requests, self._delays.copy()
         is_recent = now_s < self._watch_ends_s
         self._requests, self._delays, self._window_ends_s = Counter(), {}, now_s + WINDOW_S
-        for node, (count, longest_s) in delays.copy().items():
-            if is_recent and count >= max(WINDOW_DELAYS_MIN, DELAYED_SHARE * requests[node]):
-                self._reports.count(DELAYED, "request", b"", node, times=count, took_s=longest_s)
+        totals: Counter[bytes] = Counter()
+        for (node, _), (count, _) in delays.items():
+            totals[node] += count
+        for (node, operation), (count, longest_s) in delays.items():
+            if is_recent and totals[node] >= max(WINDOW_DELAYS_MIN, DELAYED_SHARE * requests[node]):
+                self._reports.count(DELAYED, operation, b"", node, times=count, took_s=longest_s)
 
     def _watch(self, now_s: float) -> None:
         self._watch_ends_s, self.noted_from_s = now_s + WATCH_S, 0.0

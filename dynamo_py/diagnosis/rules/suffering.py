@@ -310,6 +310,16 @@ def _absent_nodes(
         was_back = vitals and symptom.first_age_ms + OUTAGE_MS < vitals.uptime_ms < age_ms
         if symptom.age_ms <= age_ms + OUTAGE_MS and name not in running and not was_back:
             yield nodes_named([name]), f"it went down {ago(age_ms)}"
+    # Nodes that were down together have not seen each other's outage, but their starts show it.
+    # If all nodes have started, no node stands out.
+    started = {
+        name: vitals.uptime_ms
+        for name, vitals in found.vitals_of.items()
+        if symptom.age_ms - OUTAGE_MS <= vitals.uptime_ms <= symptom.first_age_ms
+    }
+    if symptom.suffering is Suffering.FAILING and len(started) < len(found.vitals_of):
+        for name, uptime_ms in started.items():
+            yield nodes_named([name]), f"it started {ago(uptime_ms)}"
     for each in others:
         if each.code is Code.NOT_SERVING and not found.is_ignored(each):
             yield each.culprit, "it serves no requests"
