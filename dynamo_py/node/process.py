@@ -278,7 +278,8 @@ async def _collect_all_periodically() -> None:
 async def _give_back_memory_periodically() -> None:
     while True:
         await trio.sleep(MEMORY_RELEASE_S)
-        # Use a thread, because this takes 0.2 ms per MB and would otherwise delay requests.
+        # This takes 0.2 ms per MB of free memory. In a thread, it delays only the requests that
+        # need the C library's heap meanwhile.
         await trio.to_thread.run_sync(release_free_memory)
 
 
