@@ -113,14 +113,21 @@ class _PollingPace:
 
     A free lock stays idle until the first waiter polls again. A waiter therefore polls often while
     it is near the front of the queue and the holder changes quickly, and backs off while one holder
-    keeps the lock. The same polls also give `queued_s`.
+    keeps the lock. The same polls also answer `has_queued`.
     """
 
     def __init__(self) -> None:
         self._holder_id: str | None = None
         self._since_s = 0.0
-        self.queued_s = 0.0
+        self._queued_s = 0.0
         """The time that the earlier holders have kept this waiter waiting. See `TENURE_S_MAX`."""
+
+    def has_queued(self, now_s: float) -> bool:
+        """Return whether this waiter has been in a long queue."""
+        return self._queued_s + self._tenure_s(now_s) >= QUEUED_S
+
+    def _tenure_s(self, now_s: float) -> float:
+        return 0.0 if self._holder_id is None else min(TENURE_S_MAX, now_s - self._since_s)
 
     def pause_s(self, holder: Claim | None, waiters_ahead: int, now_s: float) -> float:
         """Return the maximum pause before the next poll. ``holder`` is None for a free lock.
@@ -130,8 +137,7 @@ class _PollingPace:
         """
         holder_id = "" if holder is None else holder.id
         if holder_id != self._holder_id:
-            if self._holder_id is not None:
-                self.queued_s += min(TENURE_S_MAX, now_s - self._since_s)
+            self._queued_s += self._tenure_s(now_s)
             self._holder_id, self._since_s = holder_id, now_s
         by_position_s = (waiters_ahead + 1) * POLL_S_MIN
         held_s = now_s - self._since_s
@@ -341,8 +347,8 @@ class Lease:
             try:
                 if token := await self._store(self._claim(waited_s, will_retry), TIMEOUT_S):
                     self.token = token
-                    if pace.queued_s >= QUEUED_S:
-                        self._requests.report_queued(self._reported_key(), pace.queued_s)
+                    if waited_s and pace.has_queued(started_s + waited_s):
+                        self._requests.report_queued(self._reported_key(), waited_s)
                     return
                 # The claim was stored, but may have expired before the reply arrived.
                 if is_stored and not time_left():

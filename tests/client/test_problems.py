@@ -49,14 +49,14 @@ class Client:
             if self.tick and await self.tick() is None:
                 self.tick = None
 
-    async def request(self, took_s, *, is_blocked=False):
+    async def request(self, took_s, operation="get", *, is_blocked=False):
         began_s = self.now_s
         if is_blocked:
             self.now_s += took_s
         else:
             await self.wait(took_s)
         if took_s >= self.delays.noted_from_s:
-            self.delays.note(b"n2", "get", KEY, began_s, took_s)
+            self.delays.note(b"n2", operation, KEY, began_s, took_s)
 
     @property
     def totals(self):
@@ -112,6 +112,18 @@ def test_a_node_is_slow_only_if_the_own_event_loop_was_running(took_s, is_blocke
     trio.run(main)
     expected = ("slow", b"carts\0", b"n2") if took_s > 1 else ("delayed", b"", b"n2")
     assert list(client.totals) == ([] if is_blocked else [expected])
+
+
+@pytest.mark.parametrize(("puts", "reported"), [(0, {"get"}), (9, {"request"})])
+def test_delayed_gets_are_reported_as_gets_only_if_they_are_frequent_themselves(puts, reported):
+    async def main():
+        for _ in range(30):
+            for operation in ["get", *["put"] * puts]:
+                await client.request(0.3, operation)
+
+    client = Client()
+    trio.run(main)
+    assert {each.operation for report in client.sent for each in report} == reported
 
 
 def test_rare_delays_are_not_reported_and_their_watch_ends():

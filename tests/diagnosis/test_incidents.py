@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 from functools import partial
 from itertools import permutations, product
@@ -639,10 +640,12 @@ def test_a_long_queue_for_a_lock_is_named_after_it_has_ended(layout):
     async def main(sim):
         far = {"region": "us"} if "regions" in layout else {}
         async with sim.client("app", **far) as store, trio.open_nursery() as nursery:
-            for _ in range(8):
+            for _ in range(7):
                 nursery.start_soon(work, store)
         assert await warnings(sim) == [("contended_key", "lock job")]
-        assert "according to their clients" in (await findings(sim))[0].evidence
+        evidence = (await findings(sim))[0].evidence
+        assert "according to their clients" in evidence
+        assert float(re.search(r"between 5 s and (\S+) s", evidence)[1]) >= 11.5
 
     simulation(**layout, partitions=8).run(main)
 
@@ -908,7 +911,7 @@ def test_nodes_that_were_down_together_are_named_after_their_restart():
             await trio.sleep(15)
         ((code, culprit),) = await warnings(sim)
         assert code == "requests_failing"
-        assert culprit.startswith(("node n1 and node n2", "node n1, node n2"))
+        assert set(re.findall(r"node (n\d)", culprit)) >= {"n1", "n2"}
 
     async def use_despite_errors(store):
         while True:

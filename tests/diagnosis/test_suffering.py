@@ -252,6 +252,12 @@ def test_a_restart_explains_no_problems_that_began_long_after_it(uptime_ms, culp
     assert lines(THREE, vitals) == f"warning requests_slow: {culprit}"
 
 
+def test_a_node_that_has_joined_after_the_failures_is_not_blamed_for_them():
+    clients = suffered("DeadlineExceeded", [3, 0, 0], is_reported=True)
+    vitals = [report("n1", clients=clients), report("n2"), report("n3", uptime_ms=6000)]
+    assert lines(THREE, vitals) == f"warning requests_failing: {ANN}"
+
+
 def test_a_lossy_client_explains_only_the_problems_that_it_has_reported():
     lossy = [ClientHost("h", 1, 100, 10)]
     for fields, count in (({}, 1), ({"host": "other"}, 2), ({"is_reported": False}, 2)):

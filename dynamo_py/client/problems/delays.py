@@ -71,7 +71,7 @@ class Delays:
         if took_s >= SLOW_S:
             self._reports.count(SLOW, operation, key, node, took_s=took_s)
         else:
-            # Only these gets never wait for another region, so the diagnosis judges them apart.
+            # Only these gets never wait for another region, so they can be judged apart.
             source = node, "get" if operation == "get" and not is_strong(key) else "request"
             count, longest_s = self._delays.get(source, (0, 0.0))
             self._delays[source] = count + 1, max(longest_s, took_s)
@@ -84,8 +84,11 @@ class Delays:
         for (node, _), (count, _) in delays.items():
             totals[node] += count
         for (node, operation), (count, longest_s) in delays.items():
-            if is_recent and totals[node] >= max(WINDOW_DELAYS_MIN, DELAYED_SHARE * requests[node]):
-                self._reports.count(DELAYED, operation, b"", node, times=count, took_s=longest_s)
+            count_min = max(WINDOW_DELAYS_MIN, DELAYED_SHARE * requests[node])
+            if is_recent and totals[node] >= count_min:
+                # The gets are judged apart only if they are enough by themselves.
+                name = operation if count >= count_min else "request"
+                self._reports.count(DELAYED, name, b"", node, times=count, took_s=longest_s)
 
     def _watch(self, now_s: float) -> None:
         self._watch_ends_s, self.noted_from_s = now_s + WATCH_S, 0.0

@@ -85,6 +85,19 @@ def outages_of(found: Situation) -> dict[str, tuple[int, int]]:
     return agreed
 
 
+def restarts_of(found: Situation) -> dict[str, int]:
+    """Return the members that have restarted since any node saw them go down, with that age in ms.
+
+    Nodes that were down together have not seen each other's outage, so `outages_of` can miss them.
+    """
+    return {
+        each.peer: each.age_ms
+        for vitals in found.vitals_of.values()
+        for each in vitals.outages
+        if (own := found.vitals_of.get(each.peer)) and own.uptime_ms <= each.age_ms + DETECTION_MS
+    }
+
+
 def cut_off_by_network(found: Situation) -> list[Outages]:
     """Return the outages of nodes that kept running, if only the network can explain them.
 

@@ -22,7 +22,12 @@ from dynamo_py.diagnosis.outliers import (
     outliers,
 )
 from dynamo_py.diagnosis.rules.client_hosts import hoarder
-from dynamo_py.diagnosis.rules.instability import NETWORK, cut_off_by_network, outages_of
+from dynamo_py.diagnosis.rules.instability import (
+    NETWORK,
+    cut_off_by_network,
+    outages_of,
+    restarts_of,
+)
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.symptoms import OF_DISKS, OF_ONE_NODE, NodeProblem, Suffering, Symptom
 from dynamo_py.diagnosis.words import NAMED_MAX, ago, client, counted, listed, nodes_named
@@ -305,21 +310,12 @@ def _absent_nodes(
     if any(symptom.age_ms <= each.age_ms + OUTAGE_MS for each in cut_off):
         yield NETWORK, "most nodes seemed to be down while they ran"
     running = {each.peer for each in cut_off}
-    for name, (_, age_ms) in outages_of(found).items():
+    agreed = {name: age_ms for name, (_, age_ms) in outages_of(found).items()}
+    for name, age_ms in (restarts_of(found) | agreed).items():
         vitals = found.vitals_of.get(name)
         was_back = vitals and symptom.first_age_ms + OUTAGE_MS < vitals.uptime_ms < age_ms
         if symptom.age_ms <= age_ms + OUTAGE_MS and name not in running and not was_back:
             yield nodes_named([name]), f"it went down {ago(age_ms)}"
-    # Nodes that were down together have not seen each other's outage, but their starts show it.
-    # If all nodes have started, no node stands out.
-    started = {
-        name: vitals.uptime_ms
-        for name, vitals in found.vitals_of.items()
-        if symptom.age_ms - OUTAGE_MS <= vitals.uptime_ms <= symptom.first_age_ms
-    }
-    if symptom.suffering is Suffering.FAILING and len(started) < len(found.vitals_of):
-        for name, uptime_ms in started.items():
-            yield nodes_named([name]), f"it started {ago(uptime_ms)}"
     for each in others:
         if each.code is Code.NOT_SERVING and not found.is_ignored(each):
             yield each.culprit, "it serves no requests"
