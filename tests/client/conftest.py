@@ -283,6 +283,9 @@ class MemoryRequests:
     def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
         """There is no node to tell."""
 
+    def report_queued(self, key: bytes, queued_s: float) -> None:
+        """There is no node to tell."""
+
     def write_id(self) -> bytes:
         return self._random.randbytes(16)
 
