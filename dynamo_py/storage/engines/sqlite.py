@@ -58,6 +58,7 @@ from dynamo_py.storage.engine import (
     RowPage,
     Space,
 )
+from dynamo_py.storage.engines.sqlite_blobs import open_large_value
 from dynamo_py.storage.engines.sqlite_file import (
     BATCHES,
     FORMAT_WITH_LARGE_TABLE,
@@ -918,7 +919,7 @@ class SqliteTables:
         value_id = self._writer.execute(into, (len(value),)).lastrowid
         assert value_id is not None, "a row was inserted"
         rest = memoryview(value)
-        with self._writer.blobopen(LARGE_TABLE, "value", value_id) as blob:
+        with open_large_value(self._writer, value_id, readonly=False) as blob:
             while rest:
                 blob.write(rest[:WRITTEN_BYTES])
                 rest = rest[WRITTEN_BYTES:]

@@ -18,7 +18,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
-from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, open_reader, translated_in_use
+from dynamo_py.storage.engines.sqlite_blobs import open_large_value
+from dynamo_py.storage.engines.sqlite_file import open_reader, translated_in_use
 from dynamo_py.storage.engines.sqlite_rows import LARGE_VALUE
 
 Row: TypeAlias = tuple[Any, ...]
@@ -88,7 +89,7 @@ class SnapshotReader:
         if found[0] is not None:
             return found[0]
         # Read it as a blob, because a query would copy the value two more times.
-        with self._connection.blobopen(LARGE_TABLE, "value", value_id, readonly=True) as blob:
+        with open_large_value(self._connection, value_id, readonly=True) as blob:
             return blob.read()
 
     def each_row(self, queries: Iterable[tuple[str, Sequence[object]]]) -> list[Row | None]:
