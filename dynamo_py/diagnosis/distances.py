@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_py.wire.client.buckets import STRONG
-from dynamo_py.wire.client.vitals import ClientProblem, Distance
+from dynamo_py.wire.client.vitals import ClientProblem, RegionTrip
 
 ROUND_TRIPS_MAX = 4
 """Maximum number of round trips between regions that can explain the duration of a request."""
@@ -20,7 +20,7 @@ def may_leave_region(problem: ClientProblem) -> bool:
     return not (problem.operation == "get" and is_ordinary)
 
 
-def slower_link(problem: ClientProblem, distances: Sequence[Distance]) -> Distance | None:
+def slower_link(problem: ClientProblem, distances: Sequence[RegionTrip]) -> RegionTrip | None:
     """Return the link that is slower than usual, and fits the duration of these requests, if any.
 
     ``distances`` are those of the requests' node. The node does not record which region a request

@@ -10,7 +10,7 @@ from dynamo_py.node.vitals import client_hosts, distances
 from dynamo_py.node.vitals.client_hosts import ClientHostMeter
 from dynamo_py.node.vitals.distances import DistanceMeter
 from dynamo_py.runtime.environment import PathStats
-from dynamo_py.wire.client.vitals import ClientHost, Distance
+from dynamo_py.wire.client.vitals import ClientHost, RegionTrip
 
 
 @dataclass(eq=False)
@@ -68,6 +68,6 @@ def test_a_longer_route_becomes_the_usual_one_after_an_hour():
     meter.sample({"us": [], "asia": [0.2]})
     for _ in range(distances.SAMPLES_MAX - 1):
         meter.sample({"us": [0.4]})
-    assert meter.report() == [Distance("us", 400, 80)]
+    assert meter.report() == [RegionTrip("us", 400, 80)]
     meter.sample({"us": [0.4]})
-    assert meter.report() == [Distance("us", 400, 400)]
+    assert meter.report() == [RegionTrip("us", 400, 400)]

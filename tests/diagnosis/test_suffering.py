@@ -24,10 +24,10 @@ from dynamo_py.wire.client.vitals import (
     ClientProblem,
     ClientProblems,
     DiskVitals,
-    Distance,
     LinkVitals,
     Outages,
     Pauses,
+    RegionTrip,
 )
 from tests.diagnosis.test_rules import MIB, THREE, lines, member, report
 
@@ -240,7 +240,7 @@ def test_a_machine_that_loses_packets_to_all_others_explains_its_losses_to_clien
 )
 def test_a_slower_link_between_regions_explains_only_delays_that_fit(distances, longest_ms, region):
     (problem,) = suffered("delayed", [1], "put", longest_ms=longest_ms).problems
-    found = slower_link(problem, [Distance(*each) for each in distances])
+    found = slower_link(problem, [RegionTrip(*each) for each in distances])
     assert (found and found.region) == region
 
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from statistics import median
 
-from dynamo_py.wire.client.vitals import Distance
+from dynamo_py.wire.client.vitals import RegionTrip
 
 SAMPLES_MAX = 360
 """Number of samples that are kept for each region. They cover an hour."""
@@ -28,10 +28,10 @@ class DistanceMeter:
             if trips_s:
                 self._samples_ms[region].append(round(median(trips_s) * 1000))
 
-    def report(self) -> list[Distance]:
+    def report(self) -> list[RegionTrip]:
         """Return the latest and the lowest sample of each region."""
         return [
-            Distance(region, samples[-1], min(samples))
+            RegionTrip(region, samples[-1], min(samples))
             for region, samples in sorted(self._samples_ms.items())
             if samples
         ]

@@ -183,7 +183,7 @@ class ClientHost(NamedTuple):
     """The number of these packets that were lost, or 0 if the losses did not recur."""
 
 
-class Distance(NamedTuple):
+class RegionTrip(NamedTuple):
     """The kernel's estimate of a round trip from a node to another region."""
 
     region: str
@@ -302,7 +302,7 @@ class NodeVitals(NamedTuple):
     """Whether an application has used a bucket over the HTTP port in the last three minutes."""
     client_hosts: list[ClientHost] = []
     """The hosts of the node's clients that have the most connections or lose the most packets."""
-    distances: list[Distance] = []
+    distances: list[RegionTrip] = []
     """The round trips to the other regions."""
 
 
