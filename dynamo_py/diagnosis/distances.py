@@ -15,7 +15,7 @@ SLOWER_FACTOR, SLOWER_MS_MIN = 1.5, 100
 
 def may_leave_region(problem: ClientProblem) -> bool:
     """Return whether these requests may have waited for another region. Any put may ask to."""
-    # A client names no bucket for its delays, but reports only those of ordinary gets as gets.
+    # A reported delay has no bucket. The client labels it "get" only if the bucket is ordinary.
     is_ordinary = not problem.bucket.startswith(STRONG) if problem.bucket else problem.is_reported
     return not (problem.operation == "get" and is_ordinary)
 
@@ -23,8 +23,8 @@ def may_leave_region(problem: ClientProblem) -> bool:
 def slower_link(problem: ClientProblem, distances: Sequence[RegionTrip]) -> RegionTrip | None:
     """Return the link that is slower than usual, and fits the duration of these requests, if any.
 
-    ``distances`` are those of the requests' node. The node does not record which region a request
-    has waited for, so only its slowest link is considered.
+    ``distances`` are the round trips from the node that served the requests. The node does not
+    record which region a request has waited for, so only its slowest link is considered.
     """
     if not (distances and may_leave_region(problem)):
         return None
