@@ -379,6 +379,28 @@ def test_a_disk_that_is_slow_only_for_a_moment_is_no_finding():
     simulation(nodes=3, partitions=8).run(main)
 
 
+@pytest.mark.parametrize("is_in_gossip", [False, True])
+def test_a_node_that_joins_during_the_examination_may_be_slow_to_start(is_in_gossip):
+    async def main(sim):
+        def is_known(node):
+            view = node.view
+            return len(view.up if is_in_gossip else view.nodes) == 4
+
+        async def join():
+            await trio.sleep(1.5)
+            number = sim.add()
+            while not any(is_known(sim.nodes[each]) for each in (1, 2, 3)):  # noqa: ASYNC110
+                await trio.sleep(0.0005)
+            sim.pause(number)
+
+        async with background() as nursery:
+            nursery.start_soon(join)
+            found = [(f.code, f.severity) for f in await findings(sim) if "n4" in f.culprit]
+        assert found == [("not_examined", Severity.NOTE)]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
 def test_nodes_that_freeze_during_the_examination_leave_it_incomplete():
     async def main(sim):
         async def freeze():

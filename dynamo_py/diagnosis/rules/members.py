@@ -196,7 +196,8 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
         names = machines.listed(silent)
         remedy = f"run {command('doctor')} again, and check the load and the log of {names}"
         # A node that is just joining or leaving may not have a process that could answer.
-        are_settled = (found.status_of[name].membership == "member" for name in silent)
+        earlier = (name for name in silent if name not in found.newcomers)
+        are_settled = (found.status_of[name].membership == "member" for name in earlier)
         severity = warning_if(any(are_settled) or not found.vitals)
         yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
     elif found.unanswered:
