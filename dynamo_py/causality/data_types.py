@@ -18,6 +18,9 @@ A client removes only the entries that it has seen: along with its change, it se
 times from its last read. If it sends no times, the removal applies to all matching entries that the
 replica has.
 
+The parts of past actors are removed by `TypeState.folded` on a single node, and by
+`dynamo_py.causality.compaction` in a cluster.
+
 A standalone counter or set is stored as a map field with an empty name. A nested map has no entry
 of its own. It exists for as long as the name of some field starts with the map's name.
 
@@ -34,6 +37,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
 
+from dynamo_py.causality.generations import GENERATION, dropped_since, folding_actor, mark_of
 from dynamo_py.causality.siblings import TYPE_FIELD as TYPE_FIELD
 from dynamo_py.causality.siblings import Sibling, SiblingWithFields
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
@@ -119,6 +123,11 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
             ("register", self.values),
             ("flag", self.flags),
         )
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the part has no entries."""
+        return not (self.amounts or self.members or self.values or self.flags)
 
     def merge(self, other: ActorEntries) -> ActorEntries:
         """Merge this part with the same actor's part from another state."""
@@ -215,12 +224,15 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     def merge(self, other: TypeState) -> TypeState:
         """Return the merge of both states. Merging is commutative, associative and idempotent."""
         nothing = ActorEntries()
-        return TypeState(
-            {
-                actor: self.parts.get(actor, nothing).merge(other.parts.get(actor, nothing))
-                for actor in self.parts | other.parts
-            }
-        )
+        parts = {
+            actor: self.parts.get(actor, nothing).merge(other.parts.get(actor, nothing))
+            for actor in self.parts | other.parts
+        }
+        if GENERATION in parts:
+            mine, theirs = self.seen_times, other.seen_times
+            for actor in dropped_since(mine, theirs) | dropped_since(theirs, mine):
+                del parts[actor]
+        return TypeState(parts)
 
     def changed(self, change: Operation, actor: int, now: int) -> TypeState:
         """Return the state after ``actor`` has applied ``change`` at the time ``now``.
@@ -247,9 +259,10 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         if seen is None:
             return self.parts[actor].seen
         if actor < 0 and actor not in seen:
-            # A negative id marks the part into which `folded` has combined all earlier parts. The
+            # A part with a negative id combines earlier parts, which are now gone or closed. The
             # client read the state before that, so use the latest time that it saw for any of them.
-            return max((time for each, time in seen.items() if each not in self.parts), default=0)
+            earlier = (e for e in seen if e not in self.parts or mark_of(e) in self.parts)
+            return max((seen[each] for each in earlier), default=0)
         return seen.get(actor, 0)
 
     def folded(self, actor: int) -> TypeState:
@@ -336,13 +349,19 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         values = {name for part in others for name in part.values}
         flags = {name for part in others for name in part.flags}
 
+        # An entry that another state has folded was only moved, and not removed.
+        seen = self.seen_times
+        counters = {name for part in self.parts.values() for name in part.amounts}
+        targets = {name: folding_actor(seen, name) for name in counters if GENERATION in seen}
+        folded = {n for n, target in targets.items() if n in merged.part(target).amounts}
+
         def limited(actor: int, part: ActorEntries) -> ActorEntries:
             members = {}
             for name, times in part.members.items():
                 kept = merged.members(name)
                 members[name] = {member: time for member, time in times.items() if member in kept}
             # A counter adds up the actors' totals, so another actor's entry cannot keep this one.
-            amounts = merged.parts[actor].amounts
+            amounts = {*merged.part(actor).amounts, *(folded if mark_of(actor) in seen else ())}
             return ActorEntries(
                 part.seen,
                 {name: entry for name, entry in part.amounts.items() if name in amounts},
@@ -352,6 +371,10 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
             )
 
         return TypeState({actor: limited(actor, part) for actor, part in self.parts.items()})
+
+    def part(self, actor: int) -> ActorEntries:
+        """Return the part of ``actor``, or an empty part if it has none."""
+        return self.parts.get(actor) or ActorEntries()
 
     def seen(self, actor: int) -> int:
         """Return the time of the latest included change by ``actor``, or 0 if there is none."""

@@ -8,22 +8,25 @@ An *actor* is a replica that changes a CRDT, and the CRDT's state has one *part*
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 import msgspec
 
 from dynamo_py.causality import Context, Record, Sibling, SiblingWithFields, later
+from dynamo_py.causality.compaction import compacted, with_true_marks
 from dynamo_py.causality.data_types import (
+    TypeState,
     data_type_of,
     decode_change,
     decode_state,
     encode_state,
     merged_state,
 )
+from dynamo_py.causality.generations import GENERATION, UNCONFIRMED, open_actor
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import InvalidRequest, ProtocolError, WrongState
 
 COUNTER = "counter"
 STATE_BYTES_MAX = 2 * 1024 * 1024
@@ -37,6 +40,8 @@ class ChangedValue(NamedTuple):
 
     value: bytes
     expires_ms: int
+    needs_confirmation: bool
+    """Whether the record has to get the dot `UNCONFIRMED`, which pauses the value's compaction."""
 
 
 def changed(
@@ -51,6 +56,7 @@ def changed(
     expires_if_new: bool = False,
     is_alone: bool = False,
     on_fold: Callable[[], None] | None = None,
+    may_compact: bool = False,
 ) -> ChangedValue:
     """Apply a CRDT ``change`` to the stored record ``held``, and return the new value.
 
@@ -58,20 +64,21 @@ def changed(
     that has an expiry time gets no new time, so that it counts the events of one fixed time window.
     With ``expires_if_new``, the new time applies only if the change creates the value.
     ``is_alone`` means that no other node has a replica of the key. ``on_fold`` is called if the
-    parts of earlier actors are combined for that reason.
+    parts of earlier actors are combined for that reason. ``may_compact`` means that all other nodes
+    respect closed parts (see `dynamo_py.causality.compaction`).
 
     Raises `WrongState` if the key holds a value of another type, and `InvalidRequest` if the change
     is invalid or the result is too large.
     """
     alive = live_values(held, now_ms)
-    for sibling in alive:
-        other = data_type_of(sibling)
-        if other != data_type:
-            found = f"a {other}" if other else "a plain value"
-            raise WrongState(
-                f"this key holds {found}, not a {data_type}: use another key, or delete it first"
-            )
+    _reject_other_types(alive, data_type)
     state = current_state(held, data_type, now_ms)
+    operation = decode_change(change)
+    state, needs_confirmation = _compacted_if_confirmed(
+        state, held, operation.amounts, timestamp, may_compact=may_compact
+    )
+    if GENERATION in state.parts:
+        actor = open_actor(actor, state.seen_times)
     # The change must be later than this actor's previous change, even if the clock is behind.
     seen = state.seen(actor)
     # Without another replica, nothing merges old parts back in, so they can be combined.
@@ -83,7 +90,6 @@ def changed(
         # The per-actor parts may be combined, so the change must be newer than all of them.
         seen = max(state.seen_times.values(), default=0)
     now = later(timestamp, seen)
-    operation = decode_change(change)
     value = encode_state(state.changed(operation, actor, now))
     # A merge can exceed the limit, so a change that only removes must always be possible. Such a
     # change has no ``names``, which are the fields that it creates or updates.
@@ -93,9 +99,48 @@ def changed(
             f" {len(value)}: spread it over several keys"
         )
     current_ms = [sibling.expires_ms for sibling in alive]
-    return ChangedValue(
-        value, _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
-    )
+    expires_ms = _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
+    return ChangedValue(value, expires_ms, needs_confirmation)
+
+
+def _reject_other_types(values: Iterable[Sibling], data_type: str) -> None:
+    for sibling in values:
+        other = data_type_of(sibling)
+        if other != data_type:
+            found = f"a {other}" if other else "a plain value"
+            raise WrongState(
+                f"this key holds {found}, not a {data_type}: use another key, or delete it first"
+            )
+
+
+def _compacted_if_confirmed(
+    state: TypeState, held: Record, counters: Collection[str], now: int, *, may_compact: bool
+) -> tuple[TypeState, bool]:
+    """Return the state to change, and whether its generation needs a new confirmation."""
+    generation = state.seen(GENERATION)
+    if generation:
+        state = with_true_marks(state)
+        # Nodes may merge unlike versions differently, so an earlier confirmation no longer counts.
+        if not _are_versions_alike(held):
+            return state, True
+    if may_compact and not held.vector.covers(UNCONFIRMED):
+        state = compacted(state, counters, now)
+    return state, state.seen(GENERATION) > generation
+
+
+def _are_versions_alike(held: Record) -> bool:
+    """Return whether all siblings have the same generation and the same expiry time."""
+    if len(held.siblings) == 1:
+        return True
+    return len({(each.expires_ms, generation_of(each.value)) for each in held.siblings}) == 1
+
+
+def generation_of(value: bytes | None) -> int:
+    """Return the generation of an encoded CRDT state, or 0 if ``value`` is no such state."""
+    try:
+        return decode_state(value).seen(GENERATION) if value else 0
+    except ProtocolError:
+        return 0
 
 
 def _expiry_after(

@@ -44,13 +44,20 @@ async def sample_of(sim: Simulation) -> StateSample:
         for address, value in sim.host(number).rows.current().items():
             name = key_space_of(address)
             figures[f"{name}, rows"] += 1
-            figures[f"{name}, bytes"] += len(address[2]) + len(value)
+            for total in (name, "whole state"):
+                figures[f"{total}, bytes"] += len(address[2]) + len(value)
         held = Counter(holder for holder, _ in reachable(node))
         figures[f"objects in {'the oldest node' if number == 1 else 'other nodes'}"] += held.total()
         holders += held
     held = Counter(holder for holder, _ in reachable(sim.store))
     figures["objects in the oldest client"] = held.total()
     return StateSample(figures, holders + held)
+
+
+def bytes_of(sim: Simulation, key_space: str) -> int:
+    """Return the size of the rows in ``key_space`` on all nodes."""
+    rows = (row for number in sim.nodes for row in sim.host(number).rows.current().items())
+    return sum(len(at[2]) + len(value) for at, value in rows if key_space_of(at) == key_space)
 
 
 def key_space_of(address: Address) -> str:

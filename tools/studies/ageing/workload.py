@@ -5,8 +5,6 @@ from __future__ import annotations
 from dynamo_py.client.bucket import Store
 
 PLAIN, HOT, STRONG, EXPIRING, CRDTS = "plain", "hot", "strong/keys", "expiring", "crdts"
-CRDT_KEYS = 3
-"""Number of long-lived CRDTs: a counter, a set and a map."""
 NEW_KEYS = 4
 """Number of keys that a day adds to each bucket with new keys."""
 KEPT_DAYS = 3
