@@ -100,10 +100,9 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
 
     with suppress(*_UNANSWERED):  # The first status is several seconds old by now.
         status = await ask(GetStatus())
-    newcomers = {node.name for node in status.nodes} - addresses.keys()
     vitals = await _with_late_vitals(status, vitals, ask)
     found = await situation_with(status, vitals, ask)
-    return replace(found, unusable=unusable, round_trips_ms=round_trips_ms, newcomers=newcomers)
+    return replace(found, unusable=unusable, round_trips_ms=round_trips_ms)
 
 
 async def _with_late_vitals(

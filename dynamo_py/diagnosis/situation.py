@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -56,8 +56,6 @@ class Situation:
     """For each node that could not be used at its client address, the reason."""
     round_trips_ms: Mapping[str, int] = field(default_factory=dict)
     """For each node that could be used at its client address, the fastest round trip there."""
-    newcomers: Collection[str] = ()
-    """The names of the nodes that joined during the examination, and may still be starting."""
     ignored: Sequence[str] = ()
     """The codes and culprits of the findings that the user will not see."""
 
@@ -176,9 +174,7 @@ class Situation:
             is_declared = any(each.state == "down" for each in nodes)
             return is_declared or (bool(witnesses) and are_enough(witnesses))
 
-        # A new member counts as down until gossip brings its first sign of life.
-        earlier = (node for node in self.nodes if node.name not in self.newcomers)
-        return [node for node in earlier if is_silent(node) and has_failed(node)]
+        return [node for node in self.nodes if is_silent(node) and has_failed(node)]
 
     @cached_property
     def rejected(self) -> dict[str, RejectedPeer]:

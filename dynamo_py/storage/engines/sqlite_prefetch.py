@@ -17,6 +17,7 @@ from pathlib import Path
 from dynamo_py.errors import StorageError
 from dynamo_py.runtime.process_limits import has_spare_descriptors, lowest_free_descriptor
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, KeyAddress, KeyRange, Space
+from dynamo_py.storage.engines.sqlite_blobs import open_large_value
 from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE, TABLES, open_reader, translated
 
 CACHE_KIB = 128
@@ -149,7 +150,7 @@ def _read_large(connection: sqlite3.Connection, ids: Iterable[bytes]) -> None:
     """Read and discard large values, until they would fill the page of a scan."""
     size_bytes = 0
     for value_id in ids:
-        with connection.blobopen(LARGE_TABLE, "value", int(value_id), readonly=True) as blob:
+        with open_large_value(connection, int(value_id), readonly=True) as blob:
             while chunk := blob.read(CHUNK_BYTES):
                 size_bytes += len(chunk)
         if size_bytes >= SCAN_BYTES_MAX:

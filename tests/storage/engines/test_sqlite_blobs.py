@@ -5,7 +5,9 @@ from __future__ import annotations
 import gc
 import sqlite3
 from contextlib import closing, suppress
+from pathlib import Path
 
+from dynamo_py.storage.engines import sqlite_blobs
 from dynamo_py.storage.engines.sqlite_blobs import open_large_value
 from dynamo_py.storage.engines.sqlite_file import LARGE_TABLE
 
@@ -24,3 +26,10 @@ def test_a_connection_does_not_remember_closed_blobs():
                 assert blob.read() == bytes([number])
                 blob.seek(2)
         assert remembered() == before
+
+
+def test_no_other_module_opens_a_blob_directly():
+    sources = Path(sqlite_blobs.__file__).parents[1].rglob("*.py")
+    assert [each.name for each in sources if ".blobopen(" in each.read_text()] == [
+        "sqlite_blobs.py"
+    ]
