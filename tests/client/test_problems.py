@@ -126,6 +126,30 @@ def test_delayed_gets_are_reported_as_gets_only_if_they_are_frequent_themselves(
     assert {each.operation for report in client.sent for each in report} == reported
 
 
+def test_the_delayed_gets_of_a_client_with_few_requests_are_reported_as_gets():
+    async def main():
+        for operation in ["get", "put"] * 20:
+            await client.request(0.9, operation)
+
+    client = Client()
+    trio.run(main)
+    assert {each.operation for report in client.sent for each in report} == {"get", "request"}
+
+
+def test_one_delayed_get_does_not_dilute_the_delays_of_another_node():
+    async def main():
+        await client.request(0.3)
+        await client.request(0.3)
+        for took_s in [0.3] * 10 + [0.01] * 1000:
+            began_s = client.now_s
+            await client.wait(took_s)
+            client.delays.note(b"n3", "put", KEY, began_s, took_s)
+
+    client = Client()
+    trio.run(main)
+    assert [each.operation for report in client.sent for each in report] == ["request"]
+
+
 def test_rare_delays_are_not_reported_and_their_watch_ends():
     async def main():
         await client.request(0.1)

@@ -83,9 +83,18 @@ class Delays:
         totals: Counter[bytes] = Counter()
         for (node, _), (count, _) in delays.items():
             totals[node] += count
+        # These nodes' windows go on, because their delayed gets are frequent but still too few.
+        undecided = {
+            node
+            for (node, operation), (count, _) in delays.items()
+            if operation == "get" and DELAYED_SHARE * requests[node] <= count < WINDOW_DELAYS_MIN
+        }
         for (node, operation), (count, longest_s) in delays.items():
             count_min = max(WINDOW_DELAYS_MIN, DELAYED_SHARE * requests[node])
-            if is_recent and totals[node] >= count_min:
+            if is_recent and node in undecided:
+                self._requests[node] = requests[node]
+                self._delays[node, operation] = count, longest_s
+            elif is_recent and totals[node] >= count_min:
                 # The gets are judged apart only if they are enough by themselves.
                 name = operation if count >= count_min else "request"
                 self._reports.count(DELAYED, name, b"", node, times=count, took_s=longest_s)
