@@ -34,6 +34,8 @@ ALL_IN_SYNC = Sync([], [])
 MISSES_MIN = 2
 """Number of machines whose failed probes show a silent node of a large cluster to be down. Only a
 few nodes probe it."""
+STARTING_MS = 15_000
+"""Maximum time that a new member may need to answer after its admission."""
 
 
 @dataclass(frozen=True)
@@ -174,7 +176,22 @@ class Situation:
             is_declared = any(each.state == "down" for each in nodes)
             return is_declared or (bool(witnesses) and are_enough(witnesses))
 
-        return [node for node in self.nodes if is_silent(node) and has_failed(node)]
+        started = (node for node in self.nodes if node.name not in self.newcomers)
+        return [node for node in started if is_silent(node) and has_failed(node)]
+
+    @cached_property
+    def newcomers(self) -> set[str]:
+        """The names of the members that have just been admitted, and have no tokens yet."""
+        # After its own start, the replying node has known all members for an equally short time.
+        longest_ms = max((node.state_ms for node in self.nodes), default=0)
+        recent_ms = min(STARTING_MS, longest_ms - 1000)
+        return {
+            node.name
+            for node in self.nodes
+            if not (node.tokens or node.name in self.vitals_of) and 0 <= node.state_ms < recent_ms
+            # Gossip brings a member's address together with its first sign of life.
+            if not node.address or node.state == "up"
+        }
 
     @cached_property
     def rejected(self) -> dict[str, RejectedPeer]:

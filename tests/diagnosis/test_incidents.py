@@ -19,6 +19,7 @@ from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.examination import examine
 from dynamo_py.diagnosis.findings import Severity
+from dynamo_py.diagnosis.situation import STARTING_MS
 from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
@@ -379,24 +380,28 @@ def test_a_disk_that_is_slow_only_for_a_moment_is_no_finding():
     simulation(nodes=3, partitions=8).run(main)
 
 
-@pytest.mark.parametrize("is_in_gossip", [False, True])
-def test_a_node_that_joins_during_the_examination_may_be_slow_to_start(is_in_gossip):
+@pytest.mark.parametrize(("is_in_gossip", "join_s"), [(False, 0), (False, 2.5), (True, 2.5)])
+def test_a_node_that_joins_around_the_examination_may_be_slow_to_start(is_in_gossip, join_s):
     async def main(sim):
         def is_known(node):
             view = node.view
             return len(view.up if is_in_gossip else view.nodes) == 4
 
         async def join():
-            await trio.sleep(1.5)
+            await trio.sleep(join_s)
             number = sim.add()
             while not any(is_known(sim.nodes[each]) for each in (1, 2, 3)):  # noqa: ASYNC110
                 await trio.sleep(0.0005)
             sim.pause(number)
 
         async with background() as nursery:
+            await trio.sleep(5)
             nursery.start_soon(join)
+            await trio.sleep(1)
             found = [(f.code, f.severity) for f in await findings(sim) if "n4" in f.culprit]
         assert found == [("not_examined", Severity.NOTE)]
+        await trio.sleep(STARTING_MS / 1000)
+        assert ("node_down", "node n4") in await warnings(sim)
 
     simulation(nodes=3, partitions=8).run(main)
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from dynamo_py.diagnosis.bundle import inputs_of
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.distances import slower_link
+from dynamo_py.diagnosis.findings import Severity
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.node.connection_problems import ConnectionProblems
 from dynamo_py.node.vitals.disk import CommitStalls
@@ -445,6 +447,21 @@ def test_two_nodes_with_one_client_address_are_one_finding():
 def test_a_member_that_sends_no_report_is_a_warning(membership, severity):
     nodes = [*THREE, member("n4", membership=membership)]
     assert lines(nodes, with_n3()) == f"{severity} not_examined: node n4"
+
+
+def test_a_note_about_a_leaving_member_does_not_hide_that_no_node_answers():
+    status = Status("c", 1, "", True, [*THREE, member("n4", membership="leaving")], [], 32, 3)
+    found = diagnose(Situation(status, vitals=with_n3(), unanswered=["GetSync"]))
+    assert ("not_examined", Severity.WARNING, "cluster") in [each[:3] for each in found]
+
+
+@pytest.mark.parametrize(("others_ms", "severity"), [(60_000, "note"), (2000, "warning")])
+def test_a_member_without_an_address_is_new_unless_the_replying_node_is(others_ms, severity):
+    nodes = [replace(each, state_ms=others_ms) for each in THREE]
+    nodes.append(member("n4", state="down", tokens=0, keys=-1, state_ms=2000))
+    vitals = [each._replace(unreachable=("n4",)) for each in with_n3()]
+    code = "not_examined" if severity == "note" else "node_down"
+    assert lines(nodes, vitals) == f"{severity} {code}: node n4"
 
 
 @pytest.mark.parametrize(

@@ -197,6 +197,7 @@ def _faults(found: Situation) -> dict[Pair, _Fault]:
     """Return the worst fault of each link whose two nodes are running."""
     reports = found.vitals_of
     running = found.status_of.keys() - {node.name for node in found.down}
+    running -= found.newcomers
     running -= found.rejected.keys()  # Their certificates are at fault, and not the network.
     running -= {name for name, each in reports.items() if each.uptime_ms < CONNECTING_MS}
     running -= {

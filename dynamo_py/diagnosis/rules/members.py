@@ -191,16 +191,17 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
         evidence = "release 0.5 reports neither its pauses nor its clients' recent problems"
         remedy = f"upgrade {machines.listed(partly)}; until then, {command('top')} shows the errors"
         yield Finding(Code.NOT_EXAMINED, Severity.NOTE, machines.named(partly), evidence, remedy)
+    severity = Severity.NOTE
     if silent:
         culprit, evidence = machines.named(silent), "no measurements have arrived in time"
         names = machines.listed(silent)
         remedy = f"run {command('doctor')} again, and check the load and the log of {names}"
         # A node that is just joining or leaving may not have a process that could answer.
-        earlier = (name for name in silent if name not in found.newcomers)
-        are_settled = (found.status_of[name].membership == "member" for name in earlier)
+        started = (name for name in silent if name not in found.newcomers)
+        are_settled = (found.status_of[name].membership == "member" for name in started)
         severity = warning_if(any(are_settled) or not found.vitals)
         yield Finding(Code.NOT_EXAMINED, severity, culprit, evidence, remedy, silent)
-    elif found.unanswered:
+    if found.unanswered and severity == Severity.NOTE:
         evidence = f"no node has answered {listed(found.unanswered)} in time"
         remedy = f"run {command('doctor --timeout 60')}, because findings may be missing"
         yield Finding(Code.NOT_EXAMINED, Severity.WARNING, "cluster", evidence, remedy)
