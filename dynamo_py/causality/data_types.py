@@ -37,7 +37,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
 
-from dynamo_py.causality.generations import GENERATION, dropped_since, folding_actor, mark_of
+from dynamo_py.causality.generations import CLOSED_AT, GENERATION, obsolete_parts
 from dynamo_py.causality.siblings import TYPE_FIELD as TYPE_FIELD
 from dynamo_py.causality.siblings import Sibling, SiblingWithFields
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
@@ -223,16 +223,19 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
     def merge(self, other: TypeState) -> TypeState:
         """Return the merge of both states. Merging is commutative, associative and idempotent."""
+        mine, theirs = self._parts_to_merge_with(other), other._parts_to_merge_with(self)
+        # The longer history comes first, so that the first part stays that of the value's creator.
+        actors = mine | theirs if len(mine) >= len(theirs) else theirs | mine
         nothing = ActorEntries()
-        parts = {
-            actor: self.parts.get(actor, nothing).merge(other.parts.get(actor, nothing))
-            for actor in self.parts | other.parts
-        }
-        if GENERATION in parts:
-            mine, theirs = self.seen_times, other.seen_times
-            for actor in dropped_since(mine, theirs) | dropped_since(theirs, mine):
-                del parts[actor]
-        return TypeState(parts)
+        return TypeState(
+            {actor: mine.get(actor, nothing).merge(theirs.get(actor, nothing)) for actor in actors}
+        )
+
+    def _parts_to_merge_with(self, other: TypeState) -> dict[int, ActorEntries]:
+        if other.seen(GENERATION) <= self.seen(GENERATION):
+            return self.parts
+        obsolete = obsolete_parts(self.seen_times, other.seen_times)
+        return {actor: part for actor, part in self.parts.items() if actor not in obsolete}
 
     def changed(self, change: Operation, actor: int, now: int) -> TypeState:
         """Return the state after ``actor`` has applied ``change`` at the time ``now``.
@@ -259,10 +262,9 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         if seen is None:
             return self.parts[actor].seen
         if actor < 0 and actor not in seen:
-            # A part with a negative id combines earlier parts, which are now gone or closed. The
+            # A negative id marks the part into which `folded` has combined all earlier parts. The
             # client read the state before that, so use the latest time that it saw for any of them.
-            earlier = (e for e in seen if e not in self.parts or mark_of(e) in self.parts)
-            return max((seen[each] for each in earlier), default=0)
+            return max((time for each, time in seen.items() if each not in self.parts), default=0)
         return seen.get(actor, 0)
 
     def folded(self, actor: int) -> TypeState:
@@ -350,10 +352,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         flags = {name for part in others for name in part.flags}
 
         # An entry that another state has folded was only moved, and not removed.
-        seen = self.seen_times
-        counters = {name for part in self.parts.values() for name in part.amounts}
-        targets = {name: folding_actor(seen, name) for name in counters if GENERATION in seen}
-        folded = {n for n, target in targets.items() if n in merged.part(target).amounts}
+        closed_at = self.seen(CLOSED_AT)
+        folded = {n for part in others for n, (at, _) in part.amounts.items() if at == closed_at}
 
         def limited(actor: int, part: ActorEntries) -> ActorEntries:
             members = {}
@@ -361,20 +361,17 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
                 kept = merged.members(name)
                 members[name] = {member: time for member, time in times.items() if member in kept}
             # A counter adds up the actors' totals, so another actor's entry cannot keep this one.
-            amounts = {*merged.part(actor).amounts, *(folded if mark_of(actor) in seen else ())}
+            amounts = merged.parts.get(actor, ActorEntries()).amounts.keys()
+            moved = folded if part.seen == closed_at else ()
             return ActorEntries(
                 part.seen,
-                {name: entry for name, entry in part.amounts.items() if name in amounts},
+                {n: entry for n, entry in part.amounts.items() if n in amounts or n in moved},
                 _not_empty(members),
                 {name: entry for name, entry in part.values.items() if name in values},
                 {name: entry for name, entry in part.flags.items() if name in flags},
             )
 
         return TypeState({actor: limited(actor, part) for actor, part in self.parts.items()})
-
-    def part(self, actor: int) -> ActorEntries:
-        """Return the part of ``actor``, or an empty part if it has none."""
-        return self.parts.get(actor) or ActorEntries()
 
     def seen(self, actor: int) -> int:
         """Return the time of the latest included change by ``actor``, or 0 if there is none."""

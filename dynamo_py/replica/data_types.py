@@ -8,14 +8,20 @@ An *actor* is a replica that changes a CRDT, and the CRDT's state has one *part*
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import msgspec
 
 from dynamo_py.causality import Context, Record, Sibling, SiblingWithFields, later
-from dynamo_py.causality.compaction import compacted, with_true_marks
+from dynamo_py.causality.compaction import (
+    closed,
+    must_stay_unchanged,
+    stepped,
+    with_whole_counters,
+)
 from dynamo_py.causality.data_types import (
+    Operation,
     TypeState,
     data_type_of,
     decode_change,
@@ -23,9 +29,10 @@ from dynamo_py.causality.data_types import (
     encode_state,
     merged_state,
 )
-from dynamo_py.causality.generations import GENERATION, UNCONFIRMED, open_actor
+from dynamo_py.causality.generations import CLOSED_AT, UNCONFIRMED, open_actor
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
+from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.errors import InvalidRequest, ProtocolError, WrongState
 
 COUNTER = "counter"
@@ -72,15 +79,21 @@ def changed(
     """
     alive = live_values(held, now_ms)
     _reject_other_types(alive, data_type)
-    state = current_state(held, data_type, now_ms)
-    operation = decode_change(change)
-    state, needs_confirmation = _compacted_if_confirmed(
-        state, held, operation.amounts, timestamp, may_compact=may_compact
-    )
-    if GENERATION in state.parts:
-        actor = open_actor(actor, state.seen_times)
-    # The change must be later than this actor's previous change, even if the clock is behind.
-    seen = state.seen(actor)
+    current_ms = [sibling.expires_ms for sibling in alive]
+    expires_ms = _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
+    state, needs_confirmation = current_state(held, data_type, now_ms), False
+    if not is_alone:
+        # If a folded version expires before a concurrent one, older clients see too low a count.
+        may_fold = expires_ms == NEVER_EXPIRES
+        # Otherwise the state differs from the confirmed one, by an expiry or a later version.
+        is_exact = len(alive) == len(held.siblings) == 1
+        state, needs_confirmation = _compacted(
+            state, held, actor, timestamp, may_step=may_compact and is_exact, may_fold=may_fold
+        )
+    closed_at = state.seen(CLOSED_AT)
+    actor = open_actor(actor, closed_at)
+    # Even if the clock is behind, the change must be later than the actor's last and the closing.
+    seen = max(state.seen(actor), closed_at)
     # Without another replica, nothing merges old parts back in, so they can be combined.
     if is_alone:
         unfolded = state
@@ -89,8 +102,16 @@ def changed(
             on_fold()
         # The per-actor parts may be combined, so the change must be newer than all of them.
         seen = max(state.seen_times.values(), default=0)
-    now = later(timestamp, seen)
-    value = encode_state(state.changed(operation, actor, now))
+    operation = decode_change(change)
+    after = state.changed(operation, actor, later(timestamp, seen))
+    if operation.dropped and operation.seen is not None:
+        after = with_whole_counters(state, after, operation.seen)
+    value = encode_state(after)
+    _reject_large_state(value, data_type, operation)
+    return ChangedValue(value, expires_ms, needs_confirmation)
+
+
+def _reject_large_state(value: bytes, data_type: str, operation: Operation) -> None:
     # A merge can exceed the limit, so a change that only removes must always be possible. Such a
     # change has no ``names``, which are the fields that it creates or updates.
     if len(value) > STATE_BYTES_MAX and operation.names:
@@ -98,9 +119,6 @@ def changed(
             f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"
             f" {len(value)}: spread it over several keys"
         )
-    current_ms = [sibling.expires_ms for sibling in alive]
-    expires_ms = _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
-    return ChangedValue(value, expires_ms, needs_confirmation)
 
 
 def _reject_other_types(values: Iterable[Sibling], data_type: str) -> None:
@@ -113,34 +131,29 @@ def _reject_other_types(values: Iterable[Sibling], data_type: str) -> None:
             )
 
 
-def _compacted_if_confirmed(
-    state: TypeState, held: Record, counters: Collection[str], now: int, *, may_compact: bool
+def _compacted(
+    state: TypeState, held: Record, actor: int, now: int, *, may_step: bool, may_fold: bool
 ) -> tuple[TypeState, bool]:
-    """Return the state to change, and whether its generation needs a new confirmation."""
-    generation = state.seen(GENERATION)
-    if generation:
-        state = with_true_marks(state)
-        # Nodes may merge unlike versions differently, so an earlier confirmation no longer counts.
-        if not _are_versions_alike(held):
-            return state, True
-    if may_compact and not held.vector.covers(UNCONFIRMED):
-        state = compacted(state, counters, now)
-    return state, state.seen(GENERATION) > generation
+    """Return the state after any step that is due, and whether it needs a confirmation."""
+    # A restore or a delete may have missed a version in which this actor's earlier part is stamped
+    # or folded. The actor must not continue that part, or start it again with a time before the
+    # stamp.
+    if any(original_timestamp_of(each.write_id) for each in held.siblings):
+        return closed(state, now), True
+    if not (state.seen(actor) or state.seen(CLOSED_AT)) and now < held.timestamp():
+        return closed(state, now), False
+    if may_step and not held.vector.covers(UNCONFIRMED.entries[0]):
+        after = stepped(state, now, may_fold=may_fold)
+        return after, after is not state
+    return state, must_stay_unchanged(state)
 
 
-def _are_versions_alike(held: Record) -> bool:
-    """Return whether all siblings have the same generation and the same expiry time."""
-    if len(held.siblings) == 1:
-        return True
-    return len({(each.expires_ms, generation_of(each.value)) for each in held.siblings}) == 1
-
-
-def generation_of(value: bytes | None) -> int:
-    """Return the generation of an encoded CRDT state, or 0 if ``value`` is no such state."""
+def needs_confirmation_if_put(value: bytes | None) -> bool:
+    """Return whether ``value`` is a CRDT state whose next step of compaction must wait again."""
     try:
-        return decode_state(value).seen(GENERATION) if value else 0
+        return value is not None and must_stay_unchanged(decode_state(value))
     except ProtocolError:
-        return 0
+        return False
 
 
 def _expiry_after(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_py.causality import compaction
-from dynamo_py.causality.generations import HORIZON
+from dynamo_py.causality.generations import GENERATION
 from dynamo_py.replica import data_types
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.small_bounds import small_bounds
@@ -19,17 +19,17 @@ EAGER = {"causality.compaction": {"IDLE_PARTS_MAX": 0, "IDLE_MS": 100}}
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "faults", "topology"),
-    [(1, "crash,split,isolation,wipe", "fixed"), (1, "crash,cut", "regions")],
+    [(1, "crash,split,isolation,wipe", "fixed"), (3, "cut,delay", "regions")],
 )
 def test_compaction_under_faults_keeps_each_addition_once(seed, faults, topology, monkeypatch):
-    horizons = set()
+    generations = set()
 
-    def compacted(*arguments):
-        state = compaction.compacted(*arguments)
-        horizons.add(state.seen(HORIZON))
+    def stepped(*arguments, **options):
+        state = compaction.stepped(*arguments, **options)
+        generations.add(state.seen(GENERATION))
         return state
 
-    monkeypatch.setattr(data_types, "compacted", compacted)
+    monkeypatch.setattr(data_types, "stepped", stepped)
     monkeypatch.setitem(MIXES, "conflicts", lambda: [Weighted(1, DataTypes())])
     run = StandardRun(
         seed, 60.0, 4, faults, operations_per_s=4.0, workloads="conflicts", topology=topology
@@ -37,4 +37,4 @@ def test_compaction_under_faults_keeps_each_addition_once(seed, faults, topology
     with small_bounds(EAGER):
         report = run_standard(run)
     assert not report.violations
-    assert horizons - {0}, "no part was dropped"
+    assert max(generations) >= 4, "no cycle has ended"

@@ -20,7 +20,6 @@ import msgspec
 
 from dynamo_py.causality import Record, VersionVector
 from dynamo_py.causality.attempts import LANE_KEPT_MS, has_lane, repeated_in, timestamp_of
-from dynamo_py.causality.generations import UNCONFIRMED
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.siblings import last_expire
 from dynamo_py.causality.write_ids import original_timestamp_of
@@ -83,8 +82,7 @@ def is_overgrown(record: Record) -> bool:
     """Return whether the record has so much obsolete metadata that trimming should not wait.
 
     This is true if it has many version vector entries that no sibling needs, or many lanes of which
-    some are old, or if the compaction of its CRDT waits for a trim. Such a record is trimmed even
-    if its key is never idle.
+    some are old. Such a record is trimmed even if its key is never idle.
     """
     # The retired ids are sorted by time, so the first with a lane is the oldest lane's last write.
     if len(record.retired) > FEW_LANES:
@@ -92,8 +90,7 @@ def is_overgrown(record: Record) -> bool:
         # Use twice the retention time, so that the next write does not trigger another trim.
         if oldest and record.timestamp() - timestamp_of(oldest) > 2 * timestamp_at(LANE_KEPT_MS):
             return True
-    entries = record.vector.entries
-    return len(entries) > len(record.siblings) + UNNEEDED_MAX or UNCONFIRMED in entries
+    return len(record.vector.entries) > len(record.siblings) + UNNEEDED_MAX
 
 
 def is_worth_trimming(record: Record) -> bool:

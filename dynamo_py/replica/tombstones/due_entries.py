@@ -25,7 +25,6 @@ from typing import Final
 
 from dynamo_py.causality import Record
 from dynamo_py.causality.attempts import has_lane
-from dynamo_py.causality.generations import UNCONFIRMED
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.intents import TAG, is_unfinished
 from dynamo_py.causality.write_ids import original_timestamp_of
@@ -67,7 +66,6 @@ def entries_of(key: bytes, record: Record) -> tuple[bytes, ...]:
         if (
             (actors > 1 or (retired and has_lane(retired[0])))
             and actors <= 1 + UNNEEDED_MAX
-            and UNCONFIRMED not in vector.entries
             and len(retired) <= FEW_LANES
             and not original_timestamp_of(only.write_id)
             and not (retired and retired[-1].startswith(TAG))
