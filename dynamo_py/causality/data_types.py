@@ -18,8 +18,8 @@ A client removes only the entries that it has seen: along with its change, it se
 times from its last read. If it sends no times, the removal applies to all matching entries that the
 replica has.
 
-The parts of past actors are removed by `TypeState.folded` on a single node, and by
-`dynamo_py.causality.compaction` in a cluster.
+`TypeState.folded` combines the parts of past actors on a single node. In a cluster,
+`dynamo_py.causality.compaction` drops those that are empty.
 
 A standalone counter or set is stored as a map field with an empty name. A nested map has no entry
 of its own. It exists for as long as the name of some field starts with the map's name.
@@ -37,7 +37,6 @@ from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
 
-from dynamo_py.causality.generations import CLOSED_AT, GENERATION, obsolete_parts
 from dynamo_py.causality.siblings import TYPE_FIELD as TYPE_FIELD
 from dynamo_py.causality.siblings import Sibling, SiblingWithFields
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
@@ -123,11 +122,6 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
             ("register", self.values),
             ("flag", self.flags),
         )
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether the part has no entries."""
-        return not (self.amounts or self.members or self.values or self.flags)
 
     def merge(self, other: ActorEntries) -> ActorEntries:
         """Merge this part with the same actor's part from another state."""
@@ -223,19 +217,13 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
     def merge(self, other: TypeState) -> TypeState:
         """Return the merge of both states. Merging is commutative, associative and idempotent."""
-        mine, theirs = self._parts_to_merge_with(other), other._parts_to_merge_with(self)
-        # The longer history comes first, so that the first part stays that of the value's creator.
-        actors = mine | theirs if len(mine) >= len(theirs) else theirs | mine
         nothing = ActorEntries()
         return TypeState(
-            {actor: mine.get(actor, nothing).merge(theirs.get(actor, nothing)) for actor in actors}
+            {
+                actor: self.parts.get(actor, nothing).merge(other.parts.get(actor, nothing))
+                for actor in self.parts | other.parts
+            }
         )
-
-    def _parts_to_merge_with(self, other: TypeState) -> dict[int, ActorEntries]:
-        if other.seen(GENERATION) <= self.seen(GENERATION):
-            return self.parts
-        obsolete = obsolete_parts(self.seen_times, other.seen_times)
-        return {actor: part for actor, part in self.parts.items() if actor not in obsolete}
 
     def changed(self, change: Operation, actor: int, now: int) -> TypeState:
         """Return the state after ``actor`` has applied ``change`` at the time ``now``.
@@ -351,21 +339,16 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         values = {name for part in others for name in part.values}
         flags = {name for part in others for name in part.flags}
 
-        # An entry that another state has folded was only moved, and not removed.
-        closed_at = self.seen(CLOSED_AT)
-        folded = {n for part in others for n, (at, _) in part.amounts.items() if at == closed_at}
-
         def limited(actor: int, part: ActorEntries) -> ActorEntries:
             members = {}
             for name, times in part.members.items():
                 kept = merged.members(name)
                 members[name] = {member: time for member, time in times.items() if member in kept}
             # A counter adds up the actors' totals, so another actor's entry cannot keep this one.
-            amounts = merged.parts.get(actor, ActorEntries()).amounts.keys()
-            moved = folded if part.seen == closed_at else ()
+            amounts = merged.parts[actor].amounts
             return ActorEntries(
                 part.seen,
-                {n: entry for n, entry in part.amounts.items() if n in amounts or n in moved},
+                {name: entry for name, entry in part.amounts.items() if name in amounts},
                 _not_empty(members),
                 {name: entry for name, entry in part.values.items() if name in values},
                 {name: entry for name, entry in part.flags.items() if name in flags},

@@ -14,25 +14,16 @@ from typing import NamedTuple
 import msgspec
 
 from dynamo_py.causality import Context, Record, Sibling, SiblingWithFields, later
-from dynamo_py.causality.compaction import (
-    closed,
-    must_stay_unchanged,
-    stepped,
-    with_whole_counters,
-)
+from dynamo_py.causality.compaction import UNCONFIRMED, compacted, is_pending
 from dynamo_py.causality.data_types import (
-    Operation,
-    TypeState,
     data_type_of,
     decode_change,
     decode_state,
     encode_state,
     merged_state,
 )
-from dynamo_py.causality.generations import CLOSED_AT, UNCONFIRMED, open_actor
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
-from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.errors import InvalidRequest, ProtocolError, WrongState
 
 COUNTER = "counter"
@@ -48,7 +39,7 @@ class ChangedValue(NamedTuple):
     value: bytes
     expires_ms: int
     needs_confirmation: bool
-    """Whether the record has to get the dot `UNCONFIRMED`, which pauses the value's compaction."""
+    """Whether the record has to get the dots `UNCONFIRMED`."""
 
 
 def changed(
@@ -72,28 +63,21 @@ def changed(
     With ``expires_if_new``, the new time applies only if the change creates the value.
     ``is_alone`` means that no other node has a replica of the key. ``on_fold`` is called if the
     parts of earlier actors are combined for that reason. ``may_compact`` means that all other nodes
-    respect closed parts (see `dynamo_py.causality.compaction`).
+    follow the rules of `dynamo_py.causality.compaction`.
 
     Raises `WrongState` if the key holds a value of another type, and `InvalidRequest` if the change
     is invalid or the result is too large.
     """
     alive = live_values(held, now_ms)
     _reject_other_types(alive, data_type)
-    current_ms = [sibling.expires_ms for sibling in alive]
-    expires_ms = _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
-    state, needs_confirmation = current_state(held, data_type, now_ms), False
-    if not is_alone:
-        # If a folded version expires before a concurrent one, older clients see too low a count.
-        may_fold = expires_ms == NEVER_EXPIRES
-        # Otherwise the state differs from the confirmed one, by an expiry or a later version.
+    state = current_state(held, data_type, now_ms)
+    # The change must be later than this actor's previous change, even if the clock is behind.
+    seen = state.seen(actor)
+    if may_compact:
+        # An expiry or a second version makes the state differ from the one that was confirmed.
         is_exact = len(alive) == len(held.siblings) == 1
-        state, needs_confirmation = _compacted(
-            state, held, actor, timestamp, may_step=may_compact and is_exact, may_fold=may_fold
-        )
-    closed_at = state.seen(CLOSED_AT)
-    actor = open_actor(actor, closed_at)
-    # Even if the clock is behind, the change must be later than the actor's last and the closing.
-    seen = max(state.seen(actor), closed_at)
+        is_confirmed = is_exact and not held.vector.covers(UNCONFIRMED.entries[0])
+        state = compacted(state, timestamp, is_confirmed=is_confirmed)
     # Without another replica, nothing merges old parts back in, so they can be combined.
     if is_alone:
         unfolded = state
@@ -102,16 +86,9 @@ def changed(
             on_fold()
         # The per-actor parts may be combined, so the change must be newer than all of them.
         seen = max(state.seen_times.values(), default=0)
+    now = later(timestamp, seen)
     operation = decode_change(change)
-    after = state.changed(operation, actor, later(timestamp, seen))
-    if operation.dropped and operation.seen is not None:
-        after = with_whole_counters(state, after, operation.seen)
-    value = encode_state(after)
-    _reject_large_state(value, data_type, operation)
-    return ChangedValue(value, expires_ms, needs_confirmation)
-
-
-def _reject_large_state(value: bytes, data_type: str, operation: Operation) -> None:
+    value = encode_state(state.changed(operation, actor, now))
     # A merge can exceed the limit, so a change that only removes must always be possible. Such a
     # change has no ``names``, which are the fields that it creates or updates.
     if len(value) > STATE_BYTES_MAX and operation.names:
@@ -119,6 +96,9 @@ def _reject_large_state(value: bytes, data_type: str, operation: Operation) -> N
             f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"
             f" {len(value)}: spread it over several keys"
         )
+    current_ms = [sibling.expires_ms for sibling in alive]
+    expires_ms = _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
+    return ChangedValue(value, expires_ms, is_pending(state) and not is_alone)
 
 
 def _reject_other_types(values: Iterable[Sibling], data_type: str) -> None:
@@ -131,27 +111,10 @@ def _reject_other_types(values: Iterable[Sibling], data_type: str) -> None:
             )
 
 
-def _compacted(
-    state: TypeState, held: Record, actor: int, now: int, *, may_step: bool, may_fold: bool
-) -> tuple[TypeState, bool]:
-    """Return the state after any step that is due, and whether it needs a confirmation."""
-    # A restore or a delete may have missed a version in which this actor's earlier part is stamped
-    # or folded. The actor must not continue that part, or start it again with a time before the
-    # stamp.
-    if any(original_timestamp_of(each.write_id) for each in held.siblings):
-        return closed(state, now), True
-    if not (state.seen(actor) or state.seen(CLOSED_AT)) and now < held.timestamp():
-        return closed(state, now), False
-    if may_step and not held.vector.covers(UNCONFIRMED.entries[0]):
-        after = stepped(state, now, may_fold=may_fold)
-        return after, after is not state
-    return state, must_stay_unchanged(state)
-
-
-def needs_confirmation_if_put(value: bytes | None) -> bool:
-    """Return whether ``value`` is a CRDT state whose next step of compaction must wait again."""
+def is_pending_state(value: bytes | None) -> bool:
+    """Return whether ``value`` is an encoded CRDT state that waits for a confirmation."""
     try:
-        return value is not None and must_stay_unchanged(decode_state(value))
+        return value is not None and is_pending(decode_state(value))
     except ProtocolError:
         return False
 

@@ -1,40 +1,36 @@
-"""Counters, sets and maps keep their values while real collectors let them be compacted."""
+"""A set keeps its size and its members while nodes restart, and real collectors trim it."""
 
 from __future__ import annotations
 
 import pytest
+import trio
 
-from dynamo_py.causality import compaction
-from dynamo_py.causality.generations import GENERATION
-from dynamo_py.replica import data_types
-from dynamo_py.testing.report import StandardRun
-from dynamo_py.testing.small_bounds import small_bounds
-from dynamo_py.testing.standard import run_standard
-from dynamo_py.testing.workloads import MIXES, Weighted
-from dynamo_py.testing.workloads.data_types import DataTypes
-
-EAGER = {"causality.compaction": {"IDLE_PARTS_MAX": 0, "IDLE_MS": 100}}
+from dynamo_py.causality import decode_record
+from dynamo_py.causality.compaction import IDLE_MS, IDLE_PARTS_MAX
+from dynamo_py.causality.data_types import merged_state
+from dynamo_py.storage.engine import Space
+from dynamo_py.testing import Simulation
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "faults", "topology"),
-    [(1, "crash,split,isolation,wipe", "fixed"), (3, "cut,delay", "regions")],
-)
-def test_compaction_under_faults_keeps_each_addition_once(seed, faults, topology, monkeypatch):
-    generations = set()
+def test_a_set_loses_the_parts_of_restarted_nodes():
+    async def main(sim):
+        members = sim.store.bucket("b").set_of("k")
+        await members.add("first")
+        for number in range(2 * IDLE_PARTS_MAX):
+            for host in sim.hosts:
+                boots = host.boots
+                host.restart_gracefully()
+                while host.boots == boots or not sim.is_converged():  # noqa: ASYNC110
+                    await trio.sleep(0.25)
+            await members.add(number)
+            await members.remove(number - 1)
+            await sim.skip(IDLE_MS / 1000)
+            await trio.sleep(5)
+        assert await members.value() == {"first", number}
+        for host in sim.hosts:
+            rows = host.rows.current()
+            (row,) = (value for address, value in rows.items() if address[0] == Space.RECORDS)
+            assert len(merged_state(decode_record(row).siblings, "set").parts) <= IDLE_PARTS_MAX
 
-    def stepped(*arguments, **options):
-        state = compaction.stepped(*arguments, **options)
-        generations.add(state.seen(GENERATION))
-        return state
-
-    monkeypatch.setattr(data_types, "stepped", stepped)
-    monkeypatch.setitem(MIXES, "conflicts", lambda: [Weighted(1, DataTypes())])
-    run = StandardRun(
-        seed, 60.0, 4, faults, operations_per_s=4.0, workloads="conflicts", topology=topology
-    )
-    with small_bounds(EAGER):
-        report = run_standard(run)
-    assert not report.violations
-    assert max(generations) >= 4, "no cycle has ended"
+    Simulation(1, 3, partitions=4).run(main)

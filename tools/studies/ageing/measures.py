@@ -44,8 +44,7 @@ async def sample_of(sim: Simulation) -> StateSample:
         for address, value in sim.host(number).rows.current().items():
             name = key_space_of(address)
             figures[f"{name}, rows"] += 1
-            for total in (name, "whole state"):
-                figures[f"{total}, bytes"] += len(address[2]) + len(value)
+            figures[f"{name}, bytes"] += len(address[2]) + len(value)
         held = Counter(holder for holder, _ in reachable(node))
         figures[f"objects in {'the oldest node' if number == 1 else 'other nodes'}"] += held.total()
         holders += held

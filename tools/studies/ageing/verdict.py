@@ -6,8 +6,11 @@ from collections.abc import Iterator
 
 from studies.ageing.life import BASE_MONTH, NODES, AgeingRun, Calendar
 from studies.ageing.measures import CLUSTER_STATE
+from studies.ageing.workload import COUNTER_KEYS, COUNTERS
 
 RATIO_MAX = 1.1
+PART_BYTES_MAX = 64
+"""Maximum growth of a replica of a counter for each process that may have changed it."""
 ENTRY_BYTES_MAX = 64
 """Maximum growth of a node's cluster state for each member that has left."""
 
@@ -15,7 +18,11 @@ ENTRY_BYTES_MAX = 64
 def known_limits(calendar: Calendar) -> dict[str, int]:
     """Return the figures that grow by design, each with the most that it may grow in the run."""
     months = calendar.months - BASE_MONTH
-    return {f"{CLUSTER_STATE}, bytes": months * NODES * ENTRY_BYTES_MAX}
+    processes = months * (calendar.month_days * calendar.daily_restarts + 1)
+    return {
+        f"bucket {COUNTERS}, bytes": processes * COUNTER_KEYS * NODES * PART_BYTES_MAX,
+        f"{CLUSTER_STATE}, bytes": months * NODES * ENTRY_BYTES_MAX,
+    }
 
 
 def failures(calendar: Calendar, history: AgeingRun) -> Iterator[str]:
