@@ -18,9 +18,6 @@ A client removes only the entries that it has seen: along with its change, it se
 times from its last read. If it sends no times, the removal applies to all matching entries that the
 replica has.
 
-`TypeState.folded` combines the parts of past actors on a single node. In a cluster,
-`dynamo_py.causality.compaction` drops those that are empty.
-
 A standalone counter or set is stored as a map field with an empty name. A nested map has no entry
 of its own. It exists for as long as the name of some field starts with the map's name.
 

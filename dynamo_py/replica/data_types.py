@@ -8,13 +8,12 @@ An *actor* is a replica that changes a CRDT, and the CRDT's state has one *part*
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
 
 from dynamo_py.causality import Context, Record, Sibling, SiblingWithFields, later
-from dynamo_py.causality.compaction import UNCONFIRMED, compacted, is_pending
 from dynamo_py.causality.data_types import (
     data_type_of,
     decode_change,
@@ -24,7 +23,7 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
-from dynamo_py.errors import InvalidRequest, ProtocolError, WrongState
+from dynamo_py.errors import InvalidRequest, WrongState
 
 COUNTER = "counter"
 STATE_BYTES_MAX = 2 * 1024 * 1024
@@ -38,8 +37,6 @@ class ChangedValue(NamedTuple):
 
     value: bytes
     expires_ms: int
-    needs_confirmation: bool
-    """Whether the record has to get the dots `UNCONFIRMED`."""
 
 
 def changed(
@@ -54,7 +51,6 @@ def changed(
     expires_if_new: bool = False,
     is_alone: bool = False,
     on_fold: Callable[[], None] | None = None,
-    may_compact: bool = False,
 ) -> ChangedValue:
     """Apply a CRDT ``change`` to the stored record ``held``, and return the new value.
 
@@ -62,22 +58,22 @@ def changed(
     that has an expiry time gets no new time, so that it counts the events of one fixed time window.
     With ``expires_if_new``, the new time applies only if the change creates the value.
     ``is_alone`` means that no other node has a replica of the key. ``on_fold`` is called if the
-    parts of earlier actors are combined for that reason. ``may_compact`` means that all other nodes
-    follow the rules of `dynamo_py.causality.compaction`.
+    parts of earlier actors are combined for that reason.
 
     Raises `WrongState` if the key holds a value of another type, and `InvalidRequest` if the change
     is invalid or the result is too large.
     """
     alive = live_values(held, now_ms)
-    _reject_other_types(alive, data_type)
+    for sibling in alive:
+        other = data_type_of(sibling)
+        if other != data_type:
+            found = f"a {other}" if other else "a plain value"
+            raise WrongState(
+                f"this key holds {found}, not a {data_type}: use another key, or delete it first"
+            )
     state = current_state(held, data_type, now_ms)
     # The change must be later than this actor's previous change, even if the clock is behind.
     seen = state.seen(actor)
-    if may_compact:
-        # An expiry or a second version makes the state differ from the one that was confirmed.
-        is_exact = len(alive) == len(held.siblings) == 1
-        is_confirmed = is_exact and not held.vector.covers(UNCONFIRMED.entries[0])
-        state = compacted(state, timestamp, is_confirmed=is_confirmed)
     # Without another replica, nothing merges old parts back in, so they can be combined.
     if is_alone:
         unfolded = state
@@ -97,26 +93,9 @@ def changed(
             f" {len(value)}: spread it over several keys"
         )
     current_ms = [sibling.expires_ms for sibling in alive]
-    expires_ms = _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
-    return ChangedValue(value, expires_ms, is_pending(state) and not is_alone)
-
-
-def _reject_other_types(values: Iterable[Sibling], data_type: str) -> None:
-    for sibling in values:
-        other = data_type_of(sibling)
-        if other != data_type:
-            found = f"a {other}" if other else "a plain value"
-            raise WrongState(
-                f"this key holds {found}, not a {data_type}: use another key, or delete it first"
-            )
-
-
-def is_pending_state(value: bytes | None) -> bool:
-    """Return whether ``value`` is an encoded CRDT state that waits for a confirmation."""
-    try:
-        return value is not None and is_pending(decode_state(value))
-    except ProtocolError:
-        return False
+    return ChangedValue(
+        value, _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
+    )
 
 
 def _expiry_after(

@@ -49,7 +49,7 @@ def applied(
     """Return ``held`` after a node whose clock shows ``now_ms`` has applied ``change``."""
     number = next(NUMBERS)
     timestamp = max(timestamp_at(now_ms), held.timestamp() + 1)
-    value, expires_ms, _ = changed(
+    value, expires_ms = changed(
         held,
         encode_change(change),
         kind,

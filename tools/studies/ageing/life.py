@@ -30,8 +30,8 @@ from dynamo_py.testing.machines.pages import PagedEngine
 from dynamo_py.testing.object_graph import reachable
 from dynamo_py.testing.small_bounds import small_bounds
 from studies.ageing.certificates import NodeCertificates
-from studies.ageing.measures import StateSample, bytes_of, sample_of
-from studies.ageing.workload import DAY_S, SETS, DailyLoad
+from studies.ageing.measures import StateSample, sample_of
+from studies.ageing.workload import DAY_S, DailyLoad
 
 NODES = 3
 PARTITIONS = 4
@@ -112,17 +112,13 @@ class _Life:
         for month in range(1, self._calendar.months + 1):
             await self._renew_certificates()
             departed = await self._replace_member(is_dead=month % 2 == 0)
-            set_sizes = []
             for _ in range(self._calendar.month_days):
                 day += 1
                 await self._live_day(day)
-                set_sizes.append(bytes_of(self._sim, f"bucket {SETS}"))
             self._events["members forgotten"] += not self._is_in_gossip(departed)
             await self._workload.check_all(self._sim.store)
             if month in (BASE_MONTH, self._calendar.months):
                 samples.append(await self._measure())
-                # The set grows and shrinks in cycles of a few days, so a single day says little.
-                samples[-1].figures[f"bucket {SETS}, bytes"] = max(set_sizes)
             on_month(month)
         self._events["values checked"] = self._workload.checks
         return AgeingRun(self._events, samples[0], samples[-1])

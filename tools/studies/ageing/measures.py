@@ -53,12 +53,6 @@ async def sample_of(sim: Simulation) -> StateSample:
     return StateSample(figures, holders + held)
 
 
-def bytes_of(sim: Simulation, key_space: str) -> int:
-    """Return the size of the rows in ``key_space`` on all nodes."""
-    rows = (row for number in sim.nodes for row in sim.host(number).rows.current().items())
-    return sum(len(at[2]) + len(value) for at, value in rows if key_space_of(at) == key_space)
-
-
 def key_space_of(address: Address) -> str:
     """Return the name under which a row is counted."""
     space, partition, key = address

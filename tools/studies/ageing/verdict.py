@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 from studies.ageing.life import BASE_MONTH, NODES, AgeingRun, Calendar
 from studies.ageing.measures import CLUSTER_STATE
-from studies.ageing.workload import COUNTER_KEYS, COUNTERS
+from studies.ageing.workload import CRDT_KEYS, CRDTS
 
 RATIO_MAX = 1.1
 PART_BYTES_MAX = 64
-"""Maximum growth of a replica of a counter for each process that may have changed it."""
+"""Maximum growth of a replica of a CRDT for each process that may have changed it."""
 ENTRY_BYTES_MAX = 64
 """Maximum growth of a node's cluster state for each member that has left."""
 
@@ -20,7 +20,7 @@ def known_limits(calendar: Calendar) -> dict[str, int]:
     months = calendar.months - BASE_MONTH
     processes = months * (calendar.month_days * calendar.daily_restarts + 1)
     return {
-        f"bucket {COUNTERS}, bytes": processes * COUNTER_KEYS * NODES * PART_BYTES_MAX,
+        f"bucket {CRDTS}, bytes": processes * CRDT_KEYS * NODES * PART_BYTES_MAX,
         f"{CLUSTER_STATE}, bytes": months * NODES * ENTRY_BYTES_MAX,
     }
 

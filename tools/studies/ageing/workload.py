@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dynamo_py.client.bucket import Store
 
-PLAIN, HOT, STRONG, EXPIRING = "plain", "hot", "strong/keys", "expiring"
-SETS, COUNTERS = "sets", "counters"
-COUNTER_KEYS = 2
-"""Number of long-lived values with a counter: one counter and one map."""
+PLAIN, HOT, STRONG, EXPIRING, CRDTS = "plain", "hot", "strong/keys", "expiring", "crdts"
+CRDT_KEYS = 3
+"""Number of long-lived CRDTs: a counter, a set and a map."""
 NEW_KEYS = 4
 """Number of keys that a day adds to each bucket with new keys."""
 KEPT_DAYS = 3
@@ -38,11 +37,11 @@ class DailyLoad:
             self._check(f"{name}/hot", found.one(None), values.get("hot"))
             await bucket.put("hot", value, context=found.context)
             values["hot"] = value
-        counters, members = store.bucket(COUNTERS), store.bucket(SETS).set_of("set")
-        await counters.counter("counter").add(1)
-        await members.add(_padded(self._changes))
-        await members.remove(_padded(self._changes - 1))
-        async with counters.map("map").change() as fields:
+        crdts = store.bucket(CRDTS)
+        await crdts.counter("counter").add(1)
+        await crdts.set_of("set").add(_padded(self._changes))
+        await crdts.set_of("set").remove(_padded(self._changes - 1))
+        async with crdts.map("map").change() as fields:
             fields.counter("changes").add(1)
 
     async def replace_keys(self, store: Store, day: int) -> None:
@@ -67,10 +66,10 @@ class DailyLoad:
             bucket = store.bucket(name)
             found = {key: (await bucket.get(key)).one(None) async for key in bucket.scan()}
             self._check(name, found, values)
-        counters, members = store.bucket(COUNTERS), store.bucket(SETS).set_of("set")
-        self._check("counter", await counters.counter("counter").value(), self._changes)
-        self._check("set", await members.value(), {_padded(self._changes)})
-        self._check("map", await counters.map("map").value(), {"changes": self._changes})
+        crdts = store.bucket(CRDTS)
+        self._check("counter", await crdts.counter("counter").value(), self._changes)
+        self._check("set", await crdts.set_of("set").value(), {_padded(self._changes)})
+        self._check("map", await crdts.map("map").value(), {"changes": self._changes})
 
     def _check(self, name: str, found: object, expected: object) -> None:
         self.checks += 1
