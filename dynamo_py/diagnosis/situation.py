@@ -181,16 +181,16 @@ class Situation:
 
     @cached_property
     def newcomers(self) -> set[str]:
-        """The names of the members that have just been admitted, and have no tokens yet."""
+        """The names of the members that have just been admitted, and are still starting."""
         # After its own start, the replying node has known all members for an equally short time.
         longest_ms = max((node.state_ms for node in self.nodes), default=0)
         recent_ms = min(STARTING_MS, longest_ms - 1000)
         return {
             node.name
             for node in self.nodes
-            if not (node.tokens or node.name in self.vitals_of) and 0 <= node.state_ms < recent_ms
+            if node.name not in self.vitals_of and 0 <= node.state_ms < recent_ms
             # Gossip brings a member's address together with its first sign of life.
-            if not node.address or node.state == "up"
+            if not node.address or (node.state == "up" and not node.tokens)
         }
 
     @cached_property

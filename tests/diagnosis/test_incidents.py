@@ -406,6 +406,20 @@ def test_a_node_that_joins_around_the_examination_may_be_slow_to_start(is_in_gos
     simulation(nodes=3, partitions=8).run(main)
 
 
+@pytest.mark.parametrize("is_graceful", [False, True])
+def test_a_member_that_has_just_stopped_is_not_taken_for_a_new_one(is_graceful):
+    async def main(sim):
+        await trio.sleep(5)
+        if is_graceful:
+            sim.host(3).restart_gracefully()
+            await trio.sleep(0.7)  # The node has shut down, and has not started again.
+        sim.crash(3)
+        await trio.sleep(1)
+        assert ("node_down", "node n3") in await warnings(sim)
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
 def test_nodes_that_freeze_during_the_examination_leave_it_incomplete():
     async def main(sim):
         async def freeze():

@@ -132,7 +132,7 @@ def outage(*nodes, **fields):
 
 def test_a_recent_outage_hides_neither_the_duration_nor_the_remedy_of_a_long_outage():
     dead = member("dead", state="down", state_ms=180_000)
-    found = outage(dead, member("restarting", state="down", state_ms=5000))
+    found = outage(dead, member("restarting", address="r:1", state="down", state_ms=5000))
     assert "for at least 5 s (dead for 3 min)" in found.evidence
     assert "`dyn-cli cluster remove dead` if dead is permanently lost" in found.remedy
 

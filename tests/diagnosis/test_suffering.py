@@ -458,7 +458,7 @@ def test_a_note_about_a_leaving_member_does_not_hide_that_no_node_answers():
 @pytest.mark.parametrize(("others_ms", "severity"), [(60_000, "note"), (2000, "warning")])
 def test_a_member_without_an_address_is_new_unless_the_replying_node_is(others_ms, severity):
     nodes = [replace(each, state_ms=others_ms) for each in THREE]
-    nodes.append(member("n4", state="down", tokens=0, keys=-1, state_ms=2000))
+    nodes.append(member("n4", state="down", keys=-1, state_ms=2000))
     vitals = [each._replace(unreachable=("n4",)) for each in with_n3()]
     code = "not_examined" if severity == "note" else "node_down"
     assert lines(nodes, vitals) == f"{severity} {code}: node n4"

@@ -28,7 +28,7 @@ MIB = 1024 * 1024
 
 def node(name: str, **fields: Any) -> NodeStatus:
     """Return the status of a healthy member, with ``fields`` overridden."""
-    usual = NodeStatus(name, "", "", "", 1, "member", "up", 8, 0, 0, 0, state_ms=240_000)
+    usual = NodeStatus(name, "", f"{name}:1", "", 1, "member", "up", 8, 0, 0, 0, state_ms=240_000)
     return msgspec.structs.replace(usual, **fields)
 
 
