@@ -36,6 +36,8 @@ MISSES_MIN = 2
 few nodes probe it."""
 STARTING_MS = 15_000
 """Maximum time that a new member may need to answer after its admission."""
+STATUS_SKEW_MS = 1000
+"""Maximum difference between the ages in one status of states that began at the same time."""
 
 
 @dataclass(frozen=True)
@@ -184,7 +186,7 @@ class Situation:
         """The names of the members that have just been admitted, and are still starting."""
         # After its own start, the replying node has known all members for an equally short time.
         longest_ms = max((node.state_ms for node in self.nodes), default=0)
-        recent_ms = min(STARTING_MS, longest_ms - 1000)
+        recent_ms = min(STARTING_MS, longest_ms - STATUS_SKEW_MS)
         return {
             node.name
             for node in self.nodes

@@ -5,7 +5,8 @@ starts a *watch*, during which a timer measures the lag of the loop. A request c
 timer was punctual while the request was in flight. A client without slow requests has no timer.
 
 A request of `SLOW_S` always counts. Requests of `DELAYED_S` count only if they are `DELAYED_SHARE`
-of the client's requests to their node, in a window of `WINDOW_S`.
+of the client's requests to their node, in a window of `WINDOW_S`. A node's window goes on for as
+long as its delayed gets reach that share, but are fewer than `WINDOW_DELAYS_MIN`.
 """
 
 from __future__ import annotations
