@@ -102,12 +102,14 @@ def _is_task(finding: Finding, found: Situation) -> bool:
 def _nodes(found: Situation) -> str:
     """Say how many nodes are up, and name those that are down or impaired."""
     nodes, down = found.nodes, found.down
-    up = len(nodes) - len(down)
+    new = [node for node in nodes if node.name in found.newcomers]
+    up = len(nodes) - len(down) - len(new)
     notes = []
     if down:
         notes.append(f"{_names(down, found)} down{duration(down)}")
-    suspect = [node for node in nodes if node.state == "suspect" and not found.is_down(node)]
+    suspect = [n for n in nodes if n.state == "suspect" and not found.is_down(n) and n not in new]
     for affected, condition in (
+        (new, "starting"),
         (suspect, "just stopped responding"),
         ([node for node in nodes if node.state == "drained"], "drained"),
         ([node for node in nodes if node.disk_full], "out of disk space"),

@@ -79,6 +79,15 @@ def test_a_suspected_node_is_named_without_an_alarm():
     assert (found.tone, found.todo) == (Tone.BUSY, [])
 
 
+@pytest.mark.parametrize("state", ["up", "suspect", "down"])
+def test_a_member_that_is_still_starting_does_not_count_as_up(state):
+    nodes = five(state=state, state_ms=2000, address="")
+    vitals = [NodeVitals(each.name, 240_000) for each in nodes if each.address]
+    found = summarize(Situation(Status("c", 1, "", True, nodes, [], 64, 3), vitals=vitals))
+    assert found.text.startswith("4 of 5 nodes are up (n3 starting), ")
+    assert found.tone is not Tone.WARNING
+
+
 def test_without_a_majority_the_others_must_be_started_immediately():
     gone = [node(f"n{i}", state="down") for i in (2, 3, 4, 5)]
     found = summary_of(node("n1"), *gone, loss=Loss([], 64, 16, 48, 0))
