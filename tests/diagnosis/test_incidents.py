@@ -584,6 +584,18 @@ def test_programs_whose_nodes_were_all_silent_report_their_timeouts_when_they_cl
     simulation(nodes=3, partitions=8).run(main)
 
 
+def test_a_client_reports_its_delays_even_if_every_node_answers_late():
+    async def main(sim):
+        async with sim.client("app") as store:
+            await store.bucket("b").get("k")
+            sim.network.slow({(host.machine, "app"): 0.5 for host in sim.hosts})
+            for number in range(50):
+                await store.bucket("b").get(f"k{number}")
+            assert [code for code, _ in await warnings(sim)] == ["requests_slow"]
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
 def test_a_node_that_accepts_no_further_client_is_named():
     async def main(sim):
         await sim.store.admin.set_config("n3", {"server.client_connections_max": 1})

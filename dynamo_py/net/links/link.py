@@ -812,7 +812,8 @@ class LinkCore:
     @property
     def is_suspect(self) -> bool:
         """Whether the other side has left requests or a probe unanswered, and is still silent."""
-        return self._is_probing or self._silent_s > 0
+        has_received = self.received != self._received_before  # Since the last sweep.
+        return (self._is_probing or self._silent_s > 0) and not has_received
 
     @property
     def _is_full(self) -> bool:
