@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from itertools import cycle, islice
 
 import pytest
 import trio
@@ -148,6 +149,31 @@ def test_one_delayed_get_does_not_dilute_the_delays_of_another_node():
     client = Client()
     trio.run(main)
     assert [each.operation for report in client.sent for each in report] == ["request"]
+
+
+@pytest.mark.parametrize("operation", ["get", "put"])
+@pytest.mark.parametrize(
+    ("pattern", "pause_s", "is_reported"),
+    [
+        ([0.8], 1, True),
+        ([0.3], 60, True),
+        ([0.3, 0, 0, 0], 0, True),
+        ([0.3] * 3 + [0] * 27, 0.25, False),
+    ],
+    ids=["few requests", "one a minute", "exactly a quarter", "a tenth"],
+)
+def test_the_share_of_delays_decides_at_any_rate(operation, pattern, pause_s, is_reported):
+    async def main():
+        await client.request(0.3, operation)
+        for _ in range(3):  # The first delay has only started the watch.
+            await client.request(0, operation)
+        for took_s in islice(cycle(pattern), 8 if pause_s == 60 else 150):
+            await client.wait(pause_s)
+            await client.request(took_s, operation)
+
+    client = Client()
+    trio.run(main)
+    assert bool(client.sent) is is_reported
 
 
 def test_rare_delays_are_not_reported_and_their_watch_ends():

@@ -4,9 +4,9 @@ A reply also seems late if the client's own event loop was blocked. So the first
 starts a *watch*, during which a timer measures the lag of the loop. A request counts only if the
 timer was punctual while the request was in flight. A client without slow requests has no timer.
 
-A request of `SLOW_S` always counts. Requests of `DELAYED_S` count only if they are `DELAYED_SHARE`
+Each such request of `SLOW_S` counts. Requests of `DELAYED_S` count only if they are `DELAYED_SHARE`
 of the client's requests to their node, in a window of `WINDOW_S`. A node's window goes on for as
-long as its delayed gets reach that share, but are fewer than `WINDOW_DELAYS_MIN`.
+long as its delays, or its delayed gets alone, reach that share but are too few to rule out chance.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from dynamo_py.client.problems.reports import ProblemReports
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.vitals import DELAYED, DELAYED_S, DELAYED_SHARE, SLOW, SLOW_S
 
-WATCH_S = 30.0
-"""How long a watch lasts after the latest slow request."""
+WATCH_S = 90.0
+"""How long a watch lasts after the latest slow request. It covers a job that runs each minute."""
 TICK_S = 0.05
 """The interval of the timer. The loop counts as blocked if a tick is late by as much."""
-WINDOW_S, WINDOW_DELAYS_MIN = 3.0, 3
-"""The minimum length of a window, and the minimum number of delays in it."""
+WINDOW_S = 3.0
+"""The minimum length of a window."""
+MARGIN_DELAYS, ENOUGH_DELAYS = 2, 12
+"""Delays must exceed their share by this margin, unless there are enough of them."""
 
 Tick = Callable[[], Coroutine[Any, Any, float | None]]
 
@@ -84,14 +86,14 @@ class Delays:
         totals: Counter[bytes] = Counter()
         for (node, _), (count, _) in delays.items():
             totals[node] += count
-        # These nodes' windows go on, because their delayed gets are frequent but still too few.
+        gets = ((node, count) for (node, name), (count, _) in delays.items() if name == "get")
         undecided = {
             node
-            for (node, operation), (count, _) in delays.items()
-            if operation == "get" and DELAYED_SHARE * requests[node] <= count < WINDOW_DELAYS_MIN
+            for node, count in (*totals.items(), *gets)
+            if DELAYED_SHARE * requests[node] <= count < _conclusive_delays(requests[node])
         }
         for (node, operation), (count, longest_s) in delays.items():
-            count_min = max(WINDOW_DELAYS_MIN, DELAYED_SHARE * requests[node])
+            count_min = _conclusive_delays(requests[node])
             if is_recent and node in undecided:
                 self._requests[node] = requests[node]
                 self._delays[node, operation] = count, longest_s
@@ -116,3 +118,9 @@ class Delays:
             return None
         self._tick_due_s = now_s + TICK_S
         return TICK_S
+
+
+def _conclusive_delays(requests: int) -> float:
+    """Return the number of delays from which chance hardly explains their share of ``requests``."""
+    share = DELAYED_SHARE * requests
+    return max(share, min(share + MARGIN_DELAYS, ENOUGH_DELAYS))
