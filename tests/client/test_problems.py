@@ -141,7 +141,7 @@ def test_one_delayed_get_does_not_dilute_the_delays_of_another_node():
     async def main():
         await client.request(0.3)
         await client.request(0.3)
-        for took_s in [0.3] * 10 + [0.01] * 1000:
+        for took_s in [0.3] * 12 + [0.01] * 1000:
             began_s = client.now_s
             await client.wait(took_s)
             client.delays.note(b"n3", "put", KEY, began_s, took_s)
@@ -174,6 +174,42 @@ def test_the_share_of_delays_decides_at_any_rate(operation, pattern, pause_s, is
     client = Client()
     trio.run(main)
     assert bool(client.sent) is is_reported
+
+
+@pytest.mark.parametrize(("idle_s", "reported"), [(0, 5), (10, 0)])
+def test_a_client_that_closes_reports_only_its_current_delays(idle_s, reported):
+    async def main():
+        for _ in range(6):
+            await client.request(0.4)
+        await client.wait(idle_s)
+        await client.request(0)
+        assert client.sent == []
+
+    client = Client()
+    trio.run(main)
+    client.delays.finish()
+    assert client.totals.total() == reported
+
+
+def test_delayed_gets_do_not_hold_back_the_report_of_delayed_puts():
+    async def main():
+        for operation in ["get", "put", "put", "put"] * 3:
+            await client.request(0.45, operation)
+
+    client = Client()
+    trio.run(main)
+    assert [each.operation for report in client.sent for each in report] == ["request"]
+
+
+def test_the_windows_of_departed_nodes_are_forgotten():
+    async def main():
+        for number in range(50):
+            await client.wait(WATCH_S / 2)
+            client.delays.note(b"%d" % number, "put", KEY, client.now_s - 0.3, 0.3)
+
+    client = Client()
+    trio.run(main)
+    assert len(client.delays._windows) <= 3
 
 
 def test_rare_delays_are_not_reported_and_their_watch_ends():

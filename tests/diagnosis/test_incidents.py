@@ -596,6 +596,21 @@ def test_a_client_reports_its_delays_even_if_every_node_answers_late():
     simulation(nodes=3, partitions=8).run(main)
 
 
+def test_short_jobs_report_the_delays_of_puts_whose_condition_fails():
+    async def main(sim):
+        await sim.store.bucket("b").put("taken", b"v")
+        sim.network.slow({(sim.host(1).machine, "app"): 0.3})
+        for _ in range(3):
+            async with sim.client("app") as store:
+                for _ in range(6):
+                    with pytest.raises(DynamoError, match="exists already"):
+                        await store.bucket("b").put("taken", b"v", if_absent=True)
+            await trio.sleep(6)
+        assert [code for code, _ in await warnings(sim)] == ["requests_slow"]
+
+    simulation(nodes=1, partitions=8).run(main)
+
+
 def test_a_node_that_accepts_no_further_client_is_named():
     async def main(sim):
         await sim.store.admin.set_config("n3", {"server.client_connections_max": 1})

@@ -32,8 +32,8 @@ ALLOWED = (
     # The senders of the latest transfer, which the next transfer drops.
     "TransferReceiver._busy_s",
 )
-# The nodes of the latest window of a few seconds, which the next window replaces.
-ALLOWED_IN_CLIENTS = {"Delays._requests", "Delays._delays"}
+# The nodes that have recently delayed a request. The next watch forgets them.
+ALLOWED_IN_CLIENTS = {"Delays._windows"}
 
 
 @pytest.fixture

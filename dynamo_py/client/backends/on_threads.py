@@ -157,6 +157,7 @@ class ThreadedRequests(RemoteRequests):
             self._stats = of_all_threads(environment.random)
             self._router.use_stats(self._stats)
             self._reports.clear()  # The parent reports them.
+            self._delays.clear()
             pool = self._new_pool(environment)
             pool.take_over_from(self._pool)
             self._pool = pool

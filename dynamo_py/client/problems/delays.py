@@ -4,18 +4,22 @@ A reply also seems late if the client's own event loop was blocked. So the first
 starts a *watch*, during which a timer measures the lag of the loop. A request counts only if the
 timer was punctual while the request was in flight. A client without slow requests has no timer.
 
-Each such request of `SLOW_S` counts. Requests of `DELAYED_S` count only if they are `DELAYED_SHARE`
-of the client's requests to their node, in a window of `WINDOW_S`. A node's window goes on for as
-long as its delays, or its delayed gets alone, reach that share but are too few to rule out chance.
+Each such request of `SLOW_S` counts. A request of `DELAYED_S` opens a *window* for its node. Once
+the window has lasted `WINDOW_S`, it is dropped if less than `DELAYED_SHARE` of its requests were
+delayed. It is reported at the first delay that rules out chance, so each report is up to date.
+
+Only ordinary gets never wait for another region, so they have a window of their own. The window of
+the other requests takes the delayed gets as evidence too, but does not report them again.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any
+
+import msgspec
 
 from dynamo_py.client.problems.reports import ProblemReports
 from dynamo_py.wire.client.buckets import is_strong
@@ -26,11 +30,31 @@ WATCH_S = 90.0
 TICK_S = 0.05
 """The interval of the timer. The loop counts as blocked if a tick is late by as much."""
 WINDOW_S = 3.0
-"""The minimum length of a window."""
-MARGIN_DELAYS, ENOUGH_DELAYS = 2, 12
+"""The minimum length of a window. The requests after a short stall must have time to dilute it."""
+MARGIN_DELAYS, ENOUGH_DELAYS = 3, 12
 """Delays must exceed their share by this margin, unless there are enough of them."""
+_GET, _OTHER = "get", "request"
 
 Tick = Callable[[], Coroutine[Any, Any, float | None]]
+
+
+class _Window(msgspec.Struct):
+    """The requests to one node since a delay."""
+
+    opened_s: float
+    delayed_s: float
+    """The time of the latest delay that this window reports."""
+    requests: int = 0
+    delays: int = 0
+    own_delays: int = 0
+    """The number of delays that this window reports."""
+    longest_s: float = 0.0
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether the delays reach their share, and chance hardly explains that."""
+        share = DELAYED_SHARE * self.requests
+        return self.delays >= max(share, min(share + MARGIN_DELAYS, ENOUGH_DELAYS))
 
 
 class Delays:
@@ -52,55 +76,62 @@ class Delays:
         self._tick_due_s = math.inf
         """The time of the next tick, or infinity if there is no timer."""
         self._punctual_since_s = -math.inf
-        self._window_ends_s = -math.inf
-        self._requests: Counter[bytes] = Counter()
-        self._delays: dict[tuple[bytes, str], tuple[int, float]] = {}
-        """The number and the longest duration of this window's delays, by node and operation."""
+        self._windows: dict[tuple[bytes, str], _Window] = {}
+        """The open windows, by node and operation. Threads share them without a lock."""
 
     def note(self, node: bytes, operation: str, key: bytes, began_s: float, took_s: float) -> None:
         """Record how long the node with the id ``node`` has made a request for ``key`` wait."""
         now_s = self._monotonic()
-        if now_s >= self._window_ends_s:
-            self._end_window(now_s)
-        self._requests[node] += 1
-        if took_s < DELAYED_S:
-            if now_s >= self._watch_ends_s:
-                self.noted_from_s = DELAYED_S
-            return
-        self._watch(now_s)
-        # The reply may be handled before an overdue tick.
-        if began_s < self._punctual_since_s or now_s >= self._tick_due_s + TICK_S:
-            return
-        if took_s >= SLOW_S:
-            self._reports.count(SLOW, operation, key, node, took_s=took_s)
-        else:
-            # Only these gets never wait for another region, so they can be judged apart.
-            source = node, "get" if operation == "get" and not is_strong(key) else "request"
-            count, longest_s = self._delays.get(source, (0, 0.0))
-            self._delays[source] = count + 1, max(longest_s, took_s)
+        delayed = None
+        if took_s >= DELAYED_S:
+            self._watch(now_s)
+            # The reply may be handled before an overdue tick.
+            is_punctual = began_s >= self._punctual_since_s and now_s < self._tick_due_s + TICK_S
+            if is_punctual and took_s >= SLOW_S:
+                self._reports.count(SLOW, operation, key, node, took_s=took_s)
+            elif is_punctual:
+                delayed = _GET if operation == "get" and not is_strong(key) else _OTHER
+        elif now_s >= self._watch_ends_s:
+            self.noted_from_s = DELAYED_S
+            self.clear()
+        if delayed is not None:
+            self._add_delay(node, delayed, took_s, now_s)
+        for name in (_GET, _OTHER):
+            if (window := self._windows.get((node, name))) is None:
+                continue
+            window.requests += 1
+            window.delays += delayed in (name, _GET)
+            if now_s < window.opened_s + WINDOW_S:
+                continue
+            if window.delays < DELAYED_SHARE * window.requests:
+                self._windows.pop((node, name), None)
+            elif delayed == name and window.is_conclusive:
+                self._report(node, name, window)
 
-    def _end_window(self, now_s: float) -> None:
-        requests, delays = self._requests, self._delays.copy()
-        is_recent = now_s < self._watch_ends_s
-        self._requests, self._delays, self._window_ends_s = Counter(), {}, now_s + WINDOW_S
-        totals: Counter[bytes] = Counter()
-        for (node, _), (count, _) in delays.items():
-            totals[node] += count
-        gets = ((node, count) for (node, name), (count, _) in delays.items() if name == "get")
-        undecided = {
-            node
-            for node, count in (*totals.items(), *gets)
-            if DELAYED_SHARE * requests[node] <= count < _conclusive_delays(requests[node])
-        }
-        for (node, operation), (count, longest_s) in delays.items():
-            count_min = _conclusive_delays(requests[node])
-            if is_recent and node in undecided:
-                self._requests[node] = requests[node]
-                self._delays[node, operation] = count, longest_s
-            elif is_recent and totals[node] >= count_min:
-                # The gets are judged apart only if they are enough by themselves.
-                name = operation if count >= count_min else "request"
-                self._reports.count(DELAYED, name, b"", node, times=count, took_s=longest_s)
+    def finish(self) -> None:
+        """Report the current delays of a client that closes, and so has no further requests."""
+        for (node, name), window in self._windows.copy().items():
+            if window.is_conclusive and self._monotonic() < window.delayed_s + WINDOW_S:
+                self._report(node, name, window)
+
+    def clear(self) -> None:
+        """Forget the delays that have not been reported."""
+        self._windows = {}
+
+    def _add_delay(self, node: bytes, name: str, took_s: float, now_s: float) -> None:
+        window = self._windows.get((node, name))
+        if window is None or now_s >= window.delayed_s + WATCH_S:
+            # No request ends the window of a node that has left.
+            windows = self._windows.copy().items()
+            self._windows = {at: each for at, each in windows if now_s < each.delayed_s + WATCH_S}
+            window = self._windows[node, name] = _Window(now_s, now_s)
+        window.own_delays += 1
+        window.delayed_s, window.longest_s = now_s, max(window.longest_s, took_s)
+
+    def _report(self, node: bytes, name: str, window: _Window) -> None:
+        self._windows.pop((node, name), None)
+        times, took_s = window.own_delays, window.longest_s
+        self._reports.count(DELAYED, name, b"", node, times=times, took_s=took_s)
 
     def _watch(self, now_s: float) -> None:
         self._watch_ends_s, self.noted_from_s = now_s + WATCH_S, 0.0
@@ -118,9 +149,3 @@ class Delays:
             return None
         self._tick_due_s = now_s + TICK_S
         return TICK_S
-
-
-def _conclusive_delays(requests: int) -> float:
-    """Return the number of delays from which chance hardly explains their share of ``requests``."""
-    share = DELAYED_SHARE * requests
-    return max(share, min(share + MARGIN_DELAYS, ENOUGH_DELAYS))
