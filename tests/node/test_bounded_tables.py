@@ -188,6 +188,10 @@ async def test_no_table_grows_with_past_http_requests(tmp_path):
                     assert b"".join([part async for part in stream]).startswith(b"HTTP/1.1")
 
         async def measure():
+            # If a read has reached the disk, each get sets a timer and cancels it. Such entries
+            # stay until they are due, or until the heap is full.
+            heap = node.node.timers._heap
+            heap[:] = sorted(entry for entry in heap if entry[2].steps)
             return container_sizes({"node": node.node, **module_variables()})
 
         with small_bounds(SMALL_TABLES):
