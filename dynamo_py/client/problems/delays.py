@@ -26,7 +26,7 @@ from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.vitals import DELAYED, DELAYED_S, DELAYED_SHARE, SLOW, SLOW_S
 
 WATCH_S = 90.0
-"""How long a watch lasts after the latest slow request. It covers a job that runs each minute."""
+"""How long a watch lasts after the latest slow request. It spans pauses of a minute."""
 TICK_S = 0.05
 """The interval of the timer. The loop counts as blocked if a tick is late by as much."""
 WINDOW_S = 3.0
