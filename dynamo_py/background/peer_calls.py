@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from typing import TypeVar, cast
-
-import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.runtime.lifetimes import background
 from dynamo_py.wire.messages import DECLARED, Message, Request
 from dynamo_py.wire.peer.replicas import OtherPlacement
 
 ANSWER_S = 10.0
 """Timeout for a request that the other node answers immediately, or after a single commit."""
-WATCH_S = 0.5
-"""Interval at which `while_up` checks its node."""
 
 M = TypeVar("M", bound=Message)
 
@@ -67,20 +60,3 @@ def _unexpected(answer: Message, kind: type[Message]) -> NodeUnavailable:
     if isinstance(answer, OtherPlacement):
         return NodeUnavailable("the ring is changing")
     return NodeUnavailable(f"expected {kind.__name__}, received {type(answer).__name__}")
-
-
-@asynccontextmanager
-async def while_up(view: Callable[[], ClusterView], node: bytes) -> AsyncIterator[None]:
-    """Cancel the block and raise `NodeUnavailable` if ``node`` is down, or goes down."""
-
-    async def watch() -> None:
-        while view().is_up(node):  # noqa: ASYNC110
-            await trio.sleep(WATCH_S)
-        scope.cancel()
-
-    with trio.CancelScope() as scope:
-        async with background() as nursery:
-            nursery.start_soon(watch)
-            yield
-    if scope.cancelled_caught:
-        raise NodeUnavailable(f"{view().name_of(node)} is down")

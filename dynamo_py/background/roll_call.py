@@ -20,7 +20,8 @@ from contextlib import suppress
 
 import trio
 
-from dynamo_py.background.peer_calls import ANSWER_S, ask, while_up
+from dynamo_py.background.peer_calls import ANSWER_S, ask
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError

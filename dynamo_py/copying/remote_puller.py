@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import ask, while_up
+from dynamo_py.background.peer_calls import ask
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.repair.anti_entropy.exchange import PAGE_ROWS, AntiEntropy
 from dynamo_py.replica.store import OnCommit

@@ -38,8 +38,9 @@ import trio
 
 from dynamo_py import ring
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import ANSWER_S, ask, checked_reply, send, while_up
+from dynamo_py.background.peer_calls import ANSWER_S, ask, checked_reply, send
 from dynamo_py.cluster.changes.majorities import is_replacement
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView, Placement

@@ -22,7 +22,7 @@ from functools import partial
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import while_up
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.copying.displaced import DisplacedPrimaries
 from dynamo_py.copying.history import HistoryInquiry

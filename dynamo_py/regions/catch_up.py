@@ -22,8 +22,9 @@ from functools import partial
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import ask, while_up
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.background.roll_call import RollCall
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.planning import is_first_primary_up

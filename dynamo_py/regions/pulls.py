@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import while_up
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.errors import DynamoError, NodeUnavailable, StorageError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.regions.missed_writes import read_digests

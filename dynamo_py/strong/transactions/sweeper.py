@@ -1,14 +1,16 @@
 """Finishes the transactions whose node has stopped, and removes the marks of all transactions.
 
-Each primary in the home region sweeps the entries that its records have kept for `PATIENCE_S`:
+A key's first reachable primary in the home region sweeps its old entries, unless their commit is
+still running. The other primaries wait longer, and so sweep only what that primary has missed.
 
-    intent    Unless the commit is still running, abort it on the anchor. Then apply or drop the
-              intent, according to the anchor's answer.
+    intent    Abort the commit on the anchor. Then apply or drop the intent, according to the
+              anchor's answer.
     mark      Apply the other keys' intents, and then forget the mark.
 
 A reading intent for which an older commit waits is finished immediately, to prevent a deadlock.
 
-A sweep is safe at any time. The timeouts only keep it from aborting healthy commits.
+A sweep is safe at any time. But it costs as much as a commit, so sweeping slow commits would make
+the next commits slow too.
 
 An *intent* reserves a key for a transaction. The *anchor* is the key whose write decides the
 transaction, and a *mark* on it records the commit. Intents and marks are called *entries*.
@@ -18,13 +20,15 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 
 import trio
 
 from dynamo_py.causality.intents import CommitMark, Intent, stored_entries
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.tombstones.due_index import ALL_UNFINISHED, DueIndex
@@ -41,13 +45,21 @@ from dynamo_py.wire.peer.transactions import CommitStatus, CommitStep, GetCommit
 SWEEP_S = 0.1
 """Interval between two sweeps, while any record has an entry."""
 PATIENCE_S = 0.5
-"""Age at which an entry is swept, and the pause after a failed attempt."""
-STATUS_S = 1.5
-"""Timeout for asking a node whether it is still running a commit."""
+"""Age at which an intent is swept."""
+MARK_PATIENCE_S = 5.0
+"""Age at which a mark is swept. No request waits for a mark, and its commit normally removes it."""
+STANDBY_FACTOR = 4
+"""Multiple of the patience that a primary adds for each reachable primary before it."""
+PAUSE_S_MAX = 2.0
+"""Attempts to finish an entry back off exponentially from `PATIENCE_S` to `PAUSE_S_MAX`."""
+STATUS_S = 5.0
+"""Timeout for asking a node that is up about a commit. Most commits have timed out by then."""
 FINISH_S = 5.0
 """Timeout for finishing one transaction."""
 FINISHING_MAX = 256
 """Maximum number of entries that are being finished concurrently."""
+FINISHING_MARKS_MAX = 16
+"""Maximum number of marks among those entries."""
 SEARCH_S = 5.0
 """Maximum interval between searches of the due index for entries that `UnfinishedKeys` lacks."""
 SEARCH_ROWS, SEARCH_BYTES = 200, 1024 * 1024
@@ -56,6 +68,15 @@ START_ROWS_MAX = 100_000
 """Maximum number of a partition's rows in the due index that a starting node reads."""
 
 _KeyEntry = tuple[bytes, Intent | CommitMark]
+
+
+class _Attempts:
+    """Times the attempts to finish one entry."""
+
+    def __init__(self, seen_s: float) -> None:
+        self.stored_s = seen_s - SWEEP_S  # The entry may be one interval old when it is first seen.
+        self.next_s = self.stored_s + PATIENCE_S
+        self.backoff = Backoff(PATIENCE_S, PAUSE_S_MAX)
 
 
 class TransactionSweeper:
@@ -80,7 +101,7 @@ class TransactionSweeper:
         self._work = Signal()
         unfinished.on_first.subscribe(self._work.set)
         self._forgets: list[CommitStep] = []
-        self._due_s: dict[_KeyEntry, float] = {}
+        self._attempts: dict[_KeyEntry, _Attempts] = {}
         self._finishing: set[_KeyEntry] = set()
         self._obstructing: list[tuple[bytes, Intent]] = []
         """The entries in `_finishing` whose abort has yet to start."""
@@ -105,8 +126,8 @@ class TransactionSweeper:
                 if self._forgets:
                     forgets, self._forgets = self._forgets, []
                     nursery.start_soon(self._steps.run_batch, forgets, self._monotonic() + FINISH_S)
-                room = FINISHING_MAX - len(self._finishing)
-                for key, entry in self._overdue()[:room]:
+                self._track_entries()
+                for key, entry in self._overdue():
                     self._finishing.add((key, entry))
                     nursery.start_soon(self._finish, key, entry)
 
@@ -153,33 +174,54 @@ class TransactionSweeper:
                         with suppress(DynamoError):  # A damaged key must not stop the others.
                             await self._finish_intent(key, entry)
 
-    def _overdue(self) -> list[_KeyEntry]:
-        """Update the ages of the entries, and return those to finish, longest waiting first."""
-        view = self._coordinator.view
-        now_s = self._monotonic()
-        earlier = self._due_s
+    def _track_entries(self) -> None:
+        """Start to time the new entries, and stop timing those that are gone."""
+        view, now_s, earlier = self._coordinator.view, self._monotonic(), self._attempts
         # Only the primaries in the home region sweep a key.
         own = view.placement.partitions_of(view.me) if self._coordinator.home.is_here else ()
-        # An entry that this sweep is the first to see may be one interval old already.
-        new_due_s = now_s + PATIENCE_S - SWEEP_S
-        self._due_s = due_s = {
-            (key, entry): earlier.get((key, entry), new_due_s)
+        self._attempts = {
+            (key, entry): earlier.get((key, entry)) or _Attempts(now_s)
             for key, (partition, entries) in self._unfinished.by_key.items()
             if partition in own
             for entry in entries
         }
-        self.statistics.record_sweep(due_s)
-        overdue = [each for each in due_s if due_s[each] <= now_s and each not in self._finishing]
-        return sorted(overdue, key=due_s.__getitem__)
+        self.statistics.record_sweep(self._attempts)
+
+    def _overdue(self) -> list[_KeyEntry]:
+        """Return the entries to finish now: intents before marks, and longest waiting first."""
+        due = [each for each in self._attempts if self._is_due(*each)]
+        due.sort(key=lambda each: self._attempts[each].next_s)
+        intents = [each for each in due if isinstance(each[1], Intent)]
+        marks = [each for each in due if isinstance(each[1], CommitMark)]
+        finishing_marks = sum(isinstance(entry, CommitMark) for _, entry in self._finishing)
+        chosen = intents + marks[: FINISHING_MARKS_MAX - finishing_marks]
+        return chosen[: FINISHING_MAX - len(self._finishing)]
+
+    def _is_due(self, key: bytes, entry: Intent | CommitMark) -> bool:
+        attempts, now_s = self._attempts[key, entry], self._monotonic()
+        age_s = now_s - attempts.stored_s
+        patience_s = PATIENCE_S if isinstance(entry, Intent) else MARK_PATIENCE_S
+        if age_s < patience_s or now_s < attempts.next_s or (key, entry) in self._finishing:
+            return False
+        return age_s >= patience_s * (1 + STANDBY_FACTOR * len(self._earlier_primaries(key)))
+
+    def _earlier_primaries(self, key: bytes) -> list[bytes]:
+        """Return the reachable primaries that precede this node in the key's preference list."""
+        view = self._coordinator.view
+        primaries = view.route(view.partition_of(key)).primaries
+        earlier = takewhile(lambda node: node != view.me, primaries)
+        return [n for n in earlier if view.is_up(n) and self._peers.watch_process(view, n)]
 
     async def _finish(self, key: bytes, entry: Intent | CommitMark) -> None:
         """Finish the transaction of one entry, unless its commit is still running."""
         try:
-            with suppress(DynamoError):  # A later sweep tries again.
-                if isinstance(entry, CommitMark):
-                    await self._finish_mark(key, entry)
-                elif not await self._is_running(entry):
-                    await self._finish_intent(key, entry)
+            # A commit that has ended during the question has usually removed its entry.
+            if not await self._is_running(key, entry) and self._unfinished.has(key, entry):
+                with suppress(DynamoError):  # A later sweep tries again.
+                    if isinstance(entry, CommitMark):
+                        await self._finish_mark(key, entry)
+                    else:
+                        await self._finish_intent(key, entry)
             # Read the record again, because a failed disk commit may have undone the entry.
             with suppress(DynamoError):
                 partition = self._coordinator.view.partition_of(key)
@@ -188,19 +230,25 @@ class TransactionSweeper:
         finally:
             self._finishing.remove((key, entry))
             # If the entry is still there, the next attempt comes after a pause.
-            self._due_s[key, entry] = self._monotonic() + PATIENCE_S
+            if attempts := self._attempts.get((key, entry)):
+                attempts.next_s = self._monotonic() + attempts.backoff.take_pause_s()
 
-    async def _is_running(self, intent: Intent) -> bool:
-        """Return whether the node that stored ``intent`` confirms that its commit is running."""
+    async def _is_running(self, key: bytes, entry: Intent | CommitMark) -> bool:
+        """Ask the node of an entry's commit whether it still runs it. False if it has failed."""
         view, reply = self._coordinator.view, AwaitedReply()
-        if not view.is_up(intent.node):
+        if isinstance(entry, Intent):
+            node = entry.node
+        else:  # A mark names no node, but clients send a commit to the anchor's first primary.
+            node = next(iter(self._earlier_primaries(key)), view.me)
+        if not view.is_up(node):
             return False
-        asked = GetCommitStatus(intent.write_id)
-        self._peers.ask(view, intent.node, asked, wait_s=STATUS_S, on_reply=reply)
+        asked = GetCommitStatus(entry.write_id)
+        self._peers.ask(view, node, asked, wait_s=STATUS_S, on_reply=reply)
         try:
-            return await reply.wait() == CommitStatus(is_running=True)
-        except DynamoError:
-            return False
+            async with while_up(lambda: self._coordinator.view, node):
+                return await reply.wait() == CommitStatus(is_running=True)
+        except DynamoError as error:
+            return isinstance(error, Overloaded)
 
     async def _finish_intent(self, key: bytes, intent: Intent) -> None:
         """Resolve the intent of an abandoned commit, and count it."""

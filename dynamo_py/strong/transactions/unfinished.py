@@ -51,6 +51,10 @@ class UnfinishedKeys:
         if key in self._released and not self.is_held(key):
             self._released.pop(key).set()
 
+    def has(self, key: bytes, entry: Intent | CommitMark) -> bool:
+        """Return whether the key is known to have ``entry``."""
+        return key in self.by_key and entry in self.by_key[key].entries
+
     def is_held(self, key: bytes) -> bool:
         """Return whether the key is known to have an intent that writes it."""
         return key in self.by_key and self.by_key[key].is_held

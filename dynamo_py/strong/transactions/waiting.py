@@ -17,6 +17,7 @@ from dynamo_py.coordinator.retries import KeyHeld
 from dynamo_py.coordinator.strong_expiry import has_expired
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.replica.writes import Write
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.strong.proposals import Proposals
@@ -30,8 +31,9 @@ from dynamo_py.strong.transactions.sharing import (
     role_of,
 )
 
-RECHECK_S = 0.25
-"""How long a request waits for a held key, in case this node does not learn of the release."""
+RECHECK_S, RECHECK_S_MAX = 0.25, 1.0
+"""A waiting request reads its held key again, in case this node does not learn of the release.
+These reads back off exponentially from `RECHECK_S` to `RECHECK_S_MAX`."""
 TICK_S = 0.001
 """Added to the wait for the end of a turn, so that rounding cannot end it early."""
 TURN_SHARE = 0.5
@@ -117,12 +119,13 @@ class WaitingRequests:
         role, signal = role_of(write), Signal()
         waiting = self._waiting.setdefault((key, role), {})
         waiting[signal] = rank_of(write.write_id if write else b"")
+        recheck = Backoff(RECHECK_S, RECHECK_S_MAX)
         try:
             if role == "reader":
                 await self._allow_shared_holds()
             with trio.move_on_after(max(0.0, give_up_s - self._clock.monotonic())):
                 while self._must_wait(request, deadline):
-                    await self._wait_once(request, signal, refresh)
+                    await self._wait_once(request, signal, refresh, recheck)
         finally:
             del waiting[signal]
             if not waiting:
@@ -131,7 +134,11 @@ class WaitingRequests:
         return True
 
     async def _wait_once(
-        self, request: StrongRequest, signal: Signal, refresh: Callable[[], Awaitable[None]]
+        self,
+        request: StrongRequest,
+        signal: Signal,
+        refresh: Callable[[], Awaitable[None]],
+        recheck: Backoff,
     ) -> None:
         """Wait for the end of the readers' turn, or for a change of the key."""
         partition, key, write, _ = request
@@ -143,11 +150,12 @@ class WaitingRequests:
             for each in stored_readers(before):
                 if rank_of(each.write_id) > rank_of(write.write_id):
                     self._proposals.unfinished.on_obstructing(key, each)
-        with trio.move_on_after(turn_s + TICK_S if turn_s else RECHECK_S):
+        with trio.move_on_after(turn_s + TICK_S if turn_s else recheck.pause_s):
             await signal.wait()
             return
         # The intents may be in a failed proposal, or another coordinator may have released them.
         if not turn_s and self._proposals.newest(partition, key) == before:
+            recheck.double()
             await refresh()
 
     def on_result(self, key: bytes, write: Write | None, result: object) -> None:

@@ -9,9 +9,10 @@ from itertools import combinations
 import pytest
 import trio
 
-from dynamo_py import DiskFull, DynamoError, Overloaded, QuorumNotMet
+from dynamo_py import DeadlineExceeded, DiskFull, DynamoError, Overloaded, QuorumNotMet
 from dynamo_py.causality.intents import stored_entries
 from dynamo_py.client.activity import held_keys
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.strong.transactions.commits import CommitCoordinator
 from dynamo_py.strong.transactions.single_node import SingleNodeCommits
@@ -20,6 +21,7 @@ from dynamo_py.testing import Simulation
 from dynamo_py.testing.faults import RESERVE_BYTES
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
 from dynamo_py.testing.simulation import USER
+from dynamo_py.wire.peer.transactions import GetCommitStatus
 from planted_bugs import with_planted_bugs
 from simulated_regions import eventually, in_regions
 from stalled_commits import half_applied, meet_obstacle
@@ -158,14 +160,59 @@ def test_operators_see_held_keys_and_the_work_of_the_sweeper(monkeypatch, kind, 
     Simulation(nodes=3, partitions=8).run(main)
 
 
-def test_the_sweeper_waits_for_a_commit_that_is_only_slow(monkeypatch):
+def record_aborts(monkeypatch):
+    """Return a list that gets the runner of each abort, which is the first step of every sweep."""
+    runners, decide = [], StepRunner.decide
+
+    async def recording(runner, step, deadline):
+        if step.kind == "abort":
+            runners.append(runner)
+        return await decide(runner, step, deadline)
+
+    monkeypatch.setattr(StepRunner, "decide", recording)
+    return runners
+
+
+@pytest.mark.parametrize(("kind", "stop_s"), [("decide", 8), ("apply", 8), ("forget", 3)])
+def test_a_slow_commit_is_not_swept_even_if_its_node_answers_late(monkeypatch, kind, stop_s):
+    aborts, ask = record_aborts(monkeypatch), Peers.ask
+
     async def main(sim):
-        stopped = StoppedCommit(monkeypatch, "decide")
-        await stopped.abandon(sim)
-        await trio.sleep(1.2)
-        stopped.resumed.set()
+        def asking_late(peers, view, node, message, *, wait_s, on_reply):
+            send = partial(ask, peers, view, node, message, wait_s=wait_s, on_reply=on_reply)
+            if not isinstance(message, GetCommitStatus):
+                return send()
+            time_out = partial(on_reply, DeadlineExceeded("no reply"))
+            timers = next(each.timers for each in sim.nodes.values() if each.view.me == view.me)
+            return timers.set(min(wait_s, 2), send if wait_s > 2 else time_out)
+
+        monkeypatch.setattr(Peers, "ask", asking_late)
+        stopped = StoppedCommit(monkeypatch, kind)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(add_one, sim.store, timeout=60))
+            await trio.sleep(stop_s)
+            stopped.resumed.set()
         await eventually(lambda: is_finished(sim))
+        await trio.sleep(3)
         assert await values(sim.store) == {1}
+        assert not aborts
+
+    Simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize(("fault", "held_s_max"), [("crash", 1), ("pause", 4)])
+def test_one_primary_quickly_frees_each_key_of_a_failed_node(monkeypatch, fault, held_s_max):
+    aborts = record_aborts(monkeypatch)
+
+    async def main(sim):
+        number = await StoppedCommit(monkeypatch, "decide").abandon(sim)
+        await trio.sleep(0.1)
+        others = [node for k, node in sim.nodes.items() if k != number]
+        assert all(node.proposals.unfinished.by_key for node in others)
+        getattr(sim, fault)(number)
+        await eventually(lambda: not any(n.proposals.unfinished.by_key for n in others), held_s_max)
+        if fault == "crash":
+            assert len(aborts) == len(KEYS[1:])
 
     Simulation(nodes=3, partitions=8).run(main)
 
