@@ -1,5 +1,5 @@
-"""The commands of `python -m dynamo_py.testing`: run one seed, run many seeds, or check that runs
-are deterministic.
+"""The commands of `python -m dynamo_py.testing`: run one seed, run many seeds, check that runs
+are deterministic, or measure a spike of load.
 
 The exit status is 0 if all runs passed, 1 if any run failed, 2 for a usage error, and 130 after
 Ctrl-C.
@@ -8,6 +8,7 @@ Ctrl-C.
 from __future__ import annotations
 
 import dataclasses
+import gc
 import os
 import subprocess
 import sys
@@ -20,8 +21,10 @@ import msgspec
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.testing.logs import show_logs, silence_logs
-from dynamo_py.testing.processes import carry_out, carry_out_each
+from dynamo_py.testing.processes import GC_ALLOCATIONS, carry_out, carry_out_each
 from dynamo_py.testing.report import RunResult, StandardRun, replay_command
+from dynamo_py.testing.spikes.calls import KINDS
+from dynamo_py.testing.spikes.measurement import Spike, run_spike
 from dynamo_py.testing.standard import kinds_in
 from dynamo_py.testing.topology import MIXED, TOPOLOGIES
 from dynamo_py.testing.workloads import MIXES
@@ -235,6 +238,41 @@ def worker(*, first: int, count: int, run_limit: float, **run: Any) -> int:
     for result in carry_out_each(runs, processes=1, run_limit_s=run_limit):
         _print_json(result)
     return 0
+
+
+@cli.command()
+@click.option(
+    "--kind",
+    "kinds",
+    type=click.Choice(list(KINDS)),
+    multiple=True,
+    help="Kind of request. Repeat it for several spikes. The default is all kinds.",
+)
+@click.option("--factor", type=POSITIVE, default=10.0, help="Load, as a multiple of the capacity.")
+@click.option("--duration", "duration_s", type=POSITIVE, default=10.0, help="In virtual seconds.")
+@click.option("--clients", type=click.IntRange(min=1), default=1, help="Number of busy clients.")
+@click.option("--slowdown", type=POSITIVE, help="Factor for CPU costs. Each kind has a default.")
+@click.option("--kill", "kills", is_flag=True, help="Kill and restart a node during the spike.")
+@click.option("--nodes", type=click.IntRange(min=1), default=3, help="Number of nodes.")
+@click.option("--seed", type=int, default=1, help="Seed that determines every event.")
+@click.option("--log", "is_logged", is_flag=True, help="Show the nodes' logs on stderr.")
+def spike(*, kinds: Sequence[str], nodes: int, seed: int, is_logged: bool, **options: Any) -> int:
+    """Overload slow nodes, and check that they keep serving and recover."""
+    if is_logged:
+        show_logs()
+    else:
+        silence_logs()
+    gc.set_threshold(GC_ALLOCATIONS)
+    status = 0
+    for kind in kinds or KINDS:
+        result = run_spike(Spike(kind, **options), seed=seed, nodes=nodes)
+        click.echo(result)
+        for error, count in result.errors.items():
+            click.echo(f"  {count:,} {error}")
+        for shortfall in result.shortfalls():
+            click.echo(f"  FAILED: {shortfall}")
+            status = 1
+    return status
 
 
 def run(arguments: Sequence[str]) -> int:

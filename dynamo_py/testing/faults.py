@@ -57,7 +57,7 @@ MOVED_PORT = 8000
 RESERVE_BYTES = 8000
 """The free space on a nearly full disk, which is enough for a few dozen deletes."""
 JUMPS_S = (0.05, 1.0, 30.0, 3600.0, 86_400.0)
-SLOWDOWNS = (10.0, 100.0, 300.0)
+SLOWDOWNS = (3.0, 10.0, 40.0)
 """Factors for the costs in `dynamo_py.testing.machines.processor`."""
 ASLEEP = 0.001
 """The rate of a sleeping machine's monotonic clock. It is not 0, because a stopped clock would

@@ -98,6 +98,7 @@ class Host:
         self.machine = machine or config.name
         self.config = config
         self.processor = Processor()
+        self.processor.on_busy = lambda: world.scheduler.share(self.name, self.processor)
         self.clock = SimulatedClock(self.processor.now)
         self.database = Path(config.data_dir) / DATABASE_FILE
         """The path of the node's row file on `disk`."""
@@ -171,6 +172,7 @@ class Host:
         self.node = None
         self._world.network.cut_off(self.machine, silently=silently)
         self.disk.crash(lose=lose)
+        self.processor.is_halted = True
         self._world.scheduler.resume(self.name)  # A paused process could not exit.
         self._process.cancel()
         self._wake_run()
@@ -370,6 +372,7 @@ class Host:
         if self._process.cancel_called:
             return  # The process crashed before its first step.
         self.boots += 1
+        self.processor.is_halted = False
         if self.level < LEVEL_WITH_FORMER_LOGS:
             self.older_boots += 1
         self.booted_s = trio.current_time()

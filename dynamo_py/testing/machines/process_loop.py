@@ -14,23 +14,7 @@ import trio
 from dynamo_py.runtime.loop.phases import PhaseQueues, Reader
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.testing.machines.processor import Processor
-
-
-class _TimedPhases(PhaseQueues):
-    """The production phases, with the cost of each batch charged to a processor."""
-
-    def __init__(self, processor: Processor, on_error: Callable[[Exception], None]) -> None:
-        super().__init__(processor.now, on_error)
-        self._processor = processor
-
-    def begin_later(self, call: Callable[[], None]) -> bool:
-        """See `PhaseQueues.begin_later`."""
-
-        def charged_call() -> None:
-            call()
-            self._processor.charge_batch()
-
-        return super().begin_later(charged_call)
+from dynamo_py.testing.machines.turns import LOOP_TASK
 
 
 class ProcessLoop:
@@ -43,7 +27,7 @@ class ProcessLoop:
 
     def __init__(self, processor: Processor, on_error: Callable[[Exception], None]) -> None:
         self.processor = processor
-        self.phases = _TimedPhases(processor, on_error)
+        self.phases = PhaseQueues(processor.now, on_error)
         self._on_error = on_error
         self._with_input: dict[Reader, None] = {}
         """The readers that a selector would report, in the order in which their input arrived."""
@@ -72,18 +56,18 @@ class ProcessLoop:
         self._has_work.set()
         if not self._is_started:
             self._is_started = True
-            trio.lowlevel.spawn_system_task(self._run, name="<event loop>", context=self._context)
+            trio.lowlevel.spawn_system_task(self._run, name=LOOP_TASK, context=self._context)
 
     async def _run(self) -> None:
         """Run one iteration of the phases whenever there is work, until the loop is stopped."""
         phases = self.phases
         while True:
             await self._has_work.wait()
-            # Input piles up while the processor is busy, and the next iteration reads all of it.
-            if backlog_s := self.processor.backlog_s:
-                await trio.sleep(backlog_s)
             if self._is_stopped:
                 return
+            # The frames that tasks have queued must not wait for an iteration that takes time.
+            if self.processor.slowdowns:
+                phases.send_now()
             # Hand over new input only after the read phase has finished its previous readers.
             if not phases.readable:
                 reported, self._with_input = self._with_input, {}

@@ -9,7 +9,8 @@ module maintains the following invariants:
 - The order of steps depends only on the program and the seed. It does not depend on memory
   addresses, on ``PYTHONHASHSEED``, or on anything that ran earlier in the process. Each batch is
   sorted by the age of its tasks, and then shuffled by the run's own generator.
-- Time stands still while any task is ready. Otherwise, it jumps to the next deadline.
+- Time stands still while any task can take a step. Otherwise, it jumps to the next deadline.
+- A slow host's tasks take one step at a time, each when its processor has finished the last one.
 - No task of a host takes a step between `Scheduler.pause` and `Scheduler.resume`.
 - Trio is restored after a run, however the run ended. Importing this module changes nothing.
 
@@ -38,7 +39,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -57,7 +58,10 @@ from trio.testing import MockClock
 
 from dynamo_py.runtime.outside_trio import in_trio
 from dynamo_py.testing.machines import alarms
+from dynamo_py.testing.machines.metering import metered
+from dynamo_py.testing.machines.processor import Processor
 from dynamo_py.testing.machines.randomness import Streams
+from dynamo_py.testing.machines.turns import Turns
 
 T = TypeVar("T")
 
@@ -113,6 +117,7 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
         _replaced(trio, "current_time", partial(getattr, clock, "_virtual_base")),
         _replaced(trio, "sleep", alarms.sleep),
         _replaced(trio, "sleep_until", alarms.sleep_until),
+        scheduler._metering,
     ):
         try:
             return trio.run(scheduler._main, main, clock=clock)
@@ -124,7 +129,7 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
 
 
 class Scheduler:
-    """Assigns tasks to hosts, and pauses and resumes hosts.
+    """Assigns tasks to hosts, pauses and resumes hosts, and makes slow hosts take turns.
 
     `run_in_virtual_time` passes the scheduler to its ``main`` function.
     """
@@ -136,6 +141,8 @@ class Scheduler:
         # For each paused host, the tasks that are ready to run, in the order in which they became
         # ready.
         self._withheld: dict[str, dict[Task, _Interception | None]] = {}
+        self._slow: dict[str | None, Turns] = {}
+        self._metering = ExitStack()
         self._main_scope = trio.CancelScope()
         self._stuck: Stuck | None = None
         self._are_shields_open = False
@@ -158,6 +165,40 @@ class Scheduler:
     def skip(self, seconds: float) -> None:
         """Advance the time at once. The deadlines in between expire together, and late."""
         self._clock.jump(seconds)
+
+    def share(self, host: str, processor: Processor) -> None:
+        """Make the tasks of ``host`` take turns on ``processor``, for as long as it is slow."""
+        if host not in self._slow:
+            if not self._slow:
+                self._metering.enter_context(metered(self._current_processor))
+                self._queue.select = self._take_turns
+            self._slow[host] = Turns(processor)
+
+    def _current_processor(self) -> Processor | None:
+        task = getattr(_run.GLOBAL_RUN_CONTEXT, "task", None)
+        turns = None if task is None else self._slow.get(host_of(task))
+        return None if turns is None else turns.processor
+
+    def _take_turns(self, ready: list[Task]) -> list[Task]:
+        """Hold back the slow hosts' ``ready`` tasks, and return the tasks that take a step now."""
+        batch = []
+        for task in ready:
+            if (turns := self._slow.get(host_of(task))) is None:
+                batch.append(task)
+            else:
+                turns.add(task)
+        now_s = self._clock.current_time()
+        for host, turns in list(self._slow.items()):
+            if turns.processor.busy_until_s > now_s or host in self._withheld:
+                continue
+            if turns.next_step_s <= now_s:
+                batch.append(turns.take_next())
+            elif not turns.processor.is_slow:
+                del self._slow[host]
+        if not self._slow:  # Leave no overhead.
+            self._metering.close()
+            self._queue.select = None
+        return batch
 
     def is_paused(self, host: str) -> bool:
         """Return whether ``host`` is paused."""
@@ -265,6 +306,9 @@ class Scheduler:
         if self._queue or runner.waiting_for_idle:
             return True
         deadline = runner.deadlines.next_deadline()
+        for host, turns in self._slow.items():
+            if host not in self._withheld:
+                deadline = min(deadline, turns.next_step_s)
         if deadline == inf:
             return False
         self._clock.jump(max(0.0, deadline - self._clock.current_time()))
@@ -348,6 +392,8 @@ class _RunQueue(deque[Task]):
         self._draw = generator.random
         self.batch: list[Task] = []
         """The batch that is running, or the most recent batch."""
+        self.select: Callable[[list[Task]], list[Task]] | None = None
+        """If set, turns the ready tasks into the batch."""
 
     def __iter__(self) -> Iterator[Task]:
         batch = list(_IN_QUEUE(self))
@@ -357,6 +403,8 @@ class _RunQueue(deque[Task]):
             batch.sort(key=_SPAWNED)
             # Avoid `shuffle`, whose use of random numbers may differ between Python versions.
             batch.sort(key=lambda _: draw())
+        if self.select is not None:
+            batch = self.select(batch)
         self.batch = batch
         return iter(batch)
 

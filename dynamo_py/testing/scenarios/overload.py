@@ -7,8 +7,7 @@ scenario also checks that the nodes read each other's replies before they start 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -18,10 +17,11 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.monitors.replies import ReplyMonitor
 from dynamo_py.testing.scenarios.testbed import Testbed
 from dynamo_py.testing.small_bounds import small_bounds
+from dynamo_py.testing.spikes.measurement import slowed
 from dynamo_py.testing.workloads import Client
 from dynamo_py.testing.workloads.registers import Registers
 
-SLOWDOWN = 60.0
+SLOWDOWN = 40.0
 """Factor for the nodes' CPU costs, so that a few hundred requests per second overload them."""
 BOUNDS: dict[str, dict[str, float]] = {
     "server.clients.batches": {"BATCH_MAX": 2},
@@ -57,7 +57,7 @@ class _Goodput(NamedTuple):
     requests: float
     gets: float
     """Gets are checked separately, because retried puts can hide a collapse. They run in tasks,
-    which cost no simulated CPU time, so they bypass the queue of batches."""
+    which bypass the queue of batches."""
 
 
 async def overload(testbed: Testbed) -> None:
@@ -67,7 +67,7 @@ async def overload(testbed: Testbed) -> None:
     async with testbed.clients(CLIENTS) as connected:
         clients = [replace(client, timeout_s=TIMEOUT_S) for client in connected]
         # First measure what the slow nodes can serve, then offer several times as much.
-        with small_bounds(BOUNDS), _slow_nodes(testbed), replies.watching():
+        with small_bounds(BOUNDS), slowed(testbed.hosts, SLOWDOWN), replies.watching():
             capacity = await _measure_capacity(registers, clients)
             load = capacity.requests * testbed.random.uniform(*EXCESS)
             testbed.note(
@@ -92,18 +92,6 @@ async def overload(testbed: Testbed) -> None:
                 f"{registers.name}: {achieved:.0f} {kind}/s succeed in time,"
                 f" although the nodes can serve {possible:.0f}"
             )
-
-
-@contextmanager
-def _slow_nodes(testbed: Testbed) -> Iterator[None]:
-    processors = [host.processor for host in testbed.hosts]
-    for processor in processors:
-        processor.slowdowns.append(SLOWDOWN)
-    try:
-        yield
-    finally:
-        for processor in processors:
-            processor.slowdowns.remove(SLOWDOWN)
 
 
 async def _measure_capacity(registers: Registers, clients: Sequence[Client]) -> _Goodput:

@@ -12,7 +12,7 @@ import trio
 from dynamo_py.runtime.lifetimes import background, for_each
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.network import WINDOW_BYTES, LinkDelay, Network
-from dynamo_py.testing.machines.processor import BATCH_S, Processor
+from dynamo_py.testing.machines.processor import COSTS_S, Processor
 from dynamo_py.testing.machines.trace_hash import TraceHash
 from dynamo_py.testing.machines.virtual_time import run_in_virtual_time
 
@@ -54,9 +54,10 @@ def test_simultaneous_arrivals_are_read_in_one_iteration_and_take_no_time():
     assert latencies_s == pytest.approx([2 * LATENCY_S] * 3, abs=0.0003)
 
 
-def test_a_slow_process_answers_each_batch_after_its_cost():
+def test_a_slow_process_sends_each_reply_after_the_work_before_it():
     _, latencies_s = run_in_virtual_time(lambda _: round_trips(200.0), seed=1)
-    assert latencies_s == pytest.approx([n * 200 * BATCH_S for n in (1, 2, 3)], abs=0.01)
+    call_s = 200 * COSTS_S["socket call"]
+    assert latencies_s == pytest.approx([2 * LATENCY_S + n * call_s for n in (4, 5, 6)], abs=0.001)
 
 
 def in_a_cluster(main: Callable[[Simulation], Awaitable[None]]) -> None:

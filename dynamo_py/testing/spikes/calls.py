@@ -1,0 +1,136 @@
+"""One call of each kind of request, as an application makes it, with the default timeouts.
+
+Each call gets a new number, from which it derives its keys. So calls do not conflict, and a call
+fails only because of the load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from dynamo_py.client.bucket import Store
+from dynamo_py.client.transactions import Transaction
+from dynamo_py.testing.spikes.http_client import HttpClient
+
+VALUE = bytes(100)
+CRDT_KEYS = 256
+GROUPS = 8
+GROUP_KEYS = 8
+"""The number of keys that one scan or find returns."""
+_PLAIN, _STRONG, _SORTED, _INDEXED = "spike", "strong/spike", "sorted/spike", "spike-indexed"
+
+
+class Caller(NamedTuple):
+    """The clients of one application process."""
+
+    store: Store
+    http: HttpClient
+
+
+Call = Callable[[Caller, int], Awaitable[None]]
+
+
+def _stored_key(number: int) -> str:
+    return f"{number % GROUPS}/{number // GROUPS % GROUP_KEYS}"
+
+
+async def _get(caller: Caller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).get(_stored_key(number))
+
+
+async def _put(caller: Caller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).put(f"put {number}", VALUE)
+
+
+async def _update(caller: Caller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).update(f"update {number}", lambda _: VALUE)
+
+
+async def _add_to_counter(caller: Caller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).counter(f"counter {number % CRDT_KEYS}").add(1)
+
+
+async def _add_to_hot_counter(caller: Caller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).counter("hot").add(1)
+
+
+async def _add_to_set(caller: Caller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).set_of(f"set {number % CRDT_KEYS}").add(str(number))
+
+
+async def _put_strongly(caller: Caller, number: int) -> None:
+    await caller.store.bucket(_STRONG).put(f"put {number}", VALUE, if_absent=True)
+
+
+async def _transact(caller: Caller, number: int) -> None:
+    bucket = caller.store.bucket(_STRONG, codec="json")
+
+    async def change(tx: Transaction) -> None:
+        found = await tx.read_many(bucket, [f"a{number}", f"b{number}"], default=0)
+        for key, value in found.items():
+            tx.write(bucket, key, value + 1)
+
+    await caller.store.transaction(change)
+
+
+async def _lock(caller: Caller, number: int) -> None:
+    async with caller.store.lock(f"spike {number}"):
+        pass
+
+
+async def _scan(caller: Caller, number: int) -> None:
+    async for _ in caller.store.bucket(_SORTED).scan(f"{number % GROUPS}/", values=True):
+        pass
+
+
+async def _find(caller: Caller, number: int) -> None:
+    async for _ in caller.store.bucket(_INDEXED, codec="json").find("group", number % GROUPS):
+        pass
+
+
+async def _read_snapshot(caller: Caller, number: int) -> None:
+    async with caller.store.snapshot(_STRONG) as snapshot:
+        await snapshot.bucket(_STRONG).get(_stored_key(number))
+
+
+async def _put_over_http(caller: Caller, number: int) -> None:
+    await caller.http.put(f"/buckets/{_PLAIN}/keys/http-{number}", VALUE)
+
+
+class Kind(NamedTuple):
+    """A kind of request."""
+
+    call: Call
+    slowdown: float
+    """The default slowdown of the nodes. The slower they are, the fewer calls a spike needs."""
+    reads: str = ""
+    """The bucket that must have values."""
+
+    async def prepare(self, store: Store) -> None:
+        """Store the values that the calls read."""
+        if not self.reads:
+            return
+        bucket = store.bucket(self.reads, codec="json")
+        if self.reads == _INDEXED:
+            await bucket.ensure_index("group")
+        for number in range(GROUPS * GROUP_KEYS):
+            await bucket.put(_stored_key(number), {"group": number % GROUPS})
+
+
+KINDS = {
+    "get": Kind(_get, 80.0, reads=_PLAIN),
+    "put": Kind(_put, 40.0),
+    "update": Kind(_update, 40.0),
+    "counters": Kind(_add_to_counter, 30.0),
+    "hot-counter": Kind(_add_to_hot_counter, 30.0),
+    "sets": Kind(_add_to_set, 30.0),
+    "strong": Kind(_put_strongly, 30.0),
+    "transactions": Kind(_transact, 10.0),
+    "locks": Kind(_lock, 20.0),
+    "scans": Kind(_scan, 30.0, reads=_SORTED),
+    "finds": Kind(_find, 20.0, reads=_INDEXED),
+    "snapshots": Kind(_read_snapshot, 20.0, reads=_STRONG),
+    "http": Kind(_put_over_http, 30.0),
+}
+"""All kinds, by their names on the command line."""
