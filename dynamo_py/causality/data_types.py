@@ -300,7 +300,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
                 return  # A standalone counter or set.
         types = self.types
         for name in names:
-            for each in (name, *_enclosing_maps(name)):
+            for each in (name, *enclosing_maps(name)):
                 if len(types.get(each, ())) > 1:
                     shown = each.replace(PATH_SEPARATOR, ".")
                     raise WrongState(f"the field {shown!r} is of another type: remove it first")
@@ -374,7 +374,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
                 for name in names:
                     found.setdefault(name, set()).add(data_type)
         for name in [name for name in found if PATH_SEPARATOR in name]:
-            for enclosing in _enclosing_maps(name):
+            for enclosing in enclosing_maps(name):
                 found.setdefault(enclosing, set()).add("map")
         return found
 
@@ -416,15 +416,16 @@ def _merge_entries(
     if mine == theirs:
         return dict(mine)
     my_seen, their_seen = seen
-    # If a state has seen the change of an entry that it lacks, it has removed that entry.
-    joined = {
-        key: entry for key, entry in mine.items() if key in theirs or time_of(entry) > their_seen
-    }
-    for key, entry in theirs.items():
+    joined = dict(mine)
+    # Two versions of a large set differ in few entries, which `^` finds without a Python loop.
+    for key in sorted({key for key, _ in mine.items() ^ theirs.items()}):
+        if key not in theirs:
+            # If a state has seen the change of an entry that it lacks, it has removed that entry.
+            if time_of(mine[key]) <= their_seen:
+                del joined[key]
         # Take their entry if it is newer than mine or, if I have none, than all that I have seen.
-        known_until = time_of(mine[key]) if key in mine else my_seen
-        if time_of(entry) > known_until:
-            joined[key] = entry
+        elif time_of(theirs[key]) > (time_of(mine[key]) if key in mine else my_seen):
+            joined[key] = theirs[key]
     return joined
 
 
@@ -456,7 +457,7 @@ def _is_dropped(name: str, change: Operation) -> bool:
     if name in change.dropped:
         return True
     return PATH_SEPARATOR in name and any(
-        enclosing in change.dropped for enclosing in _enclosing_maps(name)
+        enclosing in change.dropped for enclosing in enclosing_maps(name)
     )
 
 
@@ -468,7 +469,7 @@ def _check_path(name: str) -> None:
         raise InvalidRequest("a field's name is empty")
 
 
-def _enclosing_maps(name: str) -> Iterator[str]:
+def enclosing_maps(name: str) -> Iterator[str]:
     """Yield the names of the maps that contain a field, from the innermost to the outermost."""
     while PATH_SEPARATOR in name:
         name = name.rpartition(PATH_SEPARATOR)[0]

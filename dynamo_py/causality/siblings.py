@@ -312,6 +312,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             retired = retired if oldest in retired else tuple(sorted((*retired, oldest)))
         return Record(vector, (write,), retired, memory)
 
+    def with_superseded(self, attempts: Iterable[bytes], retried_ids: Iterable[bytes]) -> Record:
+        """Return this record with the ``attempts`` of writes that were replaced before storage.
+
+        ``retried_ids`` lists the writes among them that were retries.
+        """
+        old = (*self.retired, *retried_ids)
+        return _build_record(self.vector, self.siblings, {*self.superseded, *attempts}, [], old=old)
+
     def siblings_surviving(self, context: Context) -> list[Sibling]:
         """Return the siblings that would survive an `update` with ``context``."""
         covered_ids = self._covered_ids(context)
@@ -420,6 +428,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             or has_attempt_of((*self.superseded, *self.retired), write_id)
         )
 
+    def write_ids(self) -> set[bytes]:
+        """Return the ids for which `has_write` is true, to test many ids at once."""
+        ids = write_ids_of((*self.superseded, *self.retired))
+        return ids.union(self.retired, [s.write_id for s in self.siblings])
+
     def may_have_evicted_since(self, timestamp: int) -> bool:
         """Return whether attempts made since ``timestamp`` may have been evicted from the
         record."""
@@ -511,10 +524,10 @@ EMPTY = Record()
 
 def with_fields(sibling: Sibling, fields: Mapping[str, bytes]) -> Sibling:
     """Return a copy of ``sibling`` whose named fields are replaced by ``fields``."""
-    known = {name: getattr(sibling, name) for name in Sibling.__struct_fields__}
+    known = msgspec.structs.astuple(sibling)[: len(Sibling.__struct_fields__)]
     if not fields:
-        return Sibling(**known)
-    return SiblingWithFields(**known, fields=tuple(sorted(fields.items())))
+        return Sibling(*known)
+    return SiblingWithFields(*known, tuple(sorted(fields.items())))  # type: ignore[call-arg]
 
 
 def with_expiry(sibling: Sibling, expires_ms: int, stamp: ExpiryStamp) -> Sibling:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline, decode_record
+from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import only_outcome
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
-from dynamo_py.coordinator.replicas.quorum import because_of, retry_read_quorum
-from dynamo_py.errors import Damaged, NodeUnavailable, QuorumNotMet
+from dynamo_py.coordinator.replicas.quorum import retry_read_quorum
+from dynamo_py.errors import Damaged, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import Clock
@@ -27,15 +27,7 @@ class EarlierWrites:
 
     def knows(self, partition: int, put: Put) -> bool:
         """Return whether this node's record or hint for the key contains an attempt of ``put``."""
-        return self._held(partition, put.key).has_write(put.write_id)
-
-    def _held(self, partition: int, key: bytes) -> Record:
-        """Return this node's record of the key, or `EMPTY` if it is missing or damaged."""
-        try:
-            held, _ = self._replica.read(partition, key)
-        except Damaged:
-            return EMPTY
-        return EMPTY if held is None else decode_outline(held)
+        return held_record(self._replica, partition, put.key).has_write(put.write_id)
 
     async def _read(
         self, view: ClusterView, partition: int, put: Put, deadline: float
@@ -63,13 +55,7 @@ class EarlierWrites:
         try:
             return await self._read(view, partition, put, deadline)
         except QuorumNotMet as error:
-            raise QuorumNotMet(
-                f"{len(error.acked)} of the {error.required} replicas needed have said whether"
-                " they know this write, so it was not repeated; it may still have happened:"
-                " read the key before you write again",
-                required=error.required,
-                down=error.down,
-            ) from error
+            raise retry_not_repeated(error) from error
 
     async def find_values(
         self, view: ClusterView, partition: int, put: Put, deadline: float
@@ -79,44 +65,29 @@ class EarlierWrites:
         Returns None without a read if this node has all values that the client has read. A value
         that has expired here needs the read too, because other replicas may have extended it.
         """
-        held, now_ms = self._held(partition, put.key), self._clock.wall_ms()
+        held, now_ms = held_record(self._replica, partition, put.key), self._clock.wall_ms()
         is_alive = all(each.value is None or each.is_value_at(now_ms) for each in held.siblings)
         # `descends` is true if the local record includes every write in the client's context.
         if is_alive and held.vector.descends(decode_context(put.context).vector):
             return None
         return await self._read(view, partition, put, deadline)
 
-    async def find_state(
-        self, view: ClusterView, partition: int, put: Put, deadline: float
-    ) -> bytes | None:
-        """Read a counter, set or map from a quorum, so that a change applies to its full state.
 
-        A change must never be applied twice. If ``put`` is a retry and no earlier attempt is found,
-        this raises an error with the outcome `unknown`, because the node that applied the change
-        may be cut off. If a first attempt finds no quorum, the outcome is `not_applied`.
-        """
-        try:
-            found = await self.find(view, partition, put, deadline)
-        except QuorumNotMet as error:
-            if put.attempt:
-                raise
-            # This node may be cut off, even if it sees no node as down yet. If it applied the
-            # change, the write would miss its quorum too, and no other node could repeat it.
-            raise QuorumNotMet(
-                f"the change needs {error.required} replicas, and was not made"
-                f"{because_of(error.down)}",
-                required=error.required,
-                down=error.down,
-                outcome="not_applied",
-            ) from error
-        if self._replica.records.knows_all_attempts(put.age_ms):
-            # No other node can have applied it, and the replica itself recognizes a repeated write.
-            return found
-        is_known = found is not None and decode_record(found).has_write(put.write_id)
-        if put.attempt and not (is_known or self.knows(partition, put)):
-            raise NodeUnavailable(
-                "the node that was asked to make this change has not answered, and the others do"
-                " not know of it: read the key to see whether it was made",
-                outcome="unknown",
-            )
-        return found
+def held_record(replica: Replica, partition: int, key: bytes) -> Record:
+    """Return this node's record of the key, or `EMPTY` if it is missing or damaged."""
+    try:
+        held, _ = replica.read(partition, key)
+    except Damaged:
+        return EMPTY
+    return EMPTY if held is None else decode_outline(held)
+
+
+def retry_not_repeated(error: QuorumNotMet) -> QuorumNotMet:
+    """Return the error for a retry whose search for earlier attempts has failed with ``error``."""
+    return QuorumNotMet(
+        f"{len(error.acked)} of the {error.required} replicas needed have said whether they know"
+        " this write, so it was not repeated; it may still have happened: read the key before you"
+        " write again",
+        required=error.required,
+        down=error.down,
+    )

@@ -1,4 +1,4 @@
-"""Pure functions that apply a change to a key that holds a CRDT: a counter, a set or a map.
+"""Pure code that applies changes to a key that holds a CRDT: a counter, a set or a map.
 
 The types themselves are defined in `dynamo_py.causality.data_types`.
 
@@ -8,94 +8,137 @@ An *actor* is a replica that changes a CRDT, and the CRDT's state has one *part*
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import msgspec
 
 from dynamo_py.causality import Context, Record, Sibling, SiblingWithFields, later
 from dynamo_py.causality.data_types import (
+    Operation,
+    TypeState,
     data_type_of,
     decode_change,
     decode_state,
     encode_state,
     merged_state,
 )
+from dynamo_py.causality.excerpts import excerpt_for, with_excerpt
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
 from dynamo_py.errors import InvalidRequest, WrongState
 
 COUNTER = "counter"
 STATE_BYTES_MAX = 2 * 1024 * 1024
-"""Maximum encoded size of a set or map. Every change reads and rewrites the whole value."""
+"""Maximum encoded size of a set or map. Each group of changes rewrites the whole value."""
+EXCERPT_FROM_BYTES = 1024
+"""Size of a value from which changes are applied to an excerpt of it."""
 ENDS_EXPIRY = -1
 """The ``expires_ms`` of a change that removes the expiry time, which a change with 0 keeps."""
 
 
-class ChangedValue(NamedTuple):
-    """The new value and expiry time of a key after a CRDT change."""
+class TypeDraft:
+    """The value of a CRDT while changes are applied to it. It is decoded and encoded only once."""
 
-    value: bytes
-    expires_ms: int
+    def __init__(
+        self,
+        held: Record,
+        data_type: str,
+        changes: Sequence[bytes],
+        *,
+        actor: int,
+        now_ms: int,
+        on_fold: Callable[[], None] | None = None,
+    ) -> None:
+        """``changes`` lists all changes that may be applied.
 
+        Pass ``on_fold`` only if no other node has a replica of the key. It is called if the parts
+        of earlier actors are combined. Raises `WrongState` if the key holds another type.
+        """
+        alive = live_values(held, now_ms)
+        for sibling in alive:
+            check_type(data_type_of(sibling), data_type)
+        state = current_state(held, data_type, now_ms)
+        # A change must be later than this actor's previous change, even if the clock is behind.
+        self._changed_at = state.seen(actor)
+        # Without another replica, nothing merges old parts back in, so they can be combined.
+        if on_fold is not None:
+            unfolded, state = state, state.folded(actor)
+            if state is not unfolded:
+                on_fold()
+            # The per-actor parts may be combined, so a change must be newer than all of them.
+            self._changed_at = max(state.seen_times.values(), default=0)
+        self.data_type = data_type
+        self._actor = actor
+        self._now_ms = now_ms
+        self._expiries_ms = [sibling.expires_ms for sibling in alive]
+        self.expires_ms = NEVER_EXPIRES
+        """The expiry time after the last change."""
+        self._start_from(state)
+        stored_bytes = sum([len(sibling.value or b"") for sibling in alive])
+        if stored_bytes >= EXCERPT_FROM_BYTES and data_type != COUNTER:
+            self._state = self._excerpt = excerpt_for(state, _valid_among(changes))
+            size_bytes = stored_bytes if len(alive) == 1 else len(encode_state(state))
+            self._omitted_bytes = size_bytes - len(encode_state(self._excerpt))
 
-def changed(
-    held: Record,
-    change: bytes,
-    data_type: str,
-    *,
-    actor: int,
-    timestamp: int,
-    now_ms: int,
-    expires_ms: int,
-    expires_if_new: bool = False,
-    is_alone: bool = False,
-    on_fold: Callable[[], None] | None = None,
-) -> ChangedValue:
-    """Apply a CRDT ``change`` to the stored record ``held``, and return the new value.
+    def _start_from(self, state: TypeState) -> None:
+        self._whole = self._excerpt = self._state = state
+        self._omitted_bytes = 0
 
-    The value keeps its expiry time, unless ``expires_ms`` is a new time or `ENDS_EXPIRY`. A counter
-    that has an expiry time gets no new time, so that it counts the events of one fixed time window.
-    With ``expires_if_new``, the new time applies only if the change creates the value.
-    ``is_alone`` means that no other node has a replica of the key. ``on_fold`` is called if the
-    parts of earlier actors are combined for that reason.
+    def apply(
+        self, change: bytes, timestamp: int, expires_ms: int, *, expires_if_new: bool = False
+    ) -> None:
+        """Apply ``change``. After `WrongState` or `InvalidRequest`, the value is unchanged.
 
-    Raises `WrongState` if the key holds a value of another type, and `InvalidRequest` if the change
-    is invalid or the result is too large.
-    """
-    alive = live_values(held, now_ms)
-    for sibling in alive:
-        other = data_type_of(sibling)
-        if other != data_type:
-            found = f"a {other}" if other else "a plain value"
-            raise WrongState(
-                f"this key holds {found}, not a {data_type}: use another key, or delete it first"
+        The value keeps its expiry time, unless ``expires_ms`` is a new time or `ENDS_EXPIRY`. A
+        counter that has an expiry time gets no new time, so that it counts the events of one fixed
+        time window. With ``expires_if_new``, the new time applies only to a new value.
+        """
+        if NEVER_EXPIRES < self.expires_ms <= self._now_ms:  # The last change has made it expire.
+            self._start_from(self._state.emptied().after_expiry(self.expires_ms))
+            self._expiries_ms = []
+        operation, now = decode_change(change), later(timestamp, self._changed_at)
+        state = self._state.changed(operation, self._actor, now)
+        size_bytes = self._omitted_bytes + len(encode_state(state))
+        # A merge can exceed the limit, so a change that only removes must always be possible. Such
+        # a change has no ``names``, which are the fields that it creates or updates.
+        if size_bytes > STATE_BYTES_MAX and operation.names:
+            raise InvalidRequest(
+                f"a {self.data_type} has at most {STATE_BYTES_MAX} bytes, and this change would"
+                f" make {size_bytes}: spread it over several keys"
             )
-    state = current_state(held, data_type, now_ms)
-    # The change must be later than this actor's previous change, even if the clock is behind.
-    seen = state.seen(actor)
-    # Without another replica, nothing merges old parts back in, so they can be combined.
-    if is_alone:
-        unfolded = state
-        state = state.folded(actor)
-        if on_fold and state is not unfolded:
-            on_fold()
-        # The per-actor parts may be combined, so the change must be newer than all of them.
-        seen = max(state.seen_times.values(), default=0)
-    now = later(timestamp, seen)
-    operation = decode_change(change)
-    value = encode_state(state.changed(operation, actor, now))
-    # A merge can exceed the limit, so a change that only removes must always be possible. Such a
-    # change has no ``names``, which are the fields that it creates or updates.
-    if len(value) > STATE_BYTES_MAX and operation.names:
-        raise InvalidRequest(
-            f"a {data_type} has at most {STATE_BYTES_MAX} bytes, and this change would make"
-            f" {len(value)}: spread it over several keys"
+        self._state, self._changed_at = state, now
+        self.expires_ms = _expiry_after(
+            self._expiries_ms, self.data_type, expires_ms, expires_if_new=expires_if_new
         )
-    current_ms = [sibling.expires_ms for sibling in alive]
-    return ChangedValue(
-        value, _expiry_after(current_ms, data_type, expires_ms, expires_if_new=expires_if_new)
-    )
+        self._expiries_ms = [self.expires_ms]
+
+    def amount(self) -> int:
+        """Return the value of a counter, or 0 for another type."""
+        return self._state.amount() if self.data_type == COUNTER else 0
+
+    def encode(self) -> bytes:
+        """Return the whole value, for storage."""
+        if self._excerpt is self._whole:
+            return encode_state(self._state)
+        return encode_state(with_excerpt(self._whole, self._excerpt, self._state))
+
+
+def _valid_among(changes: Sequence[bytes]) -> list[Operation]:
+    operations = []
+    for change in changes:
+        with suppress(InvalidRequest):  # `TypeDraft.apply` reports it.
+            operations.append(decode_change(change))
+    return operations
+
+
+def check_type(held_type: str, data_type: str) -> None:
+    """Raise `WrongState` unless a value of ``held_type`` accepts changes of ``data_type``."""
+    if held_type != data_type:
+        found = f"a {held_type}" if held_type else "a plain value"
+        raise WrongState(
+            f"this key holds {found}, not a {data_type}: use another key, or delete it first"
+        )
 
 
 def _expiry_after(

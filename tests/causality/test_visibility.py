@@ -30,8 +30,8 @@ from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import WrongState
 from dynamo_py.replica.data_types import (
+    TypeDraft,
     amount_of,
-    changed,
     joined,
     kept,
     reject_sibling_of_data_type,
@@ -49,15 +49,9 @@ def applied(
     """Return ``held`` after a node whose clock shows ``now_ms`` has applied ``change``."""
     number = next(NUMBERS)
     timestamp = max(timestamp_at(now_ms), held.timestamp() + 1)
-    value, expires_ms = changed(
-        held,
-        encode_change(change),
-        kind,
-        actor=actor,
-        timestamp=timestamp,
-        now_ms=now_ms,
-        expires_ms=ttl_ms and now_ms + ttl_ms,
-    )
+    draft = TypeDraft(held, kind, [encode_change(change)], actor=actor, now_ms=now_ms)
+    draft.apply(encode_change(change), timestamp, ttl_ms and now_ms + ttl_ms)
+    value, expires_ms = draft.encode(), draft.expires_ms
     write_id = number.to_bytes(16, "big")
     sibling = Sibling(Dot(number, 1, 1), value, timestamp, write_id, expires_ms=expires_ms)
     sibling = with_fields(sibling, {TYPE_FIELD: kind.encode()})

@@ -45,6 +45,9 @@ HEDGED_S = 1.0
 """How long direct gets query a third primary after a primary has stalled."""
 BUSY_S = 0.1
 """How long gets use a coordinator instead of direct reads after a node was busy or failed."""
+ARBITER_S_MAX = 0.2
+"""Expected latency above which changes of a CRDT are routed like other puts. It is well above
+`SLOW_S`, because a large value makes its arbiter slow, and would be slower on several nodes."""
 FALLBACKS_MAX = 16
 """Maximum number of fallbacks that a request tries, not counting those marked as down."""
 FAVOURITES = 3
@@ -489,6 +492,16 @@ class Router:
         if arbiter == order[0]:
             return order
         return [arbiter, *(address for address in order if address != arbiter)]
+
+    def for_change(self, partition: int, order: list[str], now: float) -> list[str] | None:
+        """Return ``order`` starting with the arbiter, or None if that node is far or has stalled.
+
+        Any primary can change a CRDT. But changes that meet at one node share their read and write,
+        and create no siblings that would have to be merged.
+        """
+        order, puts = self.arbiter_first(partition, order), self._stats.puts
+        is_avoided = order[0] in puts.far or puts.expected_s(order[0], now) > ARBITER_S_MAX
+        return None if is_avoided else order
 
     def _usable(self, partition: int) -> list[str]:
         """Return the primaries that are not marked as down and have not failed recently."""

@@ -30,6 +30,7 @@ TINY_RUNS = {
         ["1 of 1 sums of 500", "1 of 1 sums of 100"],
     ),
     "bench.strong": (f"--part=buckets {SMALL_LOAD}", ["put: ", "get: "]),
+    "bench.data_types": ("--in-flight=4 --seconds=0.1 --turns=1", ["counters: ", "map: "]),
     "bench.transactions": (
         "--part=contention --part=shared --turns=1 --seconds=0.05",
         ["32 clients on two accounts", "one shared read"],

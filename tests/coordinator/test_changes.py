@@ -1,0 +1,105 @@
+"""Changes of a counter, set or map share their reads and writes, and keep their own outcomes."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py.causality.data_types import Operation, encode_change
+from dynamo_py.causality.write_ids import MARKER
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator import changes
+from dynamo_py.coordinator.batch import Outcomes
+from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.wire.client.values import Put, Quorum
+from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaPut, ReplicaPuts
+
+ONE = encode_change(Operation(amounts={"": 1}))
+
+
+@pytest.fixture
+def world(make_world, monkeypatch):
+    monkeypatch.setattr(ClusterView, "require_support", lambda *args, **options: None)
+    world = make_world(nodes=3)
+    world[1].delay_s = world[2].delay_s = 0.02
+    return world
+
+
+def id_of(lane):
+    return MARKER + lane.to_bytes(5) + bytes(9)
+
+
+async def add_all(world, *calls):
+    """Run each (delay, lane, options), and return each amount, or each error's outcome."""
+    found = {}
+
+    async def add(at, delay_s, lane, options):
+        await trio.sleep(delay_s)
+        try:
+            stored = await world.put(ONE, data_type="counter", write_id=id_of(lane), **options)
+            found[at] = stored.amount
+        except DynamoError as error:
+            found[at] = error.outcome
+
+    async with trio.open_nursery() as nursery:
+        for at, call in enumerate(calls):
+            nursery.start_soon(add, at, *call)
+    return [found[at] for at in range(len(calls))]
+
+
+async def add_to(world, keys):
+    puts = [
+        Put(key, ONE, b"", id_of(len(world.peers.asked) + at), 0, Quorum(), 0, data_type="counter")
+        for at, key in enumerate(keys)
+    ]
+    found = Outcomes()
+    assert not world.coordinator.begin(puts, found.take, wait_s=60)
+    await found.wait(len(puts))
+    return list(found.values())
+
+
+async def test_waiting_changes_and_retries_share_the_next_round(world, autojump_clock):
+    later = [(0.001 * lane, lane, {"timeout_s": lane}) for lane in range(1, 30)]
+    retries = [(0.01, 0, {"attempt": 1}), (0.01, 99, {"attempt": 1})]
+    assert await add_all(world, (0, 0, {}), *later, *retries) == [*range(1, 31), 1, "unknown"]
+    assert (len(world.peers.of(ReplicaGet)), len(world.peers.of(ReplicaPut))) == (4, 4)
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "outcome", "total"),
+    [(1.0, "not_applied", 2), (1.5, "not_applied", 2), (1.8, "unknown", 3), (3, 2, 3)],
+    ids=["waiting", "reading", "writing", "in time"],
+)
+async def test_a_change_keeps_its_own_deadline(world, autojump_clock, timeout_s, outcome, total):
+    world[1].delay_s = world[2].delay_s = 0.65
+    calls = (0, 0, {}), (0.7, 1, {"timeout_s": timeout_s}), (0.8, 2, {})
+    assert await add_all(world, *calls) == [1, outcome, total]
+
+
+async def test_a_node_that_is_cut_off_applies_nothing_and_recovers(world, autojump_clock):
+    world[1].is_silent = world[2].is_silent = True
+    assert await add_all(world, *((lane, lane, {}) for lane in range(5))) == ["not_applied"] * 5
+    world[1].is_silent = world[2].is_silent = False
+    assert await add_all(world, (0, 9, {})) == [1]
+
+
+async def test_keys_share_their_messages_unless_they_are_large(world, autojump_clock, monkeypatch):
+    keys = [b"b\0%d" % number for number in range(10)]
+    await add_to(world, keys)
+    kinds = [type(each.message) for each in world.peers.asked]
+    assert kinds == [ReplicaGets] * 2 + [ReplicaPuts] * 2
+    await world.settle()
+    # A scripted replica would return one record for all keys.
+    monkeypatch.setattr(type(world[1]), "_merge", lambda *args: None)
+    world[1].record = world[2].record = None
+    monkeypatch.setattr(changes, "LARGE_RECORD_BYTES", 1)
+    monkeypatch.setattr(changes, "LARGE_BYTES_MAX", 1)
+    assert [each.amount for each in await add_to(world, keys)] == [2] * 10
+    assert len({each.at_s for each in world.peers.of(ReplicaPut)}) == 10
+
+
+async def test_many_rounds_can_fail_immediately(world, key, autojump_clock, monkeypatch):
+    monkeypatch.setattr(changes, "CHANGES_MAX", 1)
+    world[1].delay_s = world[2].delay_s = 0
+    await world.put()
+    assert {type(each) for each in await add_to(world, [key] * 150)} == {WrongState}
