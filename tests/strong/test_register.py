@@ -523,3 +523,29 @@ def test_only_the_expired_siblings_from_before_the_bucket_was_strong_are_deleted
     key.held = encode_record(Record(VersionVector(tuple(s.dot for s in siblings)), siblings))
     key.held = key.register().proposal().record
     assert key.record.siblings == siblings[1:]
+
+
+def test_an_announced_batch_gives_the_same_sets_as_separate_changes():
+    def run(seed, is_announced):
+        key, rng = Key(), random.Random(seed)
+        key.put(change(key.new_id(), "set", added={"": tuple(b"%d" % n for n in range(100))}))
+        writes = []
+        for lane in range(1, 12):
+            members, new_id = {"": (b"%d" % rng.randrange(97, 103),)}, key.new_id(lane)
+            usual = [change(new_id, "set", added=members), change(new_id, "set", removed=members)]
+            rare = [None, add_one(new_id), overwrite(new_id, None), replace(usual[0], expires_ms=1)]
+            writes.append(rng.choice(usual * 4 + rare))
+        register = key.register()
+        register.expect(writes if is_announced else ())
+
+        def states(record):
+            return [decode_state(each.value) for each in decode_record(record).values(NOW_MS)]
+
+        results = [
+            type(register.put(write, is_admitted=True)) if write else states(register.get())
+            for write in writes
+        ]
+        return results, states(register.proposal().record)
+
+    for seed in range(25):
+        assert run(seed, True) == run(seed, False)
