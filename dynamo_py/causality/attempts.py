@@ -13,7 +13,7 @@ A *lane* is a sequence of write ids from one client (see `dynamo_py.causality.wr
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
+from itertools import filterfalse, islice, pairwise
 from operator import lt
 from typing import Annotated, TypeAlias
 
@@ -115,6 +115,14 @@ def without_earlier_of_lane(entries: tuple[bytes, ...], write_id: bytes) -> tupl
         return entries
     index = entries.index(attempt)
     return entries[:index] + entries[index + 1 :]
+
+
+def with_newest_lanes(entries: tuple[bytes, ...], lanes_max: int) -> tuple[bytes, ...]:
+    """Return the sorted ``entries`` without the oldest lanes, if there are over ``lanes_max``."""
+    # The other entries are plain write ids, which are shorter. This avoids a call for each entry.
+    excess = list(map(len, entries)).count(_LANE_ATTEMPT_BYTES) - lanes_max
+    evicted = set(islice(filter(has_lane, entries), max(0, excess)))
+    return tuple(filterfalse(evicted.__contains__, entries))
 
 
 def repeated_in(attempts: set[bytes]) -> list[bytes]:

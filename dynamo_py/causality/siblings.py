@@ -65,6 +65,7 @@ from dynamo_py.causality.attempts import (
     repeated_in,
     timestamp_of,
     with_attempt,
+    with_newest_lanes,
     without_earlier_of_lane,
     write_ids_of,
     youngest,
@@ -300,9 +301,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         # ``superseded`` has a limited length. If it is full, the new attempt evicts another one,
         # which is normally the oldest.
         oldest = before[0] if len(before) == ATTEMPTS_MAX else b""
-        # Take the general path if a different attempt was evicted, or if ``retired`` is so long
-        # that it may have to drop a lane.
-        if oldest == memory[0] or len(retired) >= LANES_MAX:
+        if oldest == memory[0]:  # A different attempt was evicted, so take the general path.
             return _build_record(vector, (write,), set(before), list(self.siblings), old=retired)
         # ``retired`` keeps the last write of each lane (a client's sequence of writes). So drop the
         # write that this one follows, and add the evicted attempt if it is the last of its lane.
@@ -310,6 +309,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             retired = without_earlier_of_lane(retired, write.write_id)
         if has_lane(oldest) and not is_continued(oldest, memory, write.write_id):
             retired = retired if oldest in retired else tuple(sorted((*retired, oldest)))
+        if len(retired) > LANES_MAX:
+            retired = with_newest_lanes(retired, LANES_MAX)
         return Record(vector, (write,), retired, memory)
 
     def with_superseded(self, attempts: Iterable[bytes], retried_ids: Iterable[bytes]) -> Record:
