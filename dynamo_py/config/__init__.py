@@ -82,7 +82,8 @@ class CoordinatorConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     replica_budget_s: Annotated[float, SECONDS, AT_RUNTIME] = 0.5
     """Seconds to wait for a replica's reply before the request goes to a fallback, the next node on
-    the ring. Increase it if the nodes are far apart."""
+    the ring. A replica that is still answering earlier requests gets more time. Increase it if the
+    nodes are far apart."""
     hedge_s: Annotated[float, SECONDS, AT_RUNTIME] = 0.05
     """Seconds that a read waits for a reply before it also asks one more replica (a hedged read).
     Once the node has measured the replicas' latency, it uses the measurement instead."""

@@ -141,6 +141,8 @@ class Batch:
         """Every request in the batch is answered within ``wait_s`` seconds."""
         self.view = view
         self.wait_s = wait_s
+        self.monotonic = dependencies.clock.monotonic
+        self.began_s = self.monotonic()
         self._dependencies = dependencies
         self.open: dict[Group, None] = {}
         """The groups that have not been answered yet. The dict serves as an ordered set."""
@@ -199,6 +201,10 @@ class Batch:
             ]
             calls.append((self.wait_s, partial(self._with_each, Group.decide)))
             self._timer = self._dependencies.timers.schedule(calls)
+
+    def postpone(self, group: Group, delay_s: float, step: Callable[[], None]) -> None:
+        """Call ``step`` after ``delay_s`` seconds, unless ``group`` has been answered by then."""
+        self._dependencies.timers.set(delay_s, lambda: None if group.is_decided else step())
 
     def _with_each(self, step: Callable[..., None]) -> None:
         for group in list(self.open):

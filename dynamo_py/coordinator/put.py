@@ -23,7 +23,7 @@ chooses the fallbacks so that two counted copies do not share a machine.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from functools import partial
 
 import msgspec
@@ -34,6 +34,7 @@ from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcomes
 from dynamo_py.coordinator.other_regions import OtherRegions
+from dynamo_py.coordinator.replicas.backlogs import Backlogs
 from dynamo_py.coordinator.replicas.quorum import (
     Needs,
     PutTally,
@@ -102,6 +103,7 @@ class PutCoordinator:
         self.config = config
         self._is_durable = is_durable
         self._is_voting = is_voting
+        self.backlogs = Backlogs()
 
     def begin(
         self,
@@ -129,7 +131,6 @@ class PutCoordinator:
             sole.wait(accepted, self._store(accepted, sole.on_commit, None, is_sent=False), wait_s)
             return
         batch = Batch(self._dependencies, view, wait_s)
-        began_s = self._dependencies.clock.monotonic()
         groups: list[PutGroup] = []
 
         def on_commit(error: StorageError | None) -> None:
@@ -145,10 +146,12 @@ class PutCoordinator:
             group_key = (route.replicas, route.fallbacks_up, needs)
             group = filling.get(group_key)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
-                timeline = Timeline("put", self._dependencies.clock.monotonic, began_s)
+                timeline = Timeline("put", batch.monotonic, batch.began_s)
                 # This node stores the record for itself, or for the primary that it stands in for.
                 own_slot = route.replicas.index(stands_in_for or view.me)
-                group = PutGroup(batch, timeline, route, needs, own_slot, self._is_voting, answer)
+                group = PutGroup(
+                    batch, timeline, route, needs, own_slot, self._is_voting, self.backlogs, answer
+                )
                 filling[group_key] = group
                 groups.append(group)
             group.add(put, route.placement_digest, written)
@@ -157,7 +160,7 @@ class PutCoordinator:
         size_bytes = max((group.size_bytes for group in groups), default=0)
         # A primary that is silent for this long is replaced by a fallback.
         budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
-        batch.send((budget_s, PutGroup.replace_silent))
+        batch.send((budget_s, partial(PutGroup.replace_silent, budget_s=budget_s)))
 
     def _store(
         self,
@@ -216,6 +219,7 @@ class PutGroup(Group):
         needs: Needs,
         own_slot: int,
         is_voting: Callable[[int], bool],
+        backlogs: Backlogs,
         answer: OnOutcomes,
     ) -> None:
         """``own_slot`` is the index of the primary that this node is, or stands in for."""
@@ -225,6 +229,7 @@ class PutGroup(Group):
         self._stand_ins = {self._view.me: self._primaries[own_slot]}
         """This node and each fallback that was asked, with the primary for which it counts."""
         self._own_slot = own_slot
+        self._backlogs = backlogs
         self._is_voting = is_voting
         self._answer = answer
         self._tally = PutTally(self._primaries, needs, route.machines)
@@ -310,6 +315,7 @@ class PutGroup(Group):
         """Count the reply of ``node`` for ``slot``. If it has failed, ask another node instead."""
         if isinstance(reply, ReplicaAcks):
             self.timeline.mark("stored", node)
+            self._backlogs[node] = self._batch.began_s, self._batch.monotonic()
             if self.is_decided:
                 return
             self._tally.acked(slot, node)
@@ -331,10 +337,24 @@ class PutGroup(Group):
                     self._ask_primaries_for_pw()
         self._decide_if_settled()
 
-    def replace_silent(self) -> None:
-        """Send the records to a fallback for each primary that has not acknowledged them."""
+    def replace_silent(self, budget_s: float, slots: Container[int] | None = None) -> None:
+        """Send the records to a fallback for each silent primary, of all or only of ``slots``.
+
+        A primary that is working through a backlog is checked again after ``budget_s`` seconds.
+        """
+        batch, late = self._batch, []
+        since_s = batch.monotonic() - budget_s
         for slot in self._tally.unfilled_slots():
-            self._ask_fallback(slot)
+            if slots is not None and slot not in slots:
+                continue
+            asked = [node for node, its in self._stand_ins.items() if its == self._primaries[slot]]
+            node = asked[-1] if asked else self._primaries[slot]
+            if self._backlogs.is_advancing(node, batch.began_s, since_s):
+                late.append(slot)
+            else:
+                self._ask_fallback(slot)
+        if late:
+            batch.postpone(self, budget_s, partial(self.replace_silent, budget_s, late))
 
     def _decide_if_settled(self) -> None:
         """Answer the puts if waiting longer cannot change the result.

@@ -262,6 +262,7 @@ async def test_a_short_answer_is_split_from_the_first_get_on(world, key, autojum
             on_reply(ReplicaRecords([record]))
 
     dependencies = cast(Any, SimpleNamespace(peers=ShortOfWords(), phases=idle_phases))
+    dependencies.clock = SimpleNamespace(monotonic=trio.current_time)
     batch = Batch(dependencies, world.view, wait_s=1.0)
     for _ in range(2):
         batch.ask(b"n2", ReplicaGets([ReplicaGet(0, key, 1)]), told.append)

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from dynamo_py.cluster.view import ClusterView, Route
+from dynamo_py.coordinator.replicas.backlogs import Backlogs
 from dynamo_py.net.links.latencies import Latencies
 
 READS_PER_HEDGE = 10
@@ -63,6 +64,7 @@ class Hedging:
         self._budget = HedgeBudget()
         self.latencies: Latencies[bytes] = Latencies()
         """The measured latencies of the other nodes as replicas, by node id."""
+        self.backlogs = Backlogs()
         self._hedged = self._refused = self._followed = self._avoided = self._probes = 0
 
     def order(self, view: ClusterView, route: Route, count: int, now: float) -> Sequence[bytes]:

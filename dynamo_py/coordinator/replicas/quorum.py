@@ -10,7 +10,7 @@ tokens if that is smaller. It changes only with the membership, never because of
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 from operator import itemgetter
 from typing import NamedTuple
@@ -274,6 +274,11 @@ class GetTally:
         if self.primaries < self._needs.primaries or len(self._answers) < needed:
             return False
         return self.primaries >= needed or self._machines.count(self._answers) >= needed
+
+    @property
+    def awaited(self) -> Collection[bytes]:
+        """The nodes that were asked, and have neither answered nor failed."""
+        return self._asked
 
     @property
     def is_waiting(self) -> bool:

@@ -342,3 +342,12 @@ def test_the_primaries_come_before_the_other_nodes_of_a_machine_that_may_be_cut_
     ring = told(nodes=5, down=(1, 2))
     nodes = [n._replace(machine=m) for n, m in zip(ring.nodes, "abcaa", strict=True)]
     assert Routing(msgspec.structs.replace(ring, nodes=nodes)).order(0) == [*map(address, range(5))]
+
+
+def test_changes_stay_at_a_busy_arbiter_but_leave_one_that_has_stalled_or_failed():
+    router, order = routed({}), [address(i) for i in (2, 1, 0, 3)]
+    router.measured(Put(b"", b"", b"", b"", 0, Quorum(), 0)).sent(address(0), 1.0)
+    assert router.for_change(0, order, 1.1)[0] == address(0)
+    assert router.for_change(0, order, 1.3) is None
+    router.failed(address(0), 1.3)
+    assert router.for_change(0, order, 1.3)[0] == address(1)
