@@ -23,12 +23,13 @@ ENDED_S = 10.0
 
 
 class Program:
-    """A running `bench.client_program` process."""
+    """A running load generator, which answers each line of its input with one line."""
 
     def __init__(self, name: str, process: trio.Process) -> None:
         self._name = name
         self._process = process
         self._unread = b""
+        self.pid = process.pid
 
     async def run(
         self,
@@ -43,12 +44,16 @@ class Program:
 
         Raises `Failed` if the program exits, and `TimedOut` if it does not reply in time.
         """
-        assert self._process.stdin is not None
         load = {"operation": operation, "concurrency": concurrency, "connections": connections}
         text = json.dumps({**load, "warm_up_s": warm_up_s, "seconds": seconds})
-        await self._process.stdin.send_all(f"{text}\n".encode())
-        line = await self.line(warm_up_s + seconds + LAST_ANSWERS_S)
+        line = await self.ask(text.encode(), warm_up_s + seconds + LAST_ANSWERS_S)
         return msgspec.json.decode(line, type=LoadResult)
+
+    async def ask(self, line: bytes, within_s: float) -> bytes:
+        """Send a line to the program, and return its reply."""
+        assert self._process.stdin is not None
+        await self._process.stdin.send_all(line + b"\n")
+        return await self.line(within_s)
 
     async def line(self, within_s: float) -> bytes:
         """Return the next line of the program's output."""
@@ -78,11 +83,18 @@ async def running(
     command = [sys.executable, "-P", program, system, way, *addresses]
     if source:
         command = ["/usr/bin/env", python_path(source), *command]
+    async with started(f"{system} in {way}", command) as ready:
+        yield ready
+
+
+@asynccontextmanager
+async def started(name: str, command: Sequence[str]) -> AsyncIterator[Program]:
+    """Run a load generator during the block, which starts once the generator is ready."""
     process = await trio.lowlevel.open_process(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     try:
-        running = Program(f"{system} in {way}", process)
+        running = Program(name, process)
         await running.line(READY_S)  # An empty line says that the records are written.
         yield running
     finally:

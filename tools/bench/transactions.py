@@ -5,6 +5,8 @@ contention   32 clients that transfer between the same two accounts
 shared       24 loops that read one setting and write their own keys, relative to a setting each
 etcd         16 threads on 1,000 accounts, in turns with etcd; needs the packages that
              `make bench-peers` installs
+
+With ``--than``, it only compares the peak rate of transfers with the nodes and client of a commit.
 """
 
 from __future__ import annotations
@@ -22,10 +24,12 @@ import trio
 
 from bench.client_program import ACCOUNTS
 from bench.clusters import ClusterSetup
-from bench.options import cluster_options, part_option, seconds_option, turns_option
+from bench.commits import OUTPUT_DIR, checked_out, compile_tree
+from bench.options import cluster_options, part_option, seconds_option, than_option, turns_option
 from bench.peers import loadgen
+from bench.peers.page import ROOT
 from bench.peers.servers import System, etcd, version_of
-from bench.programs import running
+from bench.programs import Program, running
 from bench.strong import per_second
 from bench.turns import order_of_turn
 from dyn_cli.bench.servers import cpu_s, servers_of
@@ -158,21 +162,42 @@ async def compare_etcd(ours: System, turns: int, seconds: float, port: int | Non
         running(ours.name, "threads", ours.targets) as our_program,
         running(theirs.name, "threads", theirs.targets) as their_program,
     ):
-        programs = [our_program, their_program]
-        pairs = []
-        for program in programs:
-            # A load of zero seconds runs its operation exactly once.
-            _checked(await program.run("open_accounts", warm_up_s=0, seconds=0))
-        for turn in range(1, turns + 1):
-            rates = {}
-            for program in order_of_turn(turn, programs):
-                load = program.run("transfer", CONCURRENCY, warm_up_s=WARM_UP_S, seconds=seconds)
-                rates[program] = _checked(await load).operations / seconds
-            pairs.append([rates[program] for program in programs])
+        pairs = await _transfer_rates([our_program, their_program], turns, seconds)
     click.echo(
         f"transfers among {len(ACCOUNTS):,} accounts from {CONCURRENCY} threads, dynamo-py ÷ etcd"
         f" {version_of('etcd')}: {_ratio(pairs, '/s')}"
     )
+
+
+async def compare_commit(setup: ClusterSetup, commit: str, turns: int, seconds: float) -> None:
+    """Print the rate of transfers with the working tree and with a commit."""
+    async with AsyncExitStack() as stack:
+        programs = []
+        for source in (ROOT, checked_out(ROOT, commit, OUTPUT_DIR)):
+            compile_tree(source)
+            cluster = await stack.enter_async_context(setup.started(source=source))
+            program = running("store", "threads", cluster.addresses, source)
+            programs.append(await stack.enter_async_context(program))
+        pairs = await _transfer_rates(programs, turns, seconds)
+    click.echo(f"{CONCURRENCY} threads, working tree ÷ {commit}: {_ratio(pairs, ' transfers/s')}")
+
+
+async def _transfer_rates(
+    programs: Sequence[Program], turns: int, seconds: float
+) -> list[list[float]]:
+    """Return the programs' transfers per second in each turn."""
+    pairs = []
+    for program in programs:
+        # A load of zero seconds runs its operation exactly once.
+        _checked(await program.run("open_accounts", warm_up_s=0, seconds=0))
+    for turn in range(1, turns + 1):
+        rates = {}
+        for program in order_of_turn(turn, programs):
+            load = program.run("transfer", CONCURRENCY, warm_up_s=WARM_UP_S, seconds=seconds)
+            rates[program] = _checked(await load).operations / seconds
+            await trio.sleep(2 * SWEEP_S)  # The sweep must not slow the other side down.
+        pairs.append([rates[program] for program in programs])
+    return pairs
 
 
 def _checked(result: loadgen.LoadResult) -> loadgen.LoadResult:
@@ -205,15 +230,19 @@ async def measure(setup: ClusterSetup, parts: Sequence[str], turns: int, seconds
 
 @click.command()
 @part_option(PARTS)
+@than_option("none")
 @seconds_option(1.5)
 @turns_option(5)
 @cluster_options
-def main(*, setup: ClusterSetup, parts: tuple[str, ...], seconds: float, turns: int) -> None:
+def main(
+    *, setup: ClusterSetup, parts: tuple[str, ...], than: str | None, seconds: float, turns: int
+) -> None:
     """Measure the cost of transactions, and compare them with etcd's."""
-    if "etcd" in parts and not find_spec("pyetcd"):
+    work = partial(compare_commit, setup, than) if than else partial(measure, setup, parts)
+    if not than and "etcd" in parts and not find_spec("pyetcd"):
         raise click.ClickException("etcd's client is missing: make bench-peers installs it")
     try:
-        run_alone(until_signal, partial(measure, setup, parts, turns, seconds))
+        run_alone(until_signal, partial(work, turns, seconds))
     except Failed as error:
         raise click.ClickException(error.message) from error
 
