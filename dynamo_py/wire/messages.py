@@ -138,6 +138,9 @@ FIELDS_BEFORE: dict[type, tuple[int, ...]] = {}
 so on."""
 RETIRED = (50, 51)
 """The numbers of the removed messages ``AskEmpty`` and ``Emptiness``, which must not be reused."""
+ESCAPE = 255
+"""The greatest number that fits into a frame's header. No message may have it, so that a later
+level can use it to announce a longer number at the start of the body."""
 
 K = TypeVar("K", bound=type)
 M = TypeVar("M", bound=type[Message])
@@ -230,6 +233,11 @@ def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Calla
 def _check(kind: type, declaration: Declaration) -> None:
     """Raise `TypeError` if the number is taken, or if the declaration does not fit the class."""
     number = declaration.number
+    if not 0 <= number < ESCAPE:
+        raise TypeError(
+            f"{kind.__name__}: choose a number below {ESCAPE}, which is reserved as the escape to"
+            " longer numbers"
+        )
     if number in RETIRED or number in KINDS:
         raise TypeError(f"{kind.__name__}: number {number} belongs to another message")
     needs = declaration.needs

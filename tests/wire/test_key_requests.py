@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_py.wire import key_requests
-from dynamo_py.wire.messages import DECLARED, RETIRED, AboutKeys, Done, Request, request
+from dynamo_py.wire.messages import DECLARED, ESCAPE, RETIRED, AboutKeys, Done, Request, request
 from dynamo_py.wire.rights import ANY_USER
 
 
@@ -32,7 +32,7 @@ def test_a_request_must_have_the_attributes_that_its_traits_require() -> None:
     class DeleteMany(Request[Done], frozen=True):
         ring: int
 
-    unused = max(*RETIRED, *(each.number for each in DECLARED.values())) + 1
+    unused = max(set(range(ESCAPE)) - {*RETIRED, *(each.number for each in DECLARED.values())})
     with pytest.raises(TypeError, match="DeleteMany has no first_key"):
         request(unused, changes_state=True, needs=ANY_USER, about_keys=AboutKeys("bulk"))(
             DeleteMany

@@ -21,6 +21,15 @@ def test_a_number_is_never_given_to_another_message(number):
             pass
 
 
+@pytest.mark.parametrize("number", [255, 256, -1])
+def test_no_message_has_the_escape_or_a_number_that_does_not_fit_into_a_frame(number):
+    with pytest.raises(TypeError, match="reserved as the escape"):
+
+        @message(number)
+        class Another(Message, frozen=True):
+            pass
+
+
 def test_a_request_of_clients_has_to_say_which_right_it_needs():
     with pytest.raises(TypeError, match="needs"):
         request(200, changes_state=False)
