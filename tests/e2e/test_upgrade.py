@@ -29,10 +29,10 @@ from ports import free_ports
 from stalled_commits import meet_obstacle
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASED = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a", "bc3fa1cd")
+RELEASED = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a", "bc3fa1cd", "cacc56d0")
 """The commit of each release, indexed by its protocol level."""
-WITH_STRONG_BUCKETS = ("cfbaeca", "d4a6757a", "bc3fa1cd")
-WITH_LANES = WITH_FEEDS = ("d4a6757a", "bc3fa1cd")
+WITH_STRONG_BUCKETS = ("cfbaeca", "d4a6757a", "bc3fa1cd", "cacc56d0")
+WITH_LANES = WITH_FEEDS = ("d4a6757a", "bc3fa1cd", "cacc56d0")
 NODES = 3
 
 CLIENT = """

@@ -35,7 +35,7 @@ from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.levels import LEVEL, common_level, encode_terms
 from dynamo_py.wire.messages import DECLARED, Declaration, Done
 
-RELEASED = {"ec85b52": 0, "4aae3d3": 1, "cfbaeca": 2, "d4a6757a": 3, "bc3fa1cd": 4}
+RELEASED = {"ec85b52": 0, "4aae3d3": 1, "cfbaeca": 2, "d4a6757a": 3, "bc3fa1cd": 4, "cacc56d0": 5}
 """The level of each released commit."""
 
 DOT = Dot(1, 1, 1)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 HERE = Path(__file__).parent
-RELEASES = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a", "bc3fa1cd")
+RELEASES = ("ec85b52", "4aae3d3", "cfbaeca", "d4a6757a", "bc3fa1cd", "cacc56d0")
 RESULTS = {"dynamo_py.aio.Scanned"}
 """What calls return. No program makes one: that takes the inside of a store."""
 SUGGESTIONS = {
