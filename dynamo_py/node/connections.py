@@ -229,6 +229,7 @@ class Connections:
         self.http_server = server
         server.on_failure.subscribe(self.problems.record)
         server.on_slow_transfer.subscribe(self._rejections.transfer_was_slow)
+        self.security.mark_as_http_port(self.ports.listening["http"])
         self.security.observe_failures(self.ports.listening["http"], self._rejections.tls_failed)
 
     # --- closing connections ----------------------------------------------------------------------

@@ -153,6 +153,14 @@ class Connection(Protocol):
         ...
 
     @property
+    def handshake_began_s(self) -> float:
+        """The monotonic time at which the TLS handshake left the HTTP port's waiting room.
+
+        It is infinite during the wait, and minus infinity for any other connection.
+        """
+        ...
+
+    @property
     def is_encrypted(self) -> bool:
         """Whether the connection uses TLS."""
         ...

@@ -126,6 +126,13 @@ class NodeSecurity:
 
             mark_as_peer_port(listening)
 
+    def mark_as_http_port(self, listening: Listening) -> None:
+        """Let the TLS handshakes of this port wait, because browsers and proxies do not retry."""
+        if self._keys is not None:
+            from dynamo_py.security.secure_transport import mark_as_http_port
+
+            mark_as_http_port(listening)
+
     def observe_failures(
         self, listening: Listening, observer: Callable[[str, DynamoError], None]
     ) -> None:

@@ -46,6 +46,7 @@ class SecureTransport:
         self._plain = environment.transport
         self._security = security
         self._turns = DialTurns()
+        self._ports: list[HandshakeTurns] = []
         self._names: dict[str, str] = {}
         """Maps each IP address to the named address that resolved to it. The other node's
         certificate may be valid for either."""
@@ -108,13 +109,21 @@ class SecureTransport:
     async def listen(self, address: str) -> Listening:
         """Listen on ``host:port``."""
         turns = HandshakeTurns(self._environment.clock.monotonic, self._environment.offload)
-        return _SecureListening(await self._plain.listen(address), self._security, turns)
+        plain = await self._plain.listen(address)
+        self._ports.append(turns)
+        return _SecureListening(plain, self._security, turns, self._ports)
 
 
 def mark_as_peer_port(listening: Listening) -> None:
     """Let the TLS handshakes of this port, if it has any, queue for up to `PEER_QUEUE_S`."""
     if isinstance(listening, _SecureListening):
         listening.turns.queue_s = PEER_QUEUE_S
+
+
+def mark_as_http_port(listening: Listening) -> None:
+    """See `NodeSecurity.mark_as_http_port`."""
+    if isinstance(listening, _SecureListening):
+        listening.turns.open_waiting_room(listening.all_ports)
 
 
 def observe_failures(listening: Listening, observer: Callable[[str, DynamoError], None]) -> None:
@@ -124,10 +133,17 @@ def observe_failures(listening: Listening, observer: Callable[[str, DynamoError]
 
 
 class _SecureListening:
-    def __init__(self, plain: Listening, security: NodeSecurity, turns: HandshakeTurns) -> None:
+    def __init__(
+        self,
+        plain: Listening,
+        security: NodeSecurity,
+        turns: HandshakeTurns,
+        all_ports: list[HandshakeTurns],
+    ) -> None:
         self._plain = plain
         self._security = security
         self.turns = turns
+        self.all_ports = all_ports
         self.address = plain.address
 
     async def accept(self) -> Connection:

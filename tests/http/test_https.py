@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import socket
 import ssl
 from base64 import b64encode
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection, HTTPSConnection
 
 from cryptography import x509
 
 from certificates import new_authority, write_node, write_pair
 from dynamo_py import sync
+from dynamo_py.net.tcp.sockets import split_address
+from dynamo_py.net.tls import connection
+from dynamo_py.net.tls.core import HANDSHAKE
 from dynamo_py.security import node_security
 from dynamo_py.security.node_keys import REVOKED
 from dynamo_py.server.access import authentication
@@ -36,6 +40,26 @@ def test_a_connection_ends_when_its_certificate_was_revoked(tmp_path, monkeypatc
             revoked = x509.load_pem_x509_certificate(signed.certificate)
             (files / REVOKED).write_bytes(authority.revoke(revoked, None))
             assert client.sock.recv(1) == b""
+
+
+def test_a_burst_of_handshakes_gets_no_alert(tmp_path, monkeypatch):
+    monkeypatch.setattr(connection, "QUEUE_S", 0.0)  # Any queue is too long for the client port.
+    files = write_node(tmp_path / "files", new_authority())
+    context = ssl.create_default_context(cafile=files / "ca.crt")
+    hellos = [ssl.MemoryBIO() for _ in range(20)]
+    for hello in hellos:
+        with suppress(ssl.SSLWantReadError):
+            context.wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    options = {"data_dir": tmp_path / "n", "http_listen": "127.0.0.1:0", "partitions": 4}
+    with (
+        sync.open_node(security={"directory": str(files)}, **options) as node,
+        ExitStack() as stack,
+    ):
+        address = split_address(node.addresses["http"])
+        clients = [stack.enter_context(socket.create_connection(address, 20)) for _ in hellos]
+        for client, hello in zip(clients, hellos, strict=True):
+            client.sendall(hello.read())
+        assert {client.recv(1)[0] for client in clients} == {HANDSHAKE}
 
 
 def test_users_have_their_rights_over_https(tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from collections.abc import Callable
@@ -42,6 +43,7 @@ class MemoryConnection:
     """One end of a connection."""
 
     is_encrypted = False
+    handshake_began_s = -math.inf
     certificate: Certificate | None = None
 
     def __init__(self, incoming: Pipe, outgoing: Pipe, remote: str) -> None:

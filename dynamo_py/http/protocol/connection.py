@@ -479,7 +479,7 @@ class HttpConnection:
             else:
                 # Each byte that has arrived extends the time, at the minimum upload speed.
                 timeout_s = HEAD_S + self._parser.held_bytes / BODY_BYTES_PER_S
-            deadline_s = self._since_s + timeout_s
+            deadline_s = max(self._since_s, self.connection.handshake_began_s) + timeout_s
             if now_s <= deadline_s:
                 self.sweep_at_s = min(self.sweep_at_s, deadline_s)
             elif is_between:

@@ -7,6 +7,7 @@ translates the operating system's network errors into `NodeUnavailable` and `Wro
 from __future__ import annotations
 
 import errno
+import math
 import random
 import socket
 import sys
@@ -149,6 +150,7 @@ class TcpConnection:
     """
 
     is_encrypted = False
+    handshake_began_s = -math.inf
     certificate: Certificate | None = None
 
     def __init__(self, connected: socket.socket, remote: str) -> None:

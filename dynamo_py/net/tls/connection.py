@@ -2,12 +2,13 @@
 
 On the connecting side, the TLS handshake is complete when `connect_tls` returns. On the accepting
 side, it runs within the first call of `receive_some`. So the timeout for the store's own handshake,
-or for reading HTTP headers, also covers the TLS handshake.
+or for reading HTTP headers, also covers the TLS handshake, except for its time in a `WaitingRoom`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -17,6 +18,7 @@ import trio
 from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.net.tls.core import HANDSHAKE, REFUSAL, TlsSession
+from dynamo_py.net.tls.waiting_room import WaitingRoom
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Offload, PathStats, Transport
 from dynamo_py.runtime.loop.event_loop import event_loop
@@ -37,6 +39,8 @@ QUEUE_S = 0.3
 PEER_QUEUE_S = 3.0
 """Replaces `QUEUE_S` on the port for other nodes. They cannot use a different node instead, so a
 rejection only makes them compute another handshake."""
+YIELDED_TURNS = 8
+"""Number of turns that a port with a waiting room leaves to a busy port before each of its own."""
 DIAL_ITERATIONS = 8
 """Approximate number of iterations of the event loop in which a port answers one handshake."""
 SMOOTHING = 8
@@ -74,13 +78,16 @@ class HandshakeTurns:
       meantime, and retry later. The port for other nodes uses `PEER_QUEUE_S` instead.
     - Several handshakes from the same host have just failed.
     - It has the same random bytes as an earlier handshake, which means that it is a replay.
+
+    On the HTTP port, a handshake waits in the first two cases (see `open_waiting_room`).
     """
 
     def __init__(self, monotonic: Callable[[], float], offload: Offload) -> None:
         """``offload`` runs a step in a thread."""
-        self._monotonic = monotonic
+        self.monotonic = monotonic
         self._offload = offload
         self.queue_s = QUEUE_S
+        self.waiting_room: WaitingRoom | None = None
         self.on_rejected: Subscribers[[str, DynamoError]] = Subscribers()
         """Gets the other side's address and the error, if either side rejects a handshake."""
         self._steps = trio.Lock()
@@ -99,6 +106,15 @@ class HandshakeTurns:
         self._seen: dict[bytes, None] = {}
         """The random bytes of recent handshakes, oldest first."""
 
+    def open_waiting_room(self, ports: Sequence[HandshakeTurns]) -> None:
+        """Let new handshakes wait. They yield to ``ports``, whose handshakes would be rejected."""
+
+        def delay_s() -> float:
+            is_contended = any(port._new for port in ports)
+            return min(YIELDED_TURNS * self._turn_s, QUEUE_S) if is_contended else 0.0
+
+        self.waiting_room = WaitingRoom(delay_s)
+
     def refuse_repeated(self, hello: bytes) -> None:
         """Raise `HandshakeRefused` if ``hello`` has the same random bytes as a recent handshake."""
         # A client draws these bytes anew for each handshake, so they repeat only in a replay.
@@ -115,7 +131,7 @@ class HandshakeTurns:
     def refuse_if_many(self, host: str = "") -> None:
         """Raise `HandshakeRefused` if the queue is too long, or if ``host`` has failed too
         often."""
-        now_s = self._monotonic()
+        now_s = self.monotonic()
         # Estimate the queue as the number of new handshakes times the duration of one turn.
         turn_s = max(self._turn_s, now_s - self._turn_start_s)  # The current turn may be longer.
         if self._new and self._new * turn_s > self.queue_s:
@@ -129,7 +145,7 @@ class HandshakeTurns:
 
     def record_failure(self, host: str) -> None:
         """Record that ``host`` started a handshake and did not complete it."""
-        now_s = self._monotonic()
+        now_s = self.monotonic()
         # Each failure adds `FAILED_S` to the host's penalty. Popping the entry moves the host to
         # the end of the dict, so the host that failed longest ago is always first.
         until_s = max(now_s, self._failures_expire_s.pop(host, now_s)) + FAILED_S
@@ -155,16 +171,16 @@ class HandshakeTurns:
         self.refuse_if_many(host)
         # No new handshake is waiting, so the idle time since the last one must not count as a turn.
         if not self._new:
-            self._turn_start_s = self._monotonic()
+            self._turn_start_s = self.monotonic()
         self._new += 1
         try:
             async with self._first_steps:
-                self._turn_start_s = self._monotonic()
+                self._turn_start_s = self.monotonic()
                 self._refuse_failing(host, self._turn_start_s)  # Others may have failed by now.
                 try:
                     return await self._step(session, data)
                 finally:  # Count failed steps too, because anyone can send handshakes that fail.
-                    turn_s = self._monotonic() - self._turn_start_s
+                    turn_s = self.monotonic() - self._turn_start_s
                     # Update the moving average from which `refuse_if_many` estimates the queue.
                     self._turn_s += (turn_s - self._turn_s) / SMOOTHING
         finally:
@@ -184,12 +200,12 @@ class HandshakeTurns:
 
     def _measured(self, session: TlsSession, data: bytes) -> bool:
         """Run one step of a handshake. If it is the first step, record its duration."""
-        is_first, started_s = not session.has_advanced, self._monotonic()
+        is_first, started_s = not session.has_advanced, self.monotonic()
         try:
             return session.advance(data)
         finally:
             if is_first:
-                self._step_s = self._monotonic() - started_s
+                self._step_s = self.monotonic() - started_s
 
 
 class DialTurns:
@@ -214,6 +230,7 @@ class TlsConnection:
     """A TLS connection on top of another connection. Call `shake_hands` before using it."""
 
     is_encrypted = True
+    handshake_began_s = -math.inf
     certificate: Certificate | None = None
     """None unless a node has parsed and stored it. Clients do not need the certificate."""
 
@@ -369,6 +386,7 @@ class AcceptedConnection:
         self.remote = carrier.remote
         self._host = carrier.remote.rpartition(":")[0]
         self.is_encrypted = False
+        self.handshake_began_s = -math.inf
         self.certificate: Certificate | None = None
         self._use(carrier)
 
@@ -408,7 +426,8 @@ class AcceptedConnection:
         if first and first[0] == HANDSHAKE:
             try:
                 self._turns.refuse_repeated(first)
-                self._turns.refuse_if_many(self._host)
+                if self._turns.waiting_room is None:
+                    self._turns.refuse_if_many(self._host)
             except HandshakeRefused:
                 # Without this TLS alert, the client would conclude that the node has no TLS.
                 self._carrier.send_now(REFUSAL)
@@ -458,13 +477,13 @@ class AcceptedConnection:
         ``is_new`` is False if `receive_now` has already checked these bytes for a replay.
         """
         session = self._new_session()
-        advance = partial(self._turns.advance, host=self._host)
-        secure = TlsConnection(self._carrier, session, advance)
+        limit = trio.move_on_at(trio.current_time() + HANDSHAKE_S)
+        secure = TlsConnection(self._carrier, session, partial(self._advance, limit))
         self.send_now = _send_nothing  # The other side would not understand plain text.
         try:
             if is_new:
                 self._turns.refuse_repeated(first)
-            with trio.move_on_after(HANDSHAKE_S) as limit:
+            with limit:
                 await secure.shake_hands(first)
         # The node has declined the handshake, which does not count as a failure of the host.
         # `REFUSAL` is the TLS alert that tells the other side to retry.
@@ -480,7 +499,9 @@ class AcceptedConnection:
             # `NodeUnavailable` makes the listener close the connection without a reply of its own.
             raise NodeUnavailable(error.message) from error
         if limit.cancelled_caught:
-            self._turns.record_failure(self._host)
+            # The handshakes of a long burst would time out one by one, and lock their host out.
+            if self._turns.waiting_room is None:
+                self._turns.record_failure(self._host)
             raise NodeUnavailable(
                 f"the TLS handshake with {self.remote} took longer than {HANDSHAKE_S:g} s"
             )
@@ -492,6 +513,19 @@ class AcceptedConnection:
             # OpenSSL accepts some certificates that `cryptography` cannot parse.
             except ValueError as error:
                 raise NodeUnavailable(f"{self.remote} has an odd certificate: {error}") from error
+
+    async def _advance(self, limit: trio.CancelScope, session: TlsSession, data: bytes) -> bool:
+        """Run a step of the handshake. Its timeout ``limit`` starts again after a waiting room."""
+        step = partial(self._turns.advance, session, host=self._host)
+        room = self._turns.waiting_room
+        if room is None or session.has_advanced:
+            return await step(data)
+        limit.deadline = self.handshake_began_s = math.inf
+        try:
+            return await room.admit(self._carrier, data, step)
+        finally:
+            limit.deadline = trio.current_time() + HANDSHAKE_S
+            self.handshake_began_s = self._turns.monotonic()
 
     async def aclose(self) -> None:
         """Close the connection immediately."""

@@ -32,6 +32,7 @@ In this module, a *route* is closed while a fault blocks it or its target has no
 
 from __future__ import annotations
 
+import math
 import os
 import random
 from collections import deque
@@ -572,6 +573,7 @@ class SimulatedConnection:
     """One end of a simulated TCP connection."""
 
     is_encrypted = False
+    handshake_began_s = -math.inf
     certificate: Certificate | None = None
 
     def __init__(self, network: Network, boot: Boot, *, local: str, remote: str) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 import trio
 import trio.testing
@@ -31,6 +33,7 @@ class Client:
     """The other side of a connection, which reads ``room`` bytes at most."""
 
     remote = "client"
+    handshake_began_s = -math.inf
 
     def __init__(self) -> None:
         self.read = b""
@@ -256,6 +259,15 @@ async def test_who_shows_no_login_has_less_time_for_the_next_request(http, clien
     http.receive(GET % 1)
     http.respond(HttpResponse(401))
     http.sweep(clock.now_s + UNAUTHENTICATED_S + 1)
+    assert http.is_closed
+
+
+async def test_the_time_for_the_first_request_starts_when_the_handshake_gets_its_turn(http, client):
+    for began_s, now_s in ((math.inf, 40), (50, 50 + UNAUTHENTICATED_S)):
+        client.handshake_began_s = began_s
+        http.sweep(now_s)
+        assert not http.is_closed
+    http.sweep(51 + UNAUTHENTICATED_S)
     assert http.is_closed
 
 
