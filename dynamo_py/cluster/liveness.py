@@ -1,16 +1,18 @@
 """Lets a task wait for another node for as long as gossip considers that node up.
 
 A short timeout cannot tell a slow node from a failed node, and a retry makes a slow node slower.
+See docs/design/timeouts.md.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 import trio
 
-from dynamo_py.cluster.view import ClusterView
+from dynamo_py.cluster.view import SUSPECT, ClusterView
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.runtime.lifetimes import background
 
@@ -18,13 +20,25 @@ WATCH_S = 0.5
 """Interval at which `while_up` checks its node."""
 
 
+def is_doubted(view: ClusterView, node: bytes) -> bool:
+    """Return whether gossip reports ``node`` as suspect or down."""
+    return not view.is_up(node) or (node != view.me and view.nodes[node].state == SUSPECT)
+
+
 @asynccontextmanager
-async def while_up(view: Callable[[], ClusterView], node: bytes) -> AsyncIterator[None]:
-    """Cancel the block and raise `NodeUnavailable` if ``node`` is down, or goes down."""
+async def while_up(
+    view: Callable[[], ClusterView], node: bytes, *, suspect_s: float = math.inf
+) -> AsyncIterator[None]:
+    """Cancel the block and raise `NodeUnavailable` if ``node`` is down, or goes down.
+
+    Once the block has run for ``suspect_s``, a suspect node counts as down too.
+    """
 
     async def watch() -> None:
-        while view().is_up(node):  # noqa: ASYNC110
+        waited_s = 0.0
+        while view().is_up(node) and not (waited_s >= suspect_s and is_doubted(view(), node)):
             await trio.sleep(WATCH_S)
+            waited_s += WATCH_S
         scope.cancel()
 
     with trio.CancelScope() as scope:

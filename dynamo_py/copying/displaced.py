@@ -26,6 +26,7 @@ import trio
 
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ANSWER_S, send, wait_reply
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.view import Placement
 from dynamo_py.copying.history import ASKED_NODES_MAX, PRIMARIES_MIN, SILENT_S
 from dynamo_py.copying.remote_puller import is_remote
@@ -263,7 +264,9 @@ class DisplacedPrimaries:
 
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
-                for partition in await self.share(node, wanted[node], wait_s=wait_s)():
+                async with while_up(self._view, node, suspect_s=SILENT_S):
+                    aware = await self.share(node, wanted[node], wait_s=wait_s)()
+                for partition in aware:
                     confirmed[partition].add(node)
 
         await for_each(sorted(wanted), ask_node, at_once=ASKED_NODES_MAX)
@@ -271,7 +274,7 @@ class DisplacedPrimaries:
 
     async def _ask_all(self) -> None:
         view = self._view()
-        confirmed = await self._confirming(self._nodes, SILENT_S)
+        confirmed = await self._confirming(self._nodes, ANSWER_S)
         for partition, aware in confirmed.items():
             if self._view().placement.digest(partition) == view.placement.digest(partition):
                 self._set(partition, self.of(partition) - aware)

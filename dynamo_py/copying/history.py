@@ -16,8 +16,8 @@ import trio
 
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ask
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.view import ClusterView, Placement
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.copying.stored_histories import StoredHistories, StoredHistory
 from dynamo_py.errors import DynamoError
@@ -39,7 +39,7 @@ ASKED_PARTITIONS_MAX = 128
 ASKED_NODES_MAX = 64
 """Maximum number of nodes that are asked concurrently."""
 SILENT_S = 1.0
-"""Time after which a node that has not reported its histories counts as silent."""
+"""Time after which a suspect node that has not reported its histories counts as silent."""
 PRIMARIES_MIN = 3
 """Minimum number of primaries for which a history is kept. With fewer, a majority needs all."""
 
@@ -226,7 +226,7 @@ class PlacementHistory:
         if not asked or view.members_last_seen_below(LEVEL_WITH_HISTORIES):
             return False
         primaries = {partition: view.preference_list(partition).primaries for partition in asked}
-        inquiry = HistoryInquiry(self._context.peers, view)
+        inquiry = HistoryInquiry(self._context, view)
         await inquiry.ask(primaries)
         are_all_up = view.local_nodes.keys() <= view.up
         return inquiry.has_met_other_placement or any(
@@ -239,13 +239,13 @@ class PlacementHistory:
 class HistoryInquiry:
     """Collects the histories of other nodes, under one view of the cluster."""
 
-    def __init__(self, peers: PeerAsking, view: ClusterView) -> None:
-        self._peers = peers
+    def __init__(self, context: BackgroundContext, view: ClusterView) -> None:
+        self._context = context
         self.view = view
         self.witnesses: defaultdict[int, dict[bytes, ReplicaHistory]] = defaultdict(dict)
         """For each partition, the nodes that have its current placement, with their histories."""
         self.silent: set[bytes] = set()
-        """The nodes that are down, have failed or were too slow."""
+        """The nodes that are down, or have failed to answer."""
         self.has_met_other_placement = False
         self._asked: set[tuple[int, bytes]] = set()
 
@@ -262,20 +262,21 @@ class HistoryInquiry:
                 self.silent.add(node)
             if node not in self.silent:
                 try:
-                    await self.ask_node(node, by_node[node], wait_s=SILENT_S)
+                    async with while_up(self._context.view, node, suspect_s=SILENT_S):
+                        await self.ask_node(node, by_node[node])
                 except DynamoError:
                     self.silent.add(node)
 
         await for_each(by_node, ask_node, at_once=ASKED_NODES_MAX)
         return bool(new)
 
-    async def ask_node(self, node: bytes, partitions: Sequence[int], *, wait_s: float) -> None:
+    async def ask_node(self, node: bytes, partitions: Sequence[int]) -> None:
         """Ask one node for its histories of ``partitions``. Raises `DynamoError`."""
         view = self.view
         for first in range(0, len(partitions), ASKED_PARTITIONS_MAX):
             some = partitions[first : first + ASKED_PARTITIONS_MAX]
             asked = GetHistories([PartitionPlacement(at, view.placement.digest(at)) for at in some])
-            reply = await ask(self._peers, view, node, asked, wait_s=wait_s)
+            reply = await ask(self._context.peers, view, node, asked)
             for partition, history in zip(some, reply.histories, strict=False):
                 if history is None:
                     self.has_met_other_placement = True

@@ -68,8 +68,6 @@ RETRY_S = 1.0
 """Pause before retrying the replicas that could not be deleted."""
 CHECK_S = 10.0
 """Interval at which all partitions are checked again, to find records that arrived late."""
-HINT_CHECK_S = 2.0
-"""Timeout for a node to report whether it has hints."""
 
 log = get_logger(__name__)
 
@@ -297,7 +295,7 @@ class Cleanup:
 
         async def rule_out(node: bytes) -> None:
             with suppress(DynamoError):
-                if not (await ask(self._peers, view, node, asked, wait_s=HINT_CHECK_S)).has_any:
+                if not (await ask(self._peers, view, node, asked)).has_any:
                     holders.remove(node)
 
         if holders and holders <= view.up:

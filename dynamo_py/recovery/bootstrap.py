@@ -43,7 +43,7 @@ from functools import partial
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.peer_calls import ANSWER_S, ask
+from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.changes.replica_count import handover_placement, has_skipped, is_handing_over
 from dynamo_py.cluster.view import Placement
 from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
@@ -91,7 +91,7 @@ class Bootstrap:
         """``receiver`` knows which replicas an ownership transfer has already copied completely."""
         self._in_sync_replicas = in_sync_replicas
         self._trees = trees
-        self._peers = context.peers
+        self._context = context
         self._view = context.view
         self._receiver = receiver
         self._displaced = displaced
@@ -345,7 +345,7 @@ class Bootstrap:
 
         try:
             for node in stand_ins:
-                if not (await ask(self._peers, view, node, probe)).complete:
+                if not (await ask(self._context.peers, view, node, probe)).complete:
                     # That node needs the dead sources too, so retrying would not help.
                     self._added_by_step.pop(partition, None)
                     return
@@ -427,8 +427,8 @@ class Bootstrap:
         older = view.members_last_seen_below(LEVEL_WITH_HISTORIES)
         if not depleted or seen is None or seen.name in older:
             return []
-        inquiry = HistoryInquiry(self._peers, view)
-        await inquiry.ask_node(source, depleted, wait_s=ANSWER_S)
+        inquiry = HistoryInquiry(self._context, view)
+        await inquiry.ask_node(source, depleted)
 
         def is_ready(partition: int) -> bool:
             history = inquiry.witnesses[partition].get(source)
@@ -450,7 +450,7 @@ class Bootstrap:
         }
         if new:
             with suppress(DynamoError):
-                held = await replicas_on(self._peers, self._view(), source)
+                held = await replicas_on(self._context.peers, self._view(), source)
                 # A copy of a damaged replica would hide that records are missing.
                 return new & (held.established - held.damaged)
         return frozenset()

@@ -36,8 +36,6 @@ from dynamo_py.wire.peer.membership import AskProgress
 from dynamo_py.wire.peer.regions import GetDelivered
 from dynamo_py.wire.peer.replicas import GetPage
 
-ASK_S = 2.0
-"""Timeout for a holder's list of replicas."""
 RETRY_S = 0.5
 """Pause between two rounds."""
 ASKED_MAX = 32
@@ -48,7 +46,7 @@ log = get_logger(__name__)
 
 async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> HeldReplicas:
     """Ask ``node`` for its replicas. Raises `DynamoError`, also if it may yet discard them."""
-    progress = await ask(peers, view, node, AskProgress(view.me), wait_s=ASK_S)
+    progress = await ask(peers, view, node, AskProgress(view.me))
     # These replicas are bootstrapping.
     filling = frozenset(progress.filling)
     if progress.is_starting:
@@ -63,7 +61,7 @@ async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> Held
     if seen is not None and is_remote(view, node):
         # This request is only a probe. The node rejects it until it knows that its whole region was
         # not rolled back.
-        await ask(peers, view, node, GetDelivered(seen.region, age_ms=0), wait_s=ASK_S)
+        await ask(peers, view, node, GetDelivered(seen.region, age_ms=0))
     damaged = frozenset(partition for partition, _ in progress.damaged)
     return HeldReplicas(filling, in_sync, in_sync.union(progress.established), damaged)
 

@@ -17,6 +17,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.peer_calls import ANSWER_S
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
@@ -29,8 +30,6 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import Progress, Table
 from dynamo_py.wire.peer.tombstones import Watermark
 
-ASK_S = 2.0
-"""Timeout for a member's reply."""
 IN_FLIGHT_MAX = 128
 """Number of unanswered requests at which no further member is asked."""
 RETRY_S = 0.2
@@ -134,7 +133,7 @@ class MemberAnswers:
                 self._request_counts[node] += 1
                 self._unconnected.discard(node)
                 on_reply = partial(self._on_reply, node, type(request))
-                self._peers.ask(view, node, request, wait_s=ASK_S, on_reply=on_reply)
+                self._peers.ask(view, node, request, wait_s=ANSWER_S, on_reply=on_reply)
 
     def _on_reply(self, node: bytes, kind: type[Message], reply: Message | DynamoError) -> None:
         """Record a member's reply to a request of type ``kind``, and wake `ask` if it is time."""

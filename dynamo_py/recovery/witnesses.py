@@ -10,8 +10,9 @@ be left without a majority in sync. Each new primary of such a partition then ta
 4. Ask them again, because a witness may have lost its data during step 3.
 5. Record that the replica is in sync.
 
-These steps are safe even if the silent nodes are running, so they do not wait for the failure
-detector. They have their own loop, because `Bootstrap` may be waiting for a silent node's reply.
+These steps are safe even if the silent nodes are running. But they would add to the load of nodes
+that are merely slow, so they wait for a suspicion or a lost link. They have their own loop, because
+`Bootstrap` may be waiting for a silent node's reply.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from functools import partial
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.cluster.liveness import while_up
+from dynamo_py.cluster.liveness import is_doubted, while_up
 from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.copying.displaced import DisplacedPrimaries
 from dynamo_py.copying.history import HistoryInquiry
@@ -30,13 +31,15 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.observability.log import get_logger
 from dynamo_py.recovery import witness_rules as rules
 from dynamo_py.recovery.bootstrap import Bootstrap
-from dynamo_py.recovery.sources import Nodes
+from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES
 
 CHECK_S = 0.5
-"""Interval at which a node with new replicas checks whether their sources answer."""
+"""Interval at which a node with new replicas checks whether their sources seem to have failed."""
+UNSUSPECTED_S, UNSUSPECTED_S_MAX = 10.0, 60.0
+"""Without a sign of a failure, the sources are asked with a backoff between these two pauses."""
 COPIED_NODES_MAX = 4
 """Maximum number of witnesses that are copied concurrently."""
 
@@ -53,7 +56,7 @@ class WitnessedBootstrap:
         copier: PartitionCopier,
         displaced: DisplacedPrimaries,
     ) -> None:
-        self._peers = context.peers
+        self._context = context
         self._view = context.view
         self._bootstrap = bootstrap
         self._copier = copier
@@ -67,21 +70,40 @@ class WitnessedBootstrap:
     async def run(self) -> None:
         """Watch the bootstraps of new replicas until cancelled."""
         while True:
-            while not self._bootstrap.new_replicas():
-                await self._work.wait()
-            await trio.sleep(CHECK_S)
-            if not self._view().members_last_seen_below(LEVEL_WITH_HISTORIES):
-                await self._rescue(self._bootstrap.new_replicas())
+            backoff = Backoff(UNSUSPECTED_S, UNSUSPECTED_S_MAX)
+            while self._bootstrap.new_replicas():
+                with trio.move_on_after(backoff.take_pause_s()):
+                    await self._wait_for_failure()
+                if not self._view().members_last_seen_below(LEVEL_WITH_HISTORIES):
+                    await self._rescue(self._needed_nodes())
+            await self._work.wait()
 
-    async def _rescue(self, sources: Mapping[int, Nodes]) -> None:
-        """Take all steps once. ``sources`` has the remaining sources of each new replica."""
-        view = self._view()
-        inquiry = HistoryInquiry(self._peers, view)
-        witnesses = inquiry.witnesses
-        # A silent source also delays the replicas that do not need it, so ask that node too.
+    def _needed_nodes(self) -> dict[int, set[bytes]]:
+        """Return, for each new replica, the nodes whose failure could cost it its majority."""
+        view, sources = self._view(), self._bootstrap.new_replicas()
+        # A silent source also delays the replicas that do not need it.
         busy = self._bootstrap.current_sources
-        await inquiry.ask({p: {*sources[p], *view.route(p).primaries, *busy} for p in sources})
-        stalled = [p for p in sources if inquiry.silent and not inquiry.has_majority_in_sync(p)]
+        return {p: {*sources[p], *view.route(p).primaries, *busy} for p in sources}
+
+    async def _wait_for_failure(self) -> None:
+        """Return when a needed node seems to have failed, or when no node is needed any more."""
+        while True:
+            await trio.sleep(CHECK_S)
+            needed = set().union(*self._needed_nodes().values())
+            if not needed or any(map(self._seems_failed, sorted(needed))):
+                return
+
+    def _seems_failed(self, node: bytes) -> bool:
+        view = self._view()
+        return is_doubted(view, node) or self._context.peers.watch_process(view, node) is None
+
+    async def _rescue(self, needed: Mapping[int, Collection[bytes]]) -> None:
+        """Take all steps once, starting with the ``needed`` nodes of each new replica."""
+        view = self._view()
+        inquiry = HistoryInquiry(self._context, view)
+        witnesses = inquiry.witnesses
+        await inquiry.ask(needed)
+        stalled = [p for p in needed if inquiry.silent and not inquiry.has_majority_in_sync(p)]
         while await inquiry.ask({p: _further_nodes(witnesses[p]) for p in stalled}):
             pass
         provable = {p: witnesses[p] for p in stalled if rules.have_every_write(witnesses[p])}
@@ -91,7 +113,7 @@ class WitnessedBootstrap:
         if incomplete := [p for p in provable if rules.passed_over(witnesses[p])]:
             self._displaced.add(await self._displaced.unaware_members(incomplete))
         copied = await self._copy(provable)
-        again = HistoryInquiry(self._peers, view)
+        again = HistoryInquiry(self._context, view)
         await again.ask({p: witnesses[p] for p in copied})
         finished = [p for p in copied if _all_still_hold(witnesses[p], again.witnesses[p])]
         finish = partial(self._bootstrap.skip_sources, placement=view.placement)

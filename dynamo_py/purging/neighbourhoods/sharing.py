@@ -18,6 +18,7 @@ from contextlib import suppress
 import trio
 
 from dynamo_py.background.peer_calls import ask
+from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
@@ -30,7 +31,7 @@ from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.peer.roster import RosterDelta, RosterShared, ShareRoster
 
 ASK_S = 3.0
-"""Timeout for a member's reply."""
+"""Timeout for a suspect member's reply."""
 ASKED_MAX = 32
 """Maximum number of members that are asked concurrently."""
 SPREAD_S = 0.25
@@ -147,7 +148,8 @@ class RosterSharing:
             # The other node may use any of these digests as the base of its reply.
             included = [*filter(roster.includes, shared), *roster.recent(BASES)]
             asked = ShareRoster(view.me, delta, included, encode_mask(partitions), list(removed))
-            reply = await ask(self._peers, view, node, asked, wait_s=ASK_S)
+            async with while_up(lambda: self._membership.view, node, suspect_s=ASK_S):
+                reply = await ask(self._peers, view, node, asked)
             if await self._merge(reply.roster) and reply.is_stored:
                 self._shared[node] = (delta.digest, reply.roster.digest)
                 return reply
