@@ -1,6 +1,6 @@
 """Takes a cut of this node's region for a client, in these steps:
 
-    probe      Find the nodes that answer, so that a frozen node does not prolong the pause.
+    probe      Find the nodes that answer, so that a slow or frozen node does not prolong the pause.
     take       Each of these nodes takes a snapshot, and starts to delay its replies.
     confirm    The nodes that have answered send their replies again. Their snapshots form the cut.
     settle     Resolve the strong keys that were being written (`dynamo_py.cuts.settling`).
@@ -12,6 +12,7 @@ that depends on such a state starts too late to be in the cut.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from random import Random
 from typing import NamedTuple
@@ -163,7 +164,7 @@ class CutCoordinator:
         self, view: ClusterView, asked: OpenSnapshot, left_s: float
     ) -> TakenCut | None:
         """Ask the node at which clients share cuts. Return None if this node has to take one."""
-        node = next(filter(view.is_up, view.route(0).primaries), view.me)
+        node = await self._first_prompt_primary(view)
         if node == view.me:
             return None
         reply, wait_s = AwaitedReply(), min(max(0.0, left_s) * FORWARD_SHARE, FORWARD_S_MAX)
@@ -175,6 +176,16 @@ class CutCoordinator:
         except DynamoError:
             return None
         return taken if isinstance(taken, TakenCut) else None
+
+    async def _first_prompt_primary(self, view: ClusterView) -> bytes:
+        """Choose the node to forward to. All nodes would pause for a slow node's round trip."""
+        primaries = list(filter(view.is_up, view.route(0).primaries))
+        if primaries[:1] != [view.me]:
+            probes = dict.fromkeys(primaries, ProbeSnapshot(""))
+            rounds = self._rounds(view, view.local_nodes, ROUND_S)
+            prompt = await rounds.ask(probes, SnapshotStatus, are_enough=bool)
+            primaries = [node for node in primaries if node in prompt]
+        return next(iter(primaries), view.me)
 
     def quota_wait_s(self, user: str) -> float:
         """See `SharedCuts.quota_wait_s`."""
@@ -233,7 +244,10 @@ class CutCoordinator:
         nonce = (start + self._random.randbytes(NONCE_BYTES))[: NONCE_BYTES - len(end)] + end
         exact_nonce = nonce if order.is_exact else b""
         probe = ProbeSnapshot(order.user, is_guarded, exact_nonce, order.is_all_strong)
-        ready = await self._ask(view, view.local_nodes, probe)
+        # Any majority has all strong writes, but an ordinary write may be only on the slow node.
+        may_skip_slow = order.is_exact and order.is_all_strong
+        are_enough = partial(_can_take_exact_cut, view) if may_skip_slow else None
+        ready = await self._ask(view, view.local_nodes, probe, are_enough)
         if order.is_exact:
             ready = {node: status for node, status in ready.items() if status.can_settle}
         _check_majorities(view, ready)
@@ -267,17 +281,22 @@ class CutCoordinator:
         """Renew or release a cut on all nodes of the region. A majority has to answer."""
         view = self._view()
         keep = _keep_request(asked.cut, user, keeps=isinstance(asked, RenewCut))
-        answered = await self._ask(view, view.local_nodes, keep)
+        answered = await self._ask(view, view.local_nodes, keep, view.units.is_majority)
         if not view.units.is_majority(answered):
             text = "this node cannot reach a majority of the members: ask another one"
             raise QuorumNotMet(text, required=majority(view.units.total))
         return Done()
 
-    async def _ask(self, view: ClusterView, nodes: Iterable[bytes], message: Message) -> _Replies:
-        """Send ``message`` to ``nodes`` in one round, and return the replies that arrive in
-        time."""
+    async def _ask(
+        self,
+        view: ClusterView,
+        nodes: Iterable[bytes],
+        message: Message,
+        are_enough: Callable[[_Replies], bool] | None = None,
+    ) -> _Replies:
+        """Send ``message`` to ``nodes`` in one round. See `Rounds.ask`."""
         requests = dict.fromkeys(nodes, message)
-        return await self._rounds(view, requests, ROUND_S).ask(requests, SnapshotStatus)
+        return await self._rounds(view, requests, ROUND_S).ask(requests, SnapshotStatus, are_enough)
 
     def _rounds(self, view: ClusterView, nodes: Iterable[bytes], round_s: float) -> Rounds:
         # A round takes `ROUND_SHARE` of the remaining time, so this makes its timeout `round_s`.
@@ -325,6 +344,17 @@ def _counted(view: ClusterView, replies: Mapping[bytes, SnapshotStatus]) -> dict
     return counted
 
 
+def _without_majority(view: ClusterView, counted: Mapping[bytes, int]) -> int:
+    """Return a bitmap of the partitions to which too few nodes contribute."""
+    enough = in_at_least(majority(view.ring.replicas_in_force), counted.values())
+    return bitmap_of(range(view.ring.partitions)) & ~enough
+
+
+def _can_take_exact_cut(view: ClusterView, replies: _Replies) -> bool:
+    able = {node: status for node, status in replies.items() if status.can_settle}
+    return not _without_majority(view, _counted(view, able))
+
+
 def _check_majorities(
     view: ClusterView, replies: Mapping[bytes, SnapshotStatus], *, may_be_held: bool = False
 ) -> None:
@@ -336,8 +366,7 @@ def _check_majorities(
         if reply.refusal:
             raise Overloaded(f"{reply.refusal}; try again later", outcome="not_applied")
     counted = _counted(view, replies)
-    enough = in_at_least(majority(view.ring.replicas_in_force), counted.values())
-    if lacking := bitmap_of(range(view.ring.partitions)) & ~enough:
+    if lacking := _without_majority(view, counted):
         # The error describes only the first partition that lacks a majority.
         partition = lowest_of(lacking, 0)
         primaries = view.route(partition).primaries

@@ -23,6 +23,8 @@ from dynamo_py.cuts.resolution import candidate_of, continues, resolved, writing
 from dynamo_py.errors import Overloaded, QuorumNotMet
 from dynamo_py.feed.rounds import Rounds
 from dynamo_py.replica import snapshots
+from dynamo_py.runtime.backoff import Backoff
+from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.engine import KeyAddress
 from dynamo_py.wire.bitmaps import encode_bitmap
 from dynamo_py.wire.client.values import Get, Quorum
@@ -39,6 +41,8 @@ KEYS_MAX = 1000
 """Maximum number of keys in one request to a node, and in one batch of gets."""
 CHOSEN_PAUSES_S = (0.002, 0.01, 0.05)
 """Pauses between the checks whether proposals have been chosen. Gets then force a decision."""
+CHOSEN_PAUSE_S_MAX = 0.1
+"""Maximum pause between the checks during those gets."""
 DECIDE_S = 1.0
 """Timeout for those gets."""
 
@@ -102,10 +106,26 @@ class CutSettlement:
         # ballot. This cut then fails, but the next one finds regular records.
         gets = [Get(key, Quorum(), 0) for _, key in sorted(self._awaited)[:KEYS_MAX]]
         if gets:
-            await self._get_all(gets, deadline=self._monotonic() + DECIDE_S)
-            await self._check_awaited()
+            await self._check_during(gets)
         if self._awaited:
             raise self._failure("a strong write is undecided, perhaps because of a node or a disk")
+
+    async def _check_during(self, gets: list[Get]) -> None:
+        """Check while the gets run, because a slow coordinator decides before it answers."""
+        ended, backoff = trio.Event(), Backoff(CHOSEN_PAUSES_S[-1], CHOSEN_PAUSE_S_MAX)
+
+        async def decide() -> None:
+            await self._get_all(gets, deadline=self._monotonic() + DECIDE_S)
+            ended.set()
+
+        async with background() as nursery:
+            nursery.start_soon(decide)
+            is_last = False
+            while self._awaited and not is_last:
+                with trio.move_on_after(backoff.take_pause_s()):
+                    await ended.wait()
+                is_last = ended.is_set()
+                await self._check_awaited()
 
     async def _check_awaited(self) -> None:
         for at, states in (await self._read(self._awaited, with_records=False)).items():

@@ -19,6 +19,7 @@ from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import Damaged, DynamoError, with_final_outcome
+from dynamo_py.net.links.latencies import SLOW_FACTOR, SLOW_S
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.bitmaps import add_vote, in_at_least
 from dynamo_py.wire.messages import Message
@@ -112,9 +113,15 @@ class Rounds:
         forked.silent |= self.silent
         return forked
 
-    async def ask(self, requests: Mapping[bytes, Message], kind: type[M]) -> dict[bytes, M]:
+    async def ask(
+        self,
+        requests: Mapping[bytes, Message],
+        kind: type[M],
+        are_enough: Callable[[dict[bytes, M]], bool] | None = None,
+    ) -> dict[bytes, M]:
         """Send each node its request, and return the replies.
 
+        If the replies of the prompt nodes ``are_enough``, the round does not wait for slow nodes.
         Raises `PlacementChanged`, or `Damaged` if a node reports damage and has the only replica.
         """
         view, wait_s = self.view, self._left_s() * ROUND_SHARE
@@ -144,8 +151,15 @@ class Rounds:
         for node in sorted(pending, key=lambda node: (node == view.me, node)):
             answer = partial(on_reply, node)
             self._peers.ask(view, node, requests[node], wait_s=wait_s, on_reply=answer)
+        started_s = trio.current_time()
         with trio.move_on_after(wait_s):
             await _wait(pending, changed, lambda node: self._patience_s(node, kind, votes[-1]))
+            await _wait_for_stragglers(
+                pending,
+                changed,
+                majority_s=trio.current_time() - started_s,
+                may_skip_slow=lambda: bool(are_enough and are_enough(_of_kind(replies, kind))),
+            )
         self.silent |= pending
         for node in pending:
             self._late.give_up(node, kind)
@@ -157,16 +171,29 @@ class Rounds:
             # All partitions have the same number of replicas, so partition 0 stands for any.
             if isinstance(reply, Damaged) and view.has_one_replica(0):
                 raise with_final_outcome(reply, is_write=False)
-        return {node: reply for node, reply in replies.items() if isinstance(reply, kind)}
+        return _of_kind(replies, kind)
+
+
+def _of_kind(replies: Mapping[bytes, Message | DynamoError], kind: type[M]) -> dict[bytes, M]:
+    return {node: reply for node, reply in replies.items() if isinstance(reply, kind)}
 
 
 async def _wait(pending: set[bytes], changed: Signal, patience_s: Callable[[bytes], float]) -> None:
-    """Wait for each node as long as it is needed, and then briefly for the remaining nodes."""
+    """Wait for each node as long as it is needed."""
     started_s = trio.current_time()
     for node in sorted(pending):
         while node in pending and (end_s := started_s + patience_s(node)) > trio.current_time():
             with trio.move_on_at(end_s):
                 await changed.wait()
+
+
+async def _wait_for_stragglers(
+    pending: set[bytes], changed: Signal, majority_s: float, may_skip_slow: Callable[[], bool]
+) -> None:
+    """Wait briefly for the remaining nodes, after the majorities have taken ``majority_s``."""
     with trio.move_on_after(STRAGGLER_S):
-        while pending:
+        with trio.move_on_after(max(SLOW_S, (SLOW_FACTOR - 1) * majority_s)):
+            while pending:
+                await changed.wait()
+        while pending and not may_skip_slow():
             await changed.wait()

@@ -4,8 +4,9 @@
 nothing else needs no validation, so it cannot have a conflict. They have two sources:
 
 1. A failed validation finds them if only one key has changed (`validation`).
-2. After `VALIDATIONS_BEFORE_SNAPSHOT` failures, each attempt opens a snapshot. It covers whole
-   buckets and stays open while the function runs, because other values may lead to other keys.
+2. After `VALIDATIONS_BEFORE_SNAPSHOT` failures, or one slow failure, each attempt opens a snapshot.
+   It covers whole buckets and stays open while the function runs, because other values may lead
+   to other keys.
 
 If a key has no stable value, for example because the snapshot was refused or lost, the attempt
 reads its current value. It is then validated as usual.
@@ -26,6 +27,9 @@ from dynamo_py.wire.keys import SEPARATOR
 VALIDATIONS_BEFORE_SNAPSHOT = 2
 """Number of failed validations before the first snapshot. Snapshots have a quota, and delay the
 replies of all nodes, so one unlucky conflict does not justify one."""
+VALIDATING_SHARE_MAX = 1 / 8
+"""Fraction of the timeout after which one failed validation is enough. Another slow attempt would
+leave the snapshot too little time."""
 TIMEOUT_SHARE_MAX = 1 / 2
 """Maximum fraction of the remaining timeout for a request to a snapshot. If the request fails, the
 rest is left for ordinary reads."""
@@ -38,6 +42,7 @@ class StableReads:
         self._requests = requests
         self._queues = queues
         self._left = left
+        self._reserved_s = (1 - VALIDATING_SHARE_MAX) * left()
         self._values: Reads = {}
         self._validations = 0
         self._offers = 0
@@ -79,7 +84,10 @@ class StableReads:
 
     async def __aenter__(self) -> None:
         """Open a snapshot if the attempt needs one, unless the nodes refuse it."""
-        is_starving = self._expected and self._validations >= VALIDATIONS_BEFORE_SNAPSHOT
+        if not self._expected:
+            return
+        is_late = self._left() < self._reserved_s
+        is_starving = is_late or self._validations >= VALIDATIONS_BEFORE_SNAPSHOT
         if not is_starving or self._has_first_offer or self._is_refused:
             return
         try:

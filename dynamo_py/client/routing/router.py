@@ -24,6 +24,7 @@ from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.errors import ProtocolError
 from dynamo_py.net.links.latencies import SLOW_S
+from dynamo_py.net.links.latencies import STALE_S
 from dynamo_py.net.links.on_demand import DemandLimits, limits_of_client
 from dynamo_py.ring import PreferenceLists, partition_of, position_of
 from dynamo_py.ring import Ring as Placed
@@ -369,6 +370,25 @@ class Router:
     def _nearest_first(self, partition: int, order: list[str], measured: Distances) -> list[str]:
         first = measured.nearest_first(self._usable(partition))
         return first + [address for address in order if address not in first]
+
+    def for_snapshot(
+        self, partition: int, order: list[str], now: float
+    ) -> tuple[list[str], list[str]]:
+        """Like `arbiter_first`, but skip slow arbiters. Also return the addresses to measure."""
+        assert self.routing is not None, "only requests that are routed by a ring are measured"
+        gets, avoided = self._stats.gets, self._stats.avoid_until
+        arbiters = [each for each in self.routing.arbiters(partition) if each not in avoided]
+        if len(arbiters) < 2:
+            return self.arbiter_first(partition, order), []
+        # An unknown latency counts as 0, which would make a distant client find all others slow.
+        known = [each for each in arbiters if gets.is_known(each, now)]
+        slow = gets.slow(known, now)
+        first = next(each for each in arbiters if each not in slow)
+        relevant = arbiters if gets.is_suspect(arbiters[0], now) else arbiters[:1]
+        # Renew a latency before it goes stale, or the slow node would be chosen again.
+        aging = [each for each in relevant if not gets.is_known(each, now + STALE_S / 2)]
+        unsure = [each for each in aging if not gets.in_flight(each)]
+        return [first, *(each for each in order if each != first)], unsure
 
     def for_scan(self, partition: int, order: list[str]) -> list[str]:
         """Return ``order`` with the nearest primary first, based on the latency of gets and

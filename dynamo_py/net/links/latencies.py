@@ -164,6 +164,10 @@ class Latencies(Generic[Name]):
             peer.latency_s > SLOW_S or (peer.in_flight > 0 and now - peer.silent_s > SLOW_S)
         )
 
+    def is_known(self, name: Name, now: float) -> bool:
+        """Return whether the latency of ``name`` has been measured within `STALE_S`."""
+        return name in self._peers and now - self._peers[name].measured_s < STALE_S
+
     def in_flight(self, name: Name) -> int:
         """Return the number of requests in flight to ``name``."""
         peer = self._peers.get(name)
