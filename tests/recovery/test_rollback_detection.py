@@ -11,13 +11,14 @@ import trio
 from msgspec import structs
 
 from discards import copies_of
+from dynamo_py.background.peer_calls import ANSWER_S
 from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.view import DOWN, UP, NodeView
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
 from dynamo_py.recovery.discard import discard_all
-from dynamo_py.recovery.member_answers import ASK_S, RETRY_S
+from dynamo_py.recovery.member_answers import RETRY_S
 from dynamo_py.recovery.progress import OwnProgress
 from dynamo_py.recovery.reporter import REPORT_S, REPORTS_PER_S_MAX
 from dynamo_py.recovery.rollback_detection import DirectoryState, RecoveryActions, RollbackDetection
@@ -110,7 +111,7 @@ class Members:
         if isinstance(message, GetPage):
             on_reply(Page([], None, self.damaged_keys))
             return
-        assert wait_s == ASK_S
+        assert wait_s == ANSWER_S
         if isinstance(message, GetTable):
             answer = self.tables.get(node, TABLE)
         elif isinstance(message, AskWatermark):

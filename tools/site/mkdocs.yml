@@ -153,6 +153,7 @@ nav:
       - Scans over many partitions: docs/design/scans.md
       - Cold reads: docs/design/cold-reads.md
       - Connections: docs/design/connections.md
+      - Timeouts: docs/design/timeouts.md
       - Membership in large clusters: docs/design/membership.md
       - Machines: docs/design/machines.md
       - Token assignment: docs/design/claim.md

@@ -23,8 +23,7 @@ from msgspec.structs import replace
 from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.errors import ProtocolError
-from dynamo_py.net.links.latencies import SLOW_S
-from dynamo_py.net.links.latencies import STALE_S
+from dynamo_py.net.links.latencies import SLOW_S, STALE_S
 from dynamo_py.net.links.on_demand import DemandLimits, limits_of_client
 from dynamo_py.ring import PreferenceLists, partition_of, position_of
 from dynamo_py.ring import Ring as Placed

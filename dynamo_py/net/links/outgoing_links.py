@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from functools import partial
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
 from dynamo_py.net.links import on_demand
@@ -106,6 +107,7 @@ class OutgoingLinks(Generic[L]):
         self._far: Collection[str] = ()
         self._idle_check_at = 0.0
         self._next_test_at = -math.inf
+        self._retest_at: WeakKeyDictionary[L, float] = WeakKeyDictionary()
         self._changed = self._event()
         """Set, and replaced by a new event, whenever the state of a destination changes."""
         self._sweep_sooner = self._event()
@@ -588,7 +590,10 @@ class OutgoingLinks(Generic[L]):
         """Test a link that has fallen silent. In a small cluster, test all other links too."""
         # Only a small cluster has no limits, and keeps all of its links open.
         if self._limits is None:
-            self._test_all_links(silent)
+            # A link that falls silent again has answered in between, so its node is only slow.
+            if self._monotonic() >= self._retest_at.get(silent, -math.inf):
+                self._retest_at[silent] = self._monotonic() + on_demand.TEST_INTERVAL_S
+                self._test_all_links(silent)
         elif self._monotonic() >= self._next_test_at:
             # In a large cluster, the usual cause is a failure of that node, so test only its link.
             self._next_test_at = self._monotonic() + on_demand.TEST_INTERVAL_S
