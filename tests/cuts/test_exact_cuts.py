@@ -213,7 +213,8 @@ def test_a_sharer_that_gives_up_does_not_keep_the_cut():
             with trio.move_on_after(wait_s):
                 await as_user(sim, "", ReleaseCut((await as_user(sim, "", OPEN)).cut))
 
-        sim.slow(3, delay_s=0.02)
+        for link in ((1, 2), (1, 3), (2, 3)):
+            sim.slow(link, delay_s=0.02)
         await for_each([0.02, 0.06, 0.1, 5, 0.14, 5], open_for, at_once=6)
         await trio.sleep(1)
         assert metric(sim, "cuts_held") == 0
@@ -223,7 +224,8 @@ def test_a_sharer_that_gives_up_does_not_keep_the_cut():
 
 def test_snapshots_are_paced_and_leave_backups_their_quota():
     async def main(sim, bank):
-        sim.slow(3, delay_s=0.05)
+        for link in ((1, 2), (1, 3), (2, 3)):
+            sim.slow(link, delay_s=0.05)
         began_s = sim.now
         for _ in range(15):
             await as_user(sim, "", ReleaseCut((await as_user(sim, "", OPEN, timeout_s=30)).cut))

@@ -45,7 +45,7 @@ SWEEP_S = 0.02
 more often would cost CPU time."""
 PROBE_GRACE_S = 0.2
 """How long a silent link still has to answer its probe, after a new connection to the same node has
-completed its handshake."""
+completed its handshake. A node whose handshake took longer is slow, and gets that time instead."""
 ANOTHER_NODE = "another node answers there"
 
 L = TypeVar("L", bound=LinkCore)
@@ -622,14 +622,14 @@ class OutgoingLinks(Generic[L]):
         If the link is dead and ``is_first`` is set, test the other links too.
         """
         # This counts the link's reads. If it has not risen at the end, the probe got no reply.
-        received = link.received
+        received, began = link.received, self._monotonic()
         link.probe()
         try:
             second_link, _ = await self._dial(destination, self._connect)
             self._discard(second_link)
             unacknowledged_bytes = link.connection.unacknowledged_bytes()
             # Give the probe time to return. The new event is never set, so this only sleeps.
-            await self._wait(self._event(), PROBE_GRACE_S)
+            await self._wait(self._event(), max(PROBE_GRACE_S, self._monotonic() - began))
             if link.is_silent_since(received, unacknowledged_bytes):
                 if is_first and link.lost is None:
                     self._test_all_links(link)
