@@ -1,5 +1,5 @@
 """The conditions of a standard run, which its seed selects before the cluster starts: permanent
-latencies, zones, delayed steps and a scenario.
+latencies, zones, delayed steps, a rush and a scenario.
 
 A run with every condition would be slow, and one condition would hide the effects of another. So
 each seed selects only a few (Groce et al. 2012, "Swarm testing"). A condition that ``faults`` names
@@ -23,6 +23,8 @@ ZONES = "zones"
 """The condition in which the nodes are in two zones."""
 STEPS = "steps"
 """The condition that uses `dynamo_py.testing.step_delays`."""
+RUSH = "rush"
+"""The condition that uses `dynamo_py.testing.spikes.rush`."""
 
 DISTANCES_S = (0.01, 0.04, 0.04, 0.06, 0.075)
 """The possible one-way latencies, for round trips of up to 150 ms. Gossip expects a round trip to
@@ -31,6 +33,7 @@ FAR_SHARE = 0.2
 FAR_SHARE_IF_NEEDED = 0.9
 ZONES_SHARE = 0.2
 STEPS_SHARE = 0.8
+RUSH_SHARE = 0.4
 SCENARIO_SHARE = 0.7
 """The share of eligible runs that play a scenario."""
 DRILLED_S_MIN = 20.0
@@ -70,6 +73,7 @@ class Conditions:
     zones: tuple[str, ...]
     drills: tuple[str, ...] = ()
     delays_steps: bool = False
+    has_rush: bool = False
 
     @property
     def is_large(self) -> bool:
@@ -117,7 +121,8 @@ def draw_conditions(
     if drills:
         zones = THREE_ZONES
     delays_steps = is_in_force(STEPS, STEPS_SHARE)
-    return Conditions(nodes, duration_s, scenario, distance, zones, drills, delays_steps)
+    has_rush = is_in_force(RUSH, RUSH_SHARE)
+    return Conditions(nodes, duration_s, scenario, distance, zones, drills, delays_steps, has_rush)
 
 
 def _draw_distance(generator: random.Random, nodes: int) -> Distance:

@@ -42,7 +42,7 @@ from dynamo_py.testing.checkers.cluster import (
     check_zones,
 )
 from dynamo_py.testing.checkers.purging import check_purging
-from dynamo_py.testing.conditions import FAR, STEPS, ZONES, Conditions, draw_conditions
+from dynamo_py.testing.conditions import FAR, RUSH, STEPS, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import COPY, CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
@@ -75,6 +75,7 @@ from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.small_bounds import MANY_CUTS, SAVED_TREES, SMALL_CACHE, small_bounds
+from dynamo_py.testing.spikes.rush import rush
 from dynamo_py.testing.step_delays import delayed_steps
 from dynamo_py.testing.topology import (
     FIXED,
@@ -156,7 +157,8 @@ TLS = "tls"
 SMALL = "small"
 """A condition rather than a fault: runs that name it use `dynamo_py.testing.small_bounds`."""
 
-FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, STEPS, FAR, ZONES, *SCENARIOS, *DRILLS, *MACHINE_KINDS)
+CONDITIONS = (TLS, SMALL, STEPS, RUSH, FAR, ZONES)
+FAULT_KINDS = (*KINDS, FOUNDING, *CONDITIONS, *SCENARIOS, *DRILLS, *MACHINE_KINDS)
 """All names that `StandardRun.faults` may list."""
 MACHINE_SCENARIOS = [name for name, scenario in SCENARIOS.items() if scenario.needs_machines]
 NAMED_ONLY = (MACHINE, SKEW, TLS, SMALL, READS, *PAGE_FAULTS, *MACHINE_SCENARIOS)
@@ -199,6 +201,10 @@ def run_standard(run: StandardRun) -> Report:
     # use.
     if has_data_types or conditions.scenario:
         kinds = [kind for kind in kinds if kind != OLDER]
+    if not has_data_types or (is_mix and not _is_broad(run)):
+        conditions = replace(conditions, has_rush=False)
+    if conditions.has_rush:
+        kinds = [kind for kind in kinds if kind != COPY]  # A copy needs nodes that respond.
     sim = _simulation(run, kinds, conditions, topology)
     mix = _workloads(run, topology, has_data_types=has_data_types, is_mix=is_mix)
     if is_mix and not any(isinstance(each, ListAppends) for _, each in mix):
@@ -242,16 +248,22 @@ def _allows_scenario(run: StandardRun, *, has_data_types: bool) -> bool:
     )
 
 
+def _is_broad(run: StandardRun) -> bool:
+    """Return whether a preset may add transactions and a rush to the run.
+
+    A run that is short or fixes its topology looks for particular bugs, and these additions would
+    take steps away from its workloads.
+    """
+    return run.duration_s >= MIXED_S_MIN and run.topology != FIXED
+
+
 def _workloads(
     run: StandardRun, topology: Topology, *, has_data_types: bool, is_mix: bool
 ) -> list[Weighted]:
     """Return the run's weighted workloads: a named mix, or the standard mix with its additions."""
     if run.workloads in MIXES:
         return MIXES[run.workloads]()
-    # A run that is short, lists its faults or fixes its topology looks for particular bugs. It gets
-    # no transactions, because they would take steps away from the other workloads.
-    is_broad = is_mix and run.duration_s >= MIXED_S_MIN and run.topology != FIXED
-    added = transactions_mix() if has_data_types and is_broad else []
+    added = transactions_mix() if has_data_types and is_mix and _is_broad(run) else []
     if run.nodes > SMALL_NODES_MAX or topology.machines:
         added += purging_mix()
     return [*standard_mix(data_types=has_data_types), *added]
@@ -453,6 +465,8 @@ class _Execution:
         if plan := self.topology.loss:
             self.loss = RegionLoss(plan, injector, self._record_event, is_bounded=self.is_bounded)
             tasks.append(partial(self._lose_region, self.loss))
+        if self.conditions.has_rush and clients:
+            tasks.append(partial(rush, self.sim, clients[-1].store, duration_s, self._record_event))
         if self.topology.adds_third and clients:
             tasks.append(partial(self._run_late_client, end_s))
 

@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_py.client.isolation.stable_reads import StableReads
 from dynamo_py.net.links.link import LinkCore
-from dynamo_py.testing.conditions import STEPS
+from dynamo_py.testing.conditions import RUSH, STEPS
 from dynamo_py.testing.faults import SKEW
 from dynamo_py.testing.large_clusters import DRILLS
 from dynamo_py.testing.logs import LOGGERS, silence_logs
@@ -20,7 +20,7 @@ from dynamo_py.testing.step_delays import StepDelays
 from dynamo_py.wire.frames import Frame
 
 WITH_OWN_TESTS = {STEPS, *SCENARIOS, *DRILLS, *MACHINE_KINDS}
-ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, *WITH_OWN_TESTS)]
+ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, RUSH, *WITH_OWN_TESTS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 TRANSIENT = {
     *("split", "one-way", "isolation", "majorities", "cut", "replies", "loss", "delay", "firewall"),
@@ -52,6 +52,7 @@ FEW_KINDS = [
     (3, "reads,reads,cut,sync"),
     (26, "jump"),
     (1, "skew,crash"),
+    (1, "rush,crash,split"),
     (23, "founding,wipe,rollback,isolation,rescue"),
 ]
 ALL_KINDS = [(1, "bounded"), (3, "unbounded")]

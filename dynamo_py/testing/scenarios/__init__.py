@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from dynamo_py.testing.scenarios import clients, liveness, machines, members, overload
+from dynamo_py.testing.scenarios import clients, liveness, machines, members, overload, spike
 from dynamo_py.testing.scenarios.testbed import Stalled, Testbed
 
 __all__ = ["SCENARIOS", "Scenario", "Stalled", "Testbed"]
@@ -44,6 +44,7 @@ SCENARIOS = {
     "recovery": Scenario(liveness.recovery, 15.0, nodes=(3, 3, 4), needs_distance=True),
     "calm": Scenario(liveness.calm, 8.0, needs_distance=True),
     "overload": Scenario(overload.overload, 15.0, nodes=(3,)),
+    "spike": Scenario(spike.spike, 20.0, nodes=(3, 3, 4)),
     "machine-loss": Scenario(machines.machine_loss, 15.0, needs_machines=True),
 }
 """All scenarios, by their names on the command line."""

@@ -55,6 +55,15 @@ async def _add_to_hot_counter(caller: Caller, number: int) -> None:
     await caller.store.bucket(_PLAIN).counter("hot").add(1)
 
 
+async def _hot_total(store: Store) -> int:
+    return await store.bucket(_PLAIN).counter("hot").value()
+
+
+async def _counters_total(store: Store) -> int:
+    found = await store.bucket(_PLAIN).get_many([f"counter {each}" for each in range(CRDT_KEYS)])
+    return sum(each.one(0) for each in found.values())
+
+
 async def _add_to_set(caller: Caller, number: int) -> None:
     await caller.store.bucket(_PLAIN).set_of(f"set {number % CRDT_KEYS}").add(str(number))
 
@@ -106,6 +115,8 @@ class Kind(NamedTuple):
     """The default slowdown of the nodes. The slower they are, the fewer calls a spike needs."""
     reads: str = ""
     """The bucket that must have values."""
+    count_applied: Callable[[Store], Awaitable[int]] | None = None
+    """Reads how many calls have taken effect."""
 
     async def prepare(self, store: Store) -> None:
         """Store the values that the calls read."""
@@ -122,8 +133,8 @@ KINDS = {
     "get": Kind(_get, 80.0, reads=_PLAIN),
     "put": Kind(_put, 40.0),
     "update": Kind(_update, 40.0),
-    "counters": Kind(_add_to_counter, 30.0),
-    "hot-counter": Kind(_add_to_hot_counter, 30.0),
+    "counters": Kind(_add_to_counter, 30.0, count_applied=_counters_total),
+    "hot-counter": Kind(_add_to_hot_counter, 30.0, count_applied=_hot_total),
     "sets": Kind(_add_to_set, 30.0),
     "strong": Kind(_put_strongly, 30.0),
     "transactions": Kind(_transact, 10.0),

@@ -77,6 +77,12 @@ class Load:
         count = sum(since_s < each.ended_s <= until_s and not each.error for each in self.ended)
         return count / (until_s - since_s)
 
+    def miscount(self, applied: int) -> int:
+        """Return by how much ``applied`` lies outside the range that the calls' outcomes allow."""
+        least = sum(not each.error for each in self.ended)
+        most = least + sum(each.is_unknown for each in self.ended)
+        return applied - min(max(applied, least), most)
+
     def begun(self, since_s: float, until_s: float = math.inf) -> list[Ended]:
         """Return the calls that began between two times, and have ended."""
         return [each for each in self.ended if since_s <= each.began_s < until_s]

@@ -37,6 +37,8 @@ ORDINARY_FACTOR = 0.5
 RECOVERY_S = 6.0
 LATE_S = 4.0
 """The time for which failures are counted after `RECOVERY_S`."""
+REPAIR_S = 15.0
+"""The time in which hints reach the primaries, so that a read sees each acknowledged write."""
 LIGHT_RATE = 4.0
 GOODPUT_MIN = 0.7
 UNKNOWN_SHARE_MAX = 0.05
@@ -57,6 +59,10 @@ class Spike(msgspec.Struct, frozen=True):
     kills: bool = False
     """Whether a node is killed after a third of the spike, and restarted after two thirds."""
 
+    def __str__(self) -> str:
+        text = f"{self.kind} at {self.factor:g} times the capacity, clients: {self.clients}"
+        return f"{text}, with a kill" if self.kills else text
+
 
 class SpikeResult(msgspec.Struct, frozen=True):
     """The figures of one spike."""
@@ -74,12 +80,20 @@ class SpikeResult(msgspec.Struct, frozen=True):
     light_calls: int
     light_failures: int
     light_slowest_s: float
+    miscount: int
+    """The number of calls that were applied too often or, if it is negative, were lost."""
 
-    def shortfalls(self) -> Iterator[str]:
-        """Yield each missed requirement. After a kill, the cluster must only recover."""
+    def lasting_harm(self) -> Iterator[str]:
+        """Yield the ways in which the cluster has not recovered."""
+        if self.miscount:
+            yield f"the counted total is wrong by {self.miscount:+}"
         if self.late_failures >= LATE_SHARE_MAX * self.late_calls:
             failed = f"{self.late_failures} of {self.late_calls} calls failed"
             yield f"{failed} from {RECOVERY_S:g} s after the spike"
+
+    def shortfalls(self) -> Iterator[str]:
+        """Yield each missed requirement. After a kill, the cluster must only recover."""
+        yield from self.lasting_harm()
         if self.spike.kills:
             return
         if self.goodput < GOODPUT_MIN * min(1.0, self.spike.factor):
@@ -141,6 +155,10 @@ async def measure(sim: Simulation, spike: Spike) -> SpikeResult:
                     calls.start_soon(_kill, generator.choice(sim.hosts), spike.duration_s / 3)
                 await load.open_loop(calls, spike.factor * capacity, spike.duration_s)
                 await load.open_loop(calls, ORDINARY_FACTOR * capacity, RECOVERY_S + LATE_S)
+    miscount = 0
+    if kind.count_applied is not None:
+        await trio.sleep(REPAIR_S)
+        miscount = load.miscount(await kind.count_applied(sim.store))
     ended_s = began_s + spike.duration_s
     during, late = load.begun(began_s, ended_s), load.begun(ended_s + RECOVERY_S)
     return SpikeResult(
@@ -155,6 +173,7 @@ async def measure(sim: Simulation, spike: Spike) -> SpikeResult:
         light_calls=len(light.ended),
         light_failures=sum(bool(each.error) for each in light.ended),
         light_slowest_s=max((each.ended_s - each.began_s for each in light.ended), default=0.0),
+        miscount=miscount,
     )
 
 
