@@ -30,7 +30,7 @@ COSTS_S = {
     "row written": 12e-6,
     "record byte": 5e-9,
     "crdt byte": 33e-9,
-    "merged write": 1e-6,  # Each write that either of two merged records remembers.
+    "merged write": 2e-6,  # Each write that either of two merged records remembers.
 }
 """The CPU time of each unit of work. `metering` counts all units but the first three."""
 

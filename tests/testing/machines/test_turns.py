@@ -85,8 +85,14 @@ def test_each_unit_of_work_is_charged_but_only_while_a_host_is_slow():
             await add()
             assert not any(host.processor.work for host in sim.hosts)
             with slowed(sim.hosts, 1.0):
-                for name in ("put", "put", "hot-counter", "hot-counter", "http"):
+                for name in ("put", "hot-counter", "http"):
                     await KINDS[name].call(caller, 0)
+                # Records are merged only if replicas differ.
+                sim.crash(3)
+                await add()
+                sim.restart(3)
+                await sim.wait_converged()
+                await caller.store.bucket("spike").get("hot", r=3)
             await trio.sleep(1)
             assert FrameDecoder.feed is feed
         assert {unit for host in sim.hosts for unit in host.processor.work} == set(COSTS_S)
