@@ -60,8 +60,8 @@ async def _hot_total(store: Store) -> int:
 
 
 async def _counters_total(store: Store) -> int:
-    found = await store.bucket(_PLAIN).get_many([f"counter {each}" for each in range(CRDT_KEYS)])
-    return sum(each.one(0) for each in found.values())
+    counters = [store.bucket(_PLAIN).counter(f"counter {each}") for each in range(CRDT_KEYS)]
+    return sum([await counter.value() for counter in counters])
 
 
 async def _add_to_set(caller: Caller, number: int) -> None:
