@@ -89,6 +89,7 @@ def test_each_unit_of_work_is_charged_but_only_while_a_host_is_slow():
                     await KINDS[name].call(caller, 0)
                 # Records are merged only if replicas differ.
                 sim.crash(3)
+                await sim.wait_converged()
                 await add()
                 sim.restart(3)
                 await sim.wait_converged()
