@@ -4,7 +4,8 @@
 secure node. The node must close a connection within one second if it sends something invalid, and
 within the handshake timeout plus one second if it sends nothing or stops halfway. The first bytes
 for each connection are prepared in advance, because a real sender would compute them on its own
-machine. Meanwhile, a client with a certificate must be able to connect within one second.
+machine. Meanwhile, a client with a certificate must be able to connect within one second. On the
+HTTP port, complete TLS handshakes wait instead of being refused, so they get the longer limit too.
 
 The study then alternates further waves of connections with pauses, and compares a client's get
 latency during the waves and during the pauses. In this phase, the node has one core and the client
@@ -280,19 +281,20 @@ async def _compare(
     get latency during waves is compared with its latency during pauses.
     """
     node, authorities = cluster.node(1), cluster.variables["DYN_TLS"]
-    closed_s, connected_s = [], []
+    closed_s, http_closed_s, connected_s = list[float](), list[float](), list[float]()
 
     async def record_connected() -> None:
         connected_s.append(await _connected_s(cluster))
 
     is_low_priority = False
     for address in (node.client, node.peer, node.http):
+        lifetimes_s = http_closed_s if address == node.http else closed_s
         async with _wave_process(name, authorities, address, count, is_low_priority) as others:
             for _ in range(waves):
                 await others.ready()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(record_connected)
-                    closed_s.append(await others.send_wave())
+                    lifetimes_s.append(await others.send_wave())
     alone_s: list[float] = []
     during_wave_s: list[float] = []
     pid = cluster.pid(1)
@@ -309,8 +311,10 @@ async def _compare(
                 await others.ready()
                 alone_s += await _latencies_s(bucket, partial(trio.sleep, seconds))
                 during_wave_s += await _latencies_s(bucket, others.send_wave)
+    http_limit_s = kind.closed_s if kind.context is None else SILENT_S
     return (
         Objective(f"{name}: longest connection lifetime", max(closed_s), kind.closed_s, "s"),
+        Objective(f"{name}: the same on the HTTP port", max(http_closed_s), http_limit_s, "s"),
         Objective(f"{name}: a client connects after", max(connected_s), CONNECTED_S, "s"),
         Objective(f"{name}: p99 relative to pauses", _p99(during_wave_s) / _p99(alone_s), P99_MAX),
     )
