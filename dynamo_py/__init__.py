@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from dynamo_py.wire.client.members import ReplicasPlan
     from dynamo_py.wire.client.regions import Region
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 _MODULES = {
     "DELETE": "client.values.markers",
