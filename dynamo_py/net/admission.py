@@ -1,33 +1,66 @@
-"""The admission policy: which client requests a node rejects when it is overloaded. Pure.
+"""The admission policy: a node starts only the work that it can finish. Pure.
 
-A request passes these checks in order. The earlier it is rejected, the less it costs.
+Requests that share a processor delay each other, so starting too many makes all of them time out
+half done. A `Window` therefore limits the running requests. It shrinks only while requests are slow
+*and* event loops lag, because waiting for a distant node or a held key costs nothing.
+
+The other requests wait unstarted, for at most `WAIT_SHARE_MAX` of their timeout. The earlier a
+request is rejected, the less it costs, so the limit is applied in three places:
 
     check                   rejects a request if
-    `before_decoding`       too many requests are in flight, or it would queue for more than a third
-                            of its timeout. Only the header of its frame is read.
-    `after_socket_wait`     it has spent half of its timeout waiting in a backlog on the socket.
-    `on_arrival`            the node is starting, stopping, drained or short of memory, or too many
-                            requests are in flight.
-    `before_upload_wait`    it asks to send a large value, and too many clients are waiting to.
-    `after_queue_wait`      it has spent half of its timeout waiting for its batch to start.
+    `before_decoding`       its sender's `Backlog` predicts a long wait. Only its header is read.
+    `after_socket_wait`     it has waited too long on the socket.
+    `Window.patience_s`     it has waited too long for room in the window.
 
-Requests over HTTP have no frames, and their clients get only the checks `on_arrival` and
-`before_upload_wait`. Each check returns the error for the client, or None to admit the request.
-A rejected request was not executed, so the client can safely retry it on another node.
+Regardless of waits, `on_arrival` rejects requests if the node is starting, stopping, drained or
+full, and `before_upload_wait` bounds the clients that wait to send large values.
+
+A rejected request was not executed, so the client can safely retry it.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
+from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, with_cause
+from dynamo_py.runtime.loop.phases import LAG_S
+from dynamo_py.wire.reasons.kinds import Cause
 
-WAIT_SHARE = 1 / 3
-"""Maximum expected wait for a request, as a share of its timeout. It is below the half that later
-checks allow, because rejecting a request before decoding it is cheapest."""
+WINDOW_MIN = 64
+"""Minimum size of a window, in gets or puts. Smaller batches would cost more for each request."""
+WINDOW_AT_REST = 128
+"""The size of a window when a burst begins."""
+COMMIT_KEY_WEIGHT = 4
+"""The room that each key of a commit takes in a window, because it needs several writes."""
+PAGE_WEIGHT, BULK_WEIGHT = 2, 16
+"""The room that a page and a bulk write take in their windows."""
+DURATION_S = 0.15
+"""A window does not shrink while its requests take less than this on average. It is far below the
+delays after which nodes ask fallbacks or probe links."""
+ADJUST_S = 0.05
+"""Interval at which a busy node adjusts its windows. An overloaded node doubles it."""
+SHRINK, GROW, GROW_FAST = 0.7, 1.2, 1.5
+"""The factors of one adjustment: with lag, within `OVERLOADED_S` after lag, and otherwise."""
+OVERLOADED_S = 1.0
+"""How long after its last lag a node counts as overloaded."""
+SMOOTHING_S = 0.5
+"""Approximate period over which rates are averaged."""
+WAIT_SHARE_MAX = 1 / 2
+"""Maximum wait of a request, as a share of its timeout."""
+WAIT_SHARE = 1 / 4
+"""Maximum expected wait of a new request, as a share of its timeout. It is below `WAIT_SHARE_MAX`,
+because rejecting a request before decoding it is cheapest."""
+RESERVE_S_MAX = 1.25
+"""Maximum time that a request must have left at its start because other requests are slow."""
+NEARLY_FULL_SHARE = 0.75
+"""Above this share of the limit on requests in flight, the rest is kept for light senders."""
+RETRY_AFTER_S = 0.5
+"""The pause that an overloaded node asks for. Clients of all releases observe it."""
 SHORT_WAIT_S = 0.02
 """No request is rejected for an expected wait up to this long, which an ordinary burst can
 cause."""
@@ -43,14 +76,113 @@ ANY_TIMEOUT_MS = 1 << 32
 """A value above any timeout that a frame can carry. A `Cutoff` with it applies to any timeout."""
 
 STARTING = "this node is starting: ask another one"
-MORE_THAN_SERVED = Overloaded("this node has more than it can serve in time: try again")
-HELD_UP = Overloaded(
+
+
+def busy(text: str) -> Overloaded:
+    """Return the error for a request that was rejected because the node has too much work."""
+    return with_cause(Overloaded(text, retry_after=RETRY_AFTER_S), Cause.BUSY)
+
+
+MORE_THAN_SERVED = busy("this node has more than it can serve in time: try again")
+HELD_UP = busy(
     "held up for half of its time, since this node has more than it can serve: try again"
 )
 
 RequestKind: TypeAlias = Literal["keys", "admin", "own"]
 """The kind of a request: "keys" is a client's request about keys, "admin" is any other request from
 a client, and "own" is a request from this process itself."""
+
+
+class Window:
+    """Limits the total weight of the running requests. A get or a put weighs 1.
+
+    A request may start while `running` is below `size`. The caller adds its weight to `running` and
+    `started`, and subtracts it from `running` at its end.
+    """
+
+    def __init__(self) -> None:
+        self.size: float = WINDOW_AT_REST
+        self.running = 0
+        self.started = 0
+        self.on_room: Callable[[], None] | None = None
+        """Set while requests wait. The caller calls it after running requests have ended."""
+        self._rate = 0.0
+        """The weight that has recently finished per second."""
+        self._finished = 0
+        self._began_s = self._adjusted_s = 0.0
+        self._lagged_s = -math.inf
+
+    def begin_measuring(self, now_s: float) -> None:
+        """Prepare for calls of `adjust` after a time of rest."""
+        self._finished = self.started - self.running
+        self._began_s = self._adjusted_s = now_s
+
+    def adjust(self, now_s: float, lag_s: float) -> None:
+        """Resize the window. ``lag_s`` is how long each step of a request waits for a processor."""
+        elapsed_s = max(now_s - self._adjusted_s, ADJUST_S)
+        finished = self.started - self.running
+        period_s = max(elapsed_s, min(SMOOTHING_S, now_s - self._began_s))
+        self._rate += (finished - self._finished - self._rate * elapsed_s) / period_s
+        self._finished, self._adjusted_s = finished, now_s
+        if lag_s > LAG_S:
+            self._lagged_s = now_s
+            size = min(self.size, self.running) * SHRINK
+        elif self.is_overloaded(now_s):
+            size = max(self.size, self.running * GROW)
+        else:
+            # Unused room expires, because the next burst may consist of costlier requests.
+            size = max(WINDOW_AT_REST, self.running * GROW_FAST, self.size * SHRINK)
+        # By Little's law, this many concurrent requests take `DURATION_S` each.
+        self.size = max(WINDOW_MIN, size, self._rate * DURATION_S)
+        if self.is_at_rest(now_s):
+            self.size = WINDOW_AT_REST
+
+    def is_overloaded(self, now_s: float) -> bool:
+        """Return whether requests have recently waited for a processor."""
+        return now_s < self._lagged_s + OVERLOADED_S
+
+    def is_at_rest(self, now_s: float) -> bool:
+        """Return whether the load is so low that the window needs no adjustments."""
+        is_light = max(self.running, self._rate * DURATION_S) <= WINDOW_MIN
+        return is_light and not self.is_overloaded(now_s)
+
+    def patience_s(self, timeout_s: float, now_s: float) -> float:
+        """Return how long a request may wait for room, and still be expected to finish in time."""
+        reserve_s = 0.0
+        if self._rate > 0 and self.is_overloaded(now_s):
+            reserve_s = min(RESERVE_S_MAX, 2 * self.running / self._rate)  # Two average durations.
+        return min(timeout_s * WAIT_SHARE_MAX, timeout_s - reserve_s)
+
+
+class Backlog:
+    """Predicts the wait of one sender's requests, from the rate at which they have started."""
+
+    __slots__ = ("_since_s", "_started", "waiting")
+
+    def __init__(self, now_s: float) -> None:
+        self.waiting = 0
+        self._since_s = now_s
+        self._started = 0.0
+
+    def record_start(self, now_s: float) -> None:
+        """Count a request that has left the backlog because it has started."""
+        if now_s - self._since_s > 4 * SMOOTHING_S:  # Forget the older half of the period.
+            self._since_s = (self._since_s + now_s) / 2
+            self._started /= 2
+        self._started += 1
+
+    def expected_wait_s(self, now_s: float, *, is_nearly_full: bool) -> float:
+        """Return how long a further request would wait, or infinity if it must not wait."""
+        if is_nearly_full and self.waiting > WINDOW_MIN:
+            return math.inf
+        age_s = now_s - self._since_s
+        # Requests start in batches, so a young backlog may not have had its first turn yet.
+        return 0.0 if age_s < DURATION_S else self.waiting * age_s / (self._started + 1)
+
+
+def timeout_needed_s(expected_wait_s: float) -> float:
+    """Return the shortest timeout with which a request may begin a wait of this length."""
+    return expected_wait_s / WAIT_SHARE if expected_wait_s > SHORT_WAIT_S else 0.0
 
 
 class Cutoff(NamedTuple):
@@ -88,10 +220,8 @@ class Admission(msgspec.Struct):
             error = self.on_arrival("own", in_flight, is_running)
             return None if error is None else Cutoff(ANY_TIMEOUT_MS, error)
         if queue_wait_s > SHORT_WAIT_S or socket_wait_ms:
-            # The shortest timeout of which the queue takes at most `WAIT_SHARE`, and of which the
-            # wait on the socket has taken at most half.
-            timeout_ms = max(int(queue_wait_s * 1000 / WAIT_SHARE), 2 * socket_wait_ms)
-            return Cutoff(timeout_ms, MORE_THAN_SERVED)
+            timeout_ms = max(timeout_needed_s(queue_wait_s) * 1000, socket_wait_ms / WAIT_SHARE_MAX)
+            return Cutoff(int(min(timeout_ms, ANY_TIMEOUT_MS)), MORE_THAN_SERVED)
         return None
 
     def has_room(self, in_flight: int, is_running: bool) -> bool:
@@ -109,7 +239,7 @@ class Admission(msgspec.Struct):
             return Overloaded(self.why_closed(is_running))
         in_flight_max = self.requests_max * (OPERATORS_SHARE if kind == "admin" else 1)
         if in_flight >= in_flight_max:
-            return Overloaded(
+            return busy(
                 f"{in_flight_max} requests are in flight here, the most that may"
                 " (server.client_requests_max): try again"
             )
@@ -137,7 +267,7 @@ def after_socket_wait(
     """
     is_small = size_bytes < LARGE_VALUE_BYTES  # The upload quota has admitted a large value.
     is_backlog = read_bytes >= BACKLOG_BYTES
-    return HELD_UP if 2 * waited_ms > timeout_ms and is_small and is_backlog else None
+    return HELD_UP if waited_ms > timeout_ms * WAIT_SHARE_MAX and is_small and is_backlog else None
 
 
 def before_upload_wait(waiting: int) -> Overloaded | None:
@@ -148,13 +278,3 @@ def before_upload_wait(waiting: int) -> Overloaded | None:
         f"{UPLOADS_WAITING_MAX} clients wait here to send large values, the most that may: try"
         " again"
     )
-
-
-def after_queue_wait(waited_s: float, left_s: float, is_local: bool) -> Overloaded | None:
-    """Return an error if a request has waited for its batch for over half of its timeout.
-
-    ``left_s`` is the remaining part of the timeout. The reply might come too late, and another node
-    may be faster. A local caller (this process or its HTTP interface) does not try another node, so
-    its request is always admitted.
-    """
-    return MORE_THAN_SERVED if waited_s > left_s and not is_local else None

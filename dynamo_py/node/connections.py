@@ -156,7 +156,7 @@ class Connections:
         nursery: trio.Nursery,
         role: str,
         handle: Handle,
-        refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None,
+        refusal: Callable[[Link, int], Refusal | None] = ignore,
     ) -> None:
         """Accept connections on the port for ``role``, if that port is configured.
 
@@ -170,6 +170,8 @@ class Connections:
             self._listeners[role].handle_new_links(handle)
         elif listening is not None:
             owner = self._owner_of_incoming_links(handle, refusal)
+            if role != CLIENT:
+                owner = owner._replace(loop=self.environment.phases())
             self._listeners[role] = self._listener_for(role, listening, owner)
             nursery.start_soon(self._listeners[role].run)
 
@@ -204,7 +206,7 @@ class Connections:
         )
 
     def _owner_of_incoming_links(
-        self, handle: Handle, refusal: Callable[[int], Refusal | None]
+        self, handle: Handle, refusal: Callable[[Link, int], Refusal | None]
     ) -> LinkOwner:
         return LinkOwner(
             self.environment.clock.monotonic,

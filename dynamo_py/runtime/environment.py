@@ -255,14 +255,20 @@ class Phases(Protocol):
 
     iteration: int
     """The number of the current iteration. Requests that arrived together see the same number."""
+    lag_ms: float
+    """The average time for which input has recently waited to be read."""
 
     def begin_later(self, call: Callable[[], None], /) -> bool:
         """Queue ``call`` for the begin phase. Outside an iteration, do nothing and return False."""
         ...
 
     @property
-    def begin_wait_s(self) -> float:
-        """An estimate of how long a call would wait if `begin_later` queued it now."""
+    def lag_s(self) -> float:
+        """An estimate of how long a new request would wait to be read and started."""
+        ...
+
+    def make_deferrable(self) -> None:
+        """Let the connection that is being read wait behind the others while the loop is busy."""
         ...
 
     def commit_later(self, call: Callable[[], None], /) -> bool:

@@ -10,7 +10,7 @@ offset type    meaning
 4      uint8   message number
 5      uint8   flags, see below
 6      uint32  request id, chosen by the sender and copied into the reply; 0 for no reply
-10     uint32  remaining timeout of the request in milliseconds; 0 in replies
+10     uint32  remaining timeout of the request in milliseconds; in a reply, 0 or the lag
 14     uint64  unused: sent as 0 and ignored
 22     uint64  the sender's hybrid timestamp, or 0
 ====== ======= ===========================================================================
@@ -28,6 +28,9 @@ flag meaning
 The timeout is a duration and not a deadline, because the clocks of two machines differ. The send
 time is in milliseconds on the sender's monotonic clock, modulo 2^32.
 `dynamo_py.net.links.transit_delay` uses it to measure how long a frame was delayed in transit.
+
+A reply to another node carries the lag of the sender's event loop in place of a timeout (see
+`dynamo_py.net.admission`). Releases before 0.7 send 0 there, and ignore the value.
 """
 
 from __future__ import annotations
@@ -162,7 +165,9 @@ def encode_requests(
     return b"".join(pieces)
 
 
-def encode_replies(replies: Iterable[tuple[int, bytes, int, int]], timestamp: int) -> bytes:
+def encode_replies(
+    replies: Iterable[tuple[int, bytes, int, int]], timestamp: int, lag_ms: int = 0
+) -> bytes:
     """Encode one frame for each reply, and return the frames joined together.
 
     Each reply consists of a message number, a body, flags and a request id. The bodies must be
@@ -171,7 +176,7 @@ def encode_replies(replies: Iterable[tuple[int, bytes, int, int]], timestamp: in
     pieces: list[bytes] = []
     for number, body, flags, request_id in replies:
         length = _HEAD_AFTER_LENGTH + len(body)
-        pieces += HEAD.pack(length, number, flags | REPLY, request_id, 0, timestamp), body
+        pieces += HEAD.pack(length, number, flags | REPLY, request_id, lag_ms, timestamp), body
     return b"".join(pieces)
 
 

@@ -10,6 +10,10 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from dynamo_py.wire import codec as _codec  # noqa: F401  # Declares all requests of clients.
+from dynamo_py.wire.client.cuts import OpenSnapshot
+from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.transactions import Commit
+from dynamo_py.wire.client.values import Put, Scan
 from dynamo_py.wire.messages import DECLARED, NUMBERS, AboutKeys, Message
 
 
@@ -64,3 +68,25 @@ COORDINATED: tuple[type[Message], ...] = _declared(lambda about: about.is_coordi
 ROUTED: tuple[type[Routed], ...] = _declared(lambda about: about.is_routed)
 AGED: tuple[type[Aged], ...] = _declared(lambda about: about.is_aged)
 """The requests that `dynamo_py.wire.client.values.repeated` accepts."""
+
+
+def completes_a_call(message: Message) -> bool:
+    """Return whether rejecting ``message`` would waste an earlier read or an earlier attempt."""
+    if isinstance(message, Put):
+        return bool(message.context or message.if_unchanged or message.attempt)
+    if isinstance(message, Scan):  # Any page but the first, or a read from an open snapshot.
+        return bool(message.partition or message.start or message.cut)
+    if isinstance(message, Find):
+        return bool(message.start)
+    return type(message) is Commit
+
+
+def scope_of(message: Message) -> bytes:
+    """Return the request's first routing key or prefix, which starts with its bucket's name."""
+    if isinstance(message, OF_ONE_KEY):
+        return message.key
+    if isinstance(message, BULK):
+        return message.first_key or b""
+    if isinstance(message, OpenSnapshot):
+        return min(message.prefixes, default=b"")
+    return message.bucket if isinstance(message, Find) else getattr(message, "prefix", b"")

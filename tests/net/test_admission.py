@@ -9,8 +9,11 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.net.admission import (
     ANY_TIMEOUT_MS,
     BACKLOG_BYTES,
+    WINDOW_AT_REST,
+    WINDOW_MIN,
     Admission,
-    after_queue_wait,
+    Backlog,
+    Window,
     after_socket_wait,
     before_upload_wait,
 )
@@ -40,10 +43,10 @@ def verdict(error: DynamoError | None) -> str | None:
     [
         (9, 0.0, 0, ADMITTED),
         (9, 0.02, 0, ADMITTED),
-        (9, 0.5, 0, (1500, BEHIND)),
+        (9, 0.5, 0, (2000, BEHIND)),
         (9, 0.0, 600, (1200, BEHIND)),
-        (9, 0.5, 600, (1500, BEHIND)),
-        (9, 0.5, 800, (1600, BEHIND)),
+        (9, 0.5, 600, (2000, BEHIND)),
+        (9, 0.5, 1200, (2400, BEHIND)),
         (10, 0.0, 0, (ANY_TIMEOUT_MS, FULL.format(10))),
         (10, 0.5, 600, (ANY_TIMEOUT_MS, FULL.format(10))),
     ],
@@ -100,11 +103,45 @@ def test_the_queue_for_uploads_is_bounded(waiting, expected):
     assert verdict(before_upload_wait(waiting)) == expected
 
 
-@pytest.mark.parametrize(
-    ("waited_s", "left_s", "is_local", "expected"),
-    [(0.5, 0.5, False, ADMITTED), (0.6, 0.4, False, BEHIND), (0.9, 0.1, True, ADMITTED)],
-)
-def test_a_remote_request_is_rejected_after_half_of_its_timeout_in_the_queue(
-    waited_s, left_s, is_local, expected
-):
-    assert verdict(after_queue_wait(waited_s, left_s, is_local)) == expected
+def saturated(window, *, rate, lag_s, seconds, from_s=0):
+    """Keep ``window`` full, while ``rate`` requests finish per second."""
+    for step in range(1, 10 * seconds + 1):
+        room = int(window.size) - window.running
+        window.running += room
+        window.started += room + rate // 10
+        window.adjust(from_s + step / 10, lag_s)
+    return window
+
+
+@pytest.mark.parametrize(("rate", "size"), [(10, WINDOW_MIN), (10_000, 1500)])
+def test_with_lag_a_window_holds_only_the_work_of_a_moment(rate, size):
+    window = saturated(Window(), rate=rate, lag_s=0.0, seconds=1)
+    assert window.size > 4096, "without lag, slow requests are only waiting for something"
+    saturated(window, rate=rate, lag_s=0.1, seconds=3, from_s=1)
+    assert window.size == pytest.approx(size, rel=0.01)
+
+
+def test_an_unused_window_returns_to_its_size_at_rest():
+    window = saturated(Window(), rate=10_000, lag_s=0.1, seconds=1)
+    window.running = 0
+    for step in range(11, 50):
+        window.adjust(step / 10, 0.0)
+    assert window.is_at_rest(5.0)
+    assert window.size == WINDOW_AT_REST
+
+
+def test_a_request_may_wait_for_half_of_its_timeout_unless_it_could_not_finish_then():
+    assert Window().patience_s(2.0, 0.0) == 1.0
+    window = saturated(Window(), rate=160, lag_s=0.1, seconds=3)  # Each request takes 0.4 s.
+    assert window.patience_s(2.0, 3.0) == 1.0
+    assert window.patience_s(1.0, 3.0) == pytest.approx(0.2, abs=0.01)
+
+
+def test_a_backlog_predicts_the_wait_from_its_recent_rate():
+    backlog = Backlog(0.0)
+    backlog.waiting = 100
+    assert backlog.expected_wait_s(0.01, is_nearly_full=False) == 0
+    for at_s in [step / 1000 for step in range(5000)] + [5 + step / 50 for step in range(500)]:
+        backlog.record_start(at_s)
+    assert backlog.expected_wait_s(15.0, is_nearly_full=False) == pytest.approx(2.0, rel=0.1)
+    assert backlog.expected_wait_s(15.0, is_nearly_full=True) == float("inf")

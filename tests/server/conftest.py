@@ -128,7 +128,7 @@ class Phases:
 
     def __init__(self) -> None:
         self.iteration = 0
-        self.begin_wait_s = 0.0
+        self.lag_s = 0.0
         self.begins: list[Callable[[], None]] | None = None
         """None while nothing is read."""
 
@@ -153,6 +153,7 @@ class Door:
             cast(Any, self.coordinator),
             monotonic=trio.current_time,
             phases=lambda: self.phases,
+            lag_s=lambda: self.phases.lag_s,
             is_serving=lambda: self.is_serving,
             not_serving=not_serving_yet,
             on_unexpected=raise_again,

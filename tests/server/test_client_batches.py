@@ -16,7 +16,6 @@ from dynamo_py.errors import (
     ProtocolError,
     QuorumNotMet,
 )
-from dynamo_py.net.admission import SHORT_WAIT_S, WAIT_SHARE
 from dynamo_py.server.clients.batches import BATCH_MAX, SMALL_BATCH_MAX
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
@@ -61,19 +60,6 @@ async def test_gets_and_puts_form_separate_batches(door):
     for begin in begins:
         begin()
     assert [len(batch.requests) for batch in door.coordinator.batches] == [1, 1]
-
-
-async def test_a_request_that_begins_after_half_of_its_time_is_refused(door, autojump_clock):
-    begins = door.phases.begins = []
-    door.coordinator.takes_batches = True
-    door.send(put(), 0, wait_ms=1000)
-    door.send(put(), 1, wait_ms=2000)
-    await trio.sleep(0.6)
-    for begin in begins:
-        begin()
-    assert [len(batch.requests) for batch in door.coordinator.batches] == [1]
-    assert [reply.kind for reply, _ in door.link.replies.values()] == ["Overloaded"]
-    assert door.in_flight_and_shed() == (1, 1)
 
 
 async def test_local_callers_with_other_timeouts_form_other_batches(door, nursery, autojump_clock):
@@ -148,27 +134,16 @@ async def test_a_local_caller_gets_an_error_when_the_node_stops(closed_door, aut
         serving.cancel_scope.cancel()
 
 
-async def test_a_request_that_would_wait_too_long_is_refused_unread(door):
-    door.phases.begin_wait_s = SHORT_WAIT_S
-    assert door.requests.refusal() is None
-    door.phases.begin_wait_s = 0.5
-    refusal = door.requests.refusal()
-    assert refusal.answer.kind == "Overloaded"
-    assert refusal.skipped.wait_ms / 1000 * WAIT_SHARE == pytest.approx(0.5)
-    refusal.on_rejected([min(refusal.skipped.numbers)] * 7)
-    assert door.in_flight_and_shed()[1] == 7
-
-
 async def test_what_has_waited_for_half_of_its_time_to_be_read_is_refused_unread(door):
-    assert door.requests.refusal(0) is None
-    assert door.requests.refusal(600).skipped.wait_ms == 1200
+    assert door.requests.refusal(door.link, 0) is None
+    assert door.requests.refusal(door.link, 600).skipped.wait_ms == 1200
 
 
 async def test_beyond_the_bound_requests_about_keys_are_refused_unread(door):
     for number in range(REQUESTS_MAX):
-        assert door.requests.refusal() is None
+        assert door.requests.refusal(door.link, 0) is None
         door.send(put(), number)
-    refusal = door.requests.refusal()
+    refusal = door.requests.refusal(door.link, 0)
     assert "2 requests are in flight" in refusal.answer.message
     assert NUMBERS[Get] in refusal.skipped.numbers
     assert NUMBERS[GetStatus] not in refusal.skipped.numbers, "operators pass"
@@ -186,6 +161,7 @@ async def test_a_long_read_fills_several_batches_in_order(door, autojump_clock):
     gets = [Get(b"b\0%d" % number, Quorum(), DIGEST) for number in range(2 * BATCH_MAX + 1)]
     begins = door.phases.begins = []
     door.send_together(gets)
+    await trio.sleep(0.1)  # The window grows.
     for begin in begins:
         begin()
     batches = [batch.requests for batch in door.coordinator.batches]

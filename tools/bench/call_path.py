@@ -48,10 +48,10 @@ TAIL_S = 0.02
 TOGETHER = 32
 """Number of concurrent requests in the rows that measure batches."""
 BUDGET = {
-    "put": 717,
+    "put": 719,
     "get": 262,
-    "overwrite": 724,
-    "put with a ttl": 734,
+    "overwrite": 727,
+    "put with a ttl": 737,
     "concurrent puts": 4149,
     "concurrent gets": 2763,
 }

@@ -181,6 +181,18 @@ class NoTimestamps:
         """Ignore the timestamp."""
 
 
+class Lagging(Protocol):
+    """An event loop that measures its lag."""
+
+    lag_ms: float
+
+
+class NoLag:
+    """The `Lagging` of a side that does not report its lag."""
+
+    lag_ms = 0.0
+
+
 class ByteSink(Protocol):
     """The part of the `Connection` interface that a link needs in order to send."""
 
@@ -210,10 +222,10 @@ class LinkOwner(NamedTuple):
     timestamps: Timestamps = NoTimestamps()
     handle: Callable[[Any, Sequence[Frame]], None] = ignore
     """Called with the link and the requests that have arrived together. It must not block."""
-    refusal: Callable[[int], Refusal | None] = ignore
+    refusal: Callable[[Any, int], Refusal | None] = ignore
     """Called before each chunk of received bytes is decoded. It returns which requests in the chunk
-    to reject, or None. The argument is how many milliseconds the chunk has waited, or 0 if unknown.
-    """
+    to reject, or None. The arguments are the link, and how many milliseconds the chunk has waited,
+    or 0 if that is unknown."""
     sheds_load: bool = False
     """Whether to reject small requests that have spent half of their timeout in a backlog here.
     Without this, an overloaded node would answer every request too late."""
@@ -225,6 +237,8 @@ class LinkOwner(NamedTuple):
     """Called when a reply reports that the node's ring differs from the ring that the request
     used."""
     on_unexpected: OnUnexpected = raise_again
+    loop: Lagging = NoLag()
+    """The event loop whose lag each reply reports."""
 
 
 class LinkCore:
@@ -259,6 +273,9 @@ class LinkCore:
         self._timestamps = owner.timestamps
         self._handle = owner.handle
         self._find_refusal = owner.refusal
+        self._loop = owner.loop
+        self.remote_lag_ms = 0
+        """The lag that the other side has reported in its last reply."""
         self._pending: dict[int, tuple[float, OnReply]] = {}
         """The deadline and the callback of each pending request, by request id."""
         self._next_id = 1
@@ -413,7 +430,7 @@ class LinkCore:
                 self._reply_large(number, body, flags, request_id)
         if not small:
             return
-        frames = encode_replies(small, self._timestamps.now())
+        frames = encode_replies(small, self._timestamps.now(), int(self._loop.lag_ms))
         # If requests arrive one at a time, no other reply will follow, so send immediately.
         if self._was_alone and not self._is_scheduled:
             frames = frames[self.connection.send_now(frames) :]
@@ -447,6 +464,7 @@ class LinkCore:
                 body,
                 flags=flags | REPLY,
                 request_id=request_id,
+                wait_ms=int(self._loop.lag_ms),
                 timestamp=self._timestamps.now(),
                 other_ids=other_ids,
             )
@@ -492,6 +510,7 @@ class LinkCore:
             body,
             flags=REPLY,
             request_id=first,
+            wait_ms=int(self._loop.lag_ms),
             timestamp=self._timestamps.now(),
             other_ids=others,
         )
@@ -615,7 +634,7 @@ class LinkCore:
     def _receive_part(self, data: bytes | memoryview) -> None:
         """Decode and handle received bytes, except for requests that the owner rejects."""
         if self._lost is None:  # Ignore anything that arrives after `close`.
-            refusal = self._find_refusal(self._last_delay_ms)
+            refusal = self._find_refusal(self, self._last_delay_ms)
             if refusal is None:
                 frames = self._decoder.feed(data)
             else:
@@ -676,6 +695,7 @@ class LinkCore:
 
     def _receive_reply(self, frame: Frame) -> None:
         """Pass a reply to the callback of each request that it answers."""
+        self.remote_lag_ms = frame.wait_ms
         # Any further flag means that the node's ring differs from the ring that the request used.
         if frame.flags != REPLY:
             self._owner.on_stale_ring()

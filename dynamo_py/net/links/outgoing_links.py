@@ -38,6 +38,7 @@ from dynamo_py.net.links.on_demand import DemandLimits, DialQueue, Queued
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import LookUp
+from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.wire.messages import Message
 
 SWEEP_S = 0.02
@@ -323,6 +324,18 @@ class OutgoingLinks(Generic[L]):
     def connected(self) -> list[str]:
         """Return the addresses that have an open link."""
         return [each.address for each in self._active if each.link is not None]
+
+    def remote_lag_s(self) -> float:
+        """Return the median lag of the nodes that owe a reply, because quorums avoid a few."""
+        links = (each.link for each in self._active if each.link is not None)
+        lags_ms = sorted(link.remote_lag_ms for link in links if not link.is_idle)
+        return lags_ms[(len(lags_ms) - 1) // 2] / 1000 if lags_ms else 0.0
+
+    def is_busy(self, address: str) -> bool:
+        """Return whether the node at ``address`` is short of CPU time, but keeps answering."""
+        found = self._destinations.get(address)
+        link = None if found is None else found.link
+        return link is not None and link.remote_lag_ms > 1000 * LAG_S and not link.is_suspect
 
     def is_full(self) -> bool:
         """Return whether a new link would exceed `DemandLimits.links_max`."""

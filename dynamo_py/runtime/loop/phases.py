@@ -11,7 +11,8 @@ would cost as much as the request's own work (docs/design/hot-path.md).
 
 The read and begin phases stop after about `PHASE_S`, and resume in the next iteration. Requests in
 flight take priority over new ones: no batch is started until every readable connection has been
-read once, because any of them may hold a reply from another node.
+read once, because any of them may hold a reply from another node. That is one *pass*. It reads only
+some of the *deferrable* connections, so that thousands of HTTP clients cannot delay those replies.
 
 This module does no I/O and never waits. Its driver finds the readable connections and calls
 `PhaseQueues.run_iteration`: `dynamo_py.runtime.loop.event_loop` in production, and
@@ -25,6 +26,12 @@ from collections.abc import Callable
 
 PHASE_S = 0.005
 """Time limit of the read phase and of the begin phase. Each makes at least one call."""
+DEFERRABLE_READS_MIN = 32
+"""Number of deferrable connections that a pass reads even if it has already taken `LAG_S`."""
+LAG_S = 0.02
+"""A process is short of CPU time if its input waits for longer than this on average."""
+LAG_PERIOD_S = 0.2
+"""Approximate period over which the lag is averaged."""
 SMOOTHING = 8
 """Approximate number of batches in the moving average of the time that one takes to start."""
 
@@ -37,7 +44,7 @@ class Reader:
     a later phase ends the reader too.
     """
 
-    __slots__ = ("has_ended", "is_cancelled", "on_end", "read")
+    __slots__ = ("has_ended", "is_cancelled", "is_deferrable", "on_end", "read")
 
     def __init__(
         self, read: Callable[[], object], on_end: Callable[[Exception | None], None]
@@ -47,6 +54,8 @@ class Reader:
         self.is_cancelled = False
         """Set this during a call of the reader to end the reader when that call returns."""
         self.has_ended = False
+        self.is_deferrable = False
+        """Whether the input consists of new requests only, and may wait for a later pass."""
 
 
 _QueuedCall = tuple[Reader | None, Callable[[], None]]
@@ -81,6 +90,13 @@ class PhaseQueues:
         """The average time from the start of one batch to the start of the next waiting one."""
         self._last_begin_s: float | None = None
         """When the last batch was started, or None if no other batch was waiting then."""
+        self.lag_ms = 0.0
+        """The average time for which input waited to be read, at the end of the last pass."""
+        self._deferred: dict[Reader, None] = {}
+        """The readers that the last pass has left out. The next pass begins with them."""
+        self._deferrable_reads = 0
+        self._pass_began_s: float | None = None
+        self._pass_ended_s = 0.0
 
     def run_iteration(self) -> bool:
         """Run each phase once. Return whether work is left for the next iteration."""
@@ -97,15 +113,46 @@ class PhaseQueues:
         finally:
             self.is_iterating = False
         self.send_now()
-        return bool(self.readable or self._to_begin)
+        if not self.readable and self._pass_began_s is not None:
+            now_s = self._now_s()
+            took_s, self._pass_began_s = now_s - self._pass_began_s, None
+            if took_s > PHASE_S or self.lag_ms >= 1:  # Otherwise the lag stays negligible.
+                self._update_lag(took_s, now_s)
+        return bool(self.readable or self._to_begin or self._deferred)
+
+    def _update_lag(self, took_s: float, now_s: float) -> None:
+        """Record a pass. Input that has arrived meanwhile waits about as long as the pass."""
+        # With this cap, rare long passes on a mostly idle process stay below `LAG_S`.
+        wait_ms = 1000 * min(took_s, 2 * LAG_S)
+        period_s = LAG_PERIOD_S + now_s - self._pass_ended_s
+        self.lag_ms = (self.lag_ms * LAG_PERIOD_S + wait_ms * took_s) / period_s
+        self._pass_ended_s = now_s
+
+    @property
+    def lag_s(self) -> float:
+        """An estimate of how long a new request would wait to be read and started."""
+        until_s = self._now_s() if self._pass_began_s is None else self._pass_began_s
+        recent_share = LAG_PERIOD_S / (LAG_PERIOD_S + until_s - self._pass_ended_s)
+        return self.lag_ms / 1000 * recent_share + self.begin_wait_s
 
     def _read(self) -> None:
         """Call the readable readers, oldest first, until all are done or `PHASE_S` has passed."""
-        ends_s = self._now_s() + PHASE_S
+        now_s = self._now_s()
+        if self._pass_began_s is None:
+            self._pass_began_s, self._deferrable_reads = now_s, 0
+            if self._deferred:
+                self.readable, self._deferred = self._deferred | self.readable, {}
+        is_long = now_s - self._pass_began_s > LAG_S
+        ends_s = now_s + PHASE_S
         readable = self.readable
         while readable:
             reader = next(iter(readable))
             del readable[reader]
+            if reader.is_deferrable:
+                self._deferrable_reads += 1
+                if is_long and self._deferrable_reads > DEFERRABLE_READS_MIN:
+                    self._deferred[reader] = None
+                    continue
             self._call(reader, reader.read)
             if readable and self._now_s() >= ends_s:
                 return
@@ -182,6 +229,12 @@ class PhaseQueues:
         """End ``reader`` without calling its ``on_end``. The calls that it has queued still run."""
         reader.has_ended = True
         self.readable.pop(reader, None)
+        self._deferred.pop(reader, None)
+
+    def make_deferrable(self) -> None:
+        """Set `Reader.is_deferrable` for the connection that is being read, if any."""
+        if self.current_reader is not None:
+            self.current_reader.is_deferrable = True
 
     def _call(self, reader: Reader | None, call: Callable[[], object]) -> None:
         """Run ``call``, and end ``reader`` if the call returns False or raises."""

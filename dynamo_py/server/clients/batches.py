@@ -1,7 +1,7 @@
 """Collects clients' gets and puts into batches, starts each batch, and answers its requests.
 
     collect   add the requests to the open batch of their kind, until the event loop's begin phase
-    begin     drop the requests that have waited too long, and pass the others to the coordinator
+    begin     drop the requests whose time is up, and pass the others to the coordinator
     defer     first split off the requests whose records are on disk, and begin them once loaded
     answer    reply to each group of requests that the coordinator has finished
 
@@ -23,7 +23,6 @@ import msgspec
 
 from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.admission import after_queue_wait
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.loop.timers import Timer
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
@@ -92,6 +91,8 @@ class ClientBatches:
 
         ``local_timeout_s`` is their timeout if the caller is in this process, and otherwise None.
         """
+        if local_timeout_s is not None and local_timeout_s > 1:
+            local_timeout_s = round(local_timeout_s, 1)  # Calls that have waited differ slightly.
         kind = type(jobs[0].message), local_timeout_s
         is_busy = self._open_jobs.count + len(jobs) > FEW_IN_FLIGHT
         size_max = BATCH_MAX if is_busy else min(BATCH_MAX, SMALL_BATCH_MAX)
@@ -121,12 +122,11 @@ class ClientBatches:
         ticket = batch.ticket
         now_s = self._monotonic()
         deadlines = [job.deadline for job in jobs]
-        left_s = min(deadlines) - now_s
-        # Usually no job is late. Test the worst case first, the longest wait with the earliest
-        # deadline, and check the jobs one by one only if that would be rejected.
-        if left_s <= 0 or after_queue_wait(now_s - jobs[0].started_s, left_s, is_local=False):
-            jobs = [job for job in jobs if not self._reject_if_late(job, ticket, now_s)]
-            deadlines = [job.deadline for job in jobs]
+        if min(deadlines) <= now_s:
+            for job in jobs:
+                if job.deadline <= now_s:
+                    self._tasks.drop(job, ticket, too_late())
+            jobs = [job for job in jobs if job.deadline > now_s]
         # Now and then, read a few records to find out whether reads reach the disk.
         if len(jobs) >= SMALL_BATCH_MAX and now_s >= self._probe_at_s:
             self._probe_at_s = now_s + PROBE_INTERVAL_S
@@ -164,11 +164,7 @@ class ClientBatches:
         return [job for job, each in zip(jobs, requests, strict=True) if each.key not in deferred]
 
     def _resume(self, jobs: list[ClientJob], ticket: SharedTicket, timer: Timer) -> None:
-        """Begin deferred jobs, whose records have been loaded.
-
-        Unlike in `_begin`, no job is rejected as overload for having waited long, because that
-        would waste the disk read.
-        """
+        """Begin deferred jobs, whose records have been loaded."""
         timer.cancel()
         now_s = self._monotonic()
         is_serving = self._is_serving()
@@ -199,19 +195,6 @@ class ClientBatches:
             return
         for number in unbatched:
             self._tasks.resume(unanswered.pop(number), ticket)
-
-    def _reject_if_late(self, job: ClientJob, ticket: SharedTicket, now_s: float) -> bool:
-        """Drop or reject ``job`` if it has waited too long for its batch. Return whether it has."""
-        left_s = job.deadline - now_s
-        if left_s <= 0:
-            self._tasks.drop(job, ticket, too_late())
-            return True
-        rejection = after_queue_wait(now_s - job.started_s, left_s, job.is_local)
-        if rejection is not None:
-            self._replies.shed += 1
-            self._open_jobs.finish(ticket, (job,))
-            self._replies.send((job,), (rejection,))
-        return rejection is not None
 
     def _answer(
         self,

@@ -12,6 +12,7 @@ from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.errors import DynamoError
+from dynamo_py.net.admission import Window
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.unexpected_errors import OnUnexpected
@@ -33,6 +34,8 @@ class ServingNode(NamedTuple):
     monotonic: Callable[[], float]
     phases: Callable[[], Phases]
     """Returns the phases of the event loop."""
+    lag_s: Callable[[], float]
+    """Returns how long a round trip to other replicas waits for processors, here and there."""
     is_serving: Callable[[], bool]
     """Returns whether this node is ready to answer requests about keys."""
     not_serving: Callable[[], DynamoError]
@@ -75,6 +78,13 @@ class ClientJob(msgspec.Struct, gc=False):
     """See `StandIn.unanswered`. Empty for any other request."""
     is_loaded: bool = False
     """Whether the request has already waited for its record to be read from disk."""
+    weight: int = 1
+    """The room that the request takes in a window."""
+    window: Window | None = None
+    """The window in which the request is running, if any."""
+    queue_ticket: SharedTicket | None = None
+    """The ticket under which the request has waited for its window. The request keeps it until its
+    end, because a purge may already be waiting for this ticket."""
 
     @property
     def is_repeated(self) -> bool:
@@ -101,7 +111,7 @@ class SharedTicket(msgspec.Struct, gc=False):
 
 
 class OpenJobs:
-    """Counts the jobs in flight, and releases their tickets and upload quota when they finish."""
+    """Counts the jobs in flight, and releases their tickets, room and quota when they finish."""
 
     def __init__(
         self, in_flight: InFlight, upload_quota: UploadQuota, activity: ActivityMeter
@@ -128,12 +138,23 @@ class OpenJobs:
         self.count -= len(jobs)
         if not ticket.holders:
             self._in_flight.end(ticket.number)
+        with_waiters = {}
         for job in jobs:
+            if (window := job.window) is not None:
+                window.running -= job.weight
+                if window.on_room is not None:
+                    with_waiters[window] = window.on_room
+            if (earlier := job.queue_ticket) is not None:
+                earlier.holders -= 1
+                if not earlier.holders:
+                    self._in_flight.end(earlier.number)
             if job.quota_bytes:
                 self._upload_quota.free(job.quota_bytes)
                 # Only large values hold quota. Record them all for the list of largest values.
                 if isinstance(job.message, Put):
                     self._activity.record_size(job.message.key, len(job.message.value or b""))
+        for start_waiting in with_waiters.values():
+            start_waiting()
         if self._idle is not None and not self.count:
             self._idle.set()
             self._idle = None

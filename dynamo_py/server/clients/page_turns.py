@@ -9,7 +9,8 @@ If more pages arrive, these rules apply:
 3. Rule 2 is suspended while a page has waited for half of its timeout, so that yielding to gets
    does not make scans fail.
 4. Turns expire if none of their pages has finished for `STALL_S`. These pages probably wait for a
-   slow replica, and must not block the pages of other partitions.
+   slow replica, and must not block the pages of other partitions. Turns do not expire while event
+   loops lag, because more pages would only make each of them slower.
 5. While the event loop has no lag, waiting pages get extra turns. Otherwise the network's latency
    would limit the rate of pages on a node that has time for them.
 """
@@ -17,13 +18,15 @@ If more pages arrive, these rules apply:
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable
 
 import trio
 
 from dynamo_py.client.scans.scanning import CONCURRENT_PARTITIONS_MAX
 from dynamo_py.errors import Overloaded
+from dynamo_py.net.admission import busy
+from dynamo_py.runtime.fair_queue import FairQueue
+from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.runtime.loop.timers import Timers
 
 TURNS_MAX = CONCURRENT_PARTITIONS_MAX
@@ -60,45 +63,6 @@ Turn = trio.Event
 """Identifies a page, and is set when the page may start."""
 
 
-class _RoundRobin:
-    """A queue of paths of equal length, which alternates between the branches at every level."""
-
-    __slots__ = ("_branches",)
-
-    def __init__(self) -> None:
-        self._branches: OrderedDict[Hashable, _RoundRobin] = OrderedDict()
-
-    def __bool__(self) -> bool:
-        return bool(self._branches)
-
-    def has(self, prefix: Sequence[Hashable]) -> bool:
-        """Return whether a path starts with ``prefix``."""
-        return not prefix or (
-            prefix[0] in self._branches and self._branches[prefix[0]].has(prefix[1:])
-        )
-
-    def add(self, path: Sequence[Hashable]) -> None:
-        """Add ``path`` to the queue."""
-        if path:
-            self._branches.setdefault(path[0], _RoundRobin()).add(path[1:])
-
-    def remove(self, path: Sequence[Hashable]) -> None:
-        """Remove ``path``, which must be in the queue."""
-        if path:
-            self._branches[path[0]].remove(path[1:])
-            if not self._branches[path[0]]:
-                del self._branches[path[0]]
-
-    def pop(self) -> Hashable:
-        """Remove the next path, and return its last element."""
-        name, branch = self._branches.popitem(last=False)
-        # An empty branch is the end of a path. A branch with more paths moves to the back.
-        last = branch.pop() if branch else name
-        if branch:
-            self._branches[name] = branch
-        return last
-
-
 class PageTurns:
     """Decides when each page may be read."""
 
@@ -107,18 +71,20 @@ class PageTurns:
         monotonic: Callable[[], float],
         timers: Timers,
         *,
+        lag_s: Callable[[], float],
         answered: Callable[[], int],
         requests_max: Callable[[], int],
         start_task: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         """``answered`` returns the number of gets and puts that the node has answered, and
-        ``requests_max`` its limit on requests in flight."""
+        ``requests_max`` its limit on requests in flight. See `ServingNode` for ``lag_s``."""
+        self._lag_s = lag_s
         self._monotonic = monotonic
         self._timers = timers
         self._answered = answered
         self._requests_max = requests_max
         self._start_task = start_task
-        self._queue = _RoundRobin()
+        self._queue: FairQueue[Turn] = FairQueue()
         self.waiting = 0
         """The number of pages that wait for a turn."""
         self.urgent = 0
@@ -132,6 +98,7 @@ class PageTurns:
         self._delay_until_s = -math.inf
         self._last_answered = 0
         self._checked_s = self._yields_until_s = -math.inf
+        self._lags_until_s = -math.inf
 
     async def take(self, user: str, host: str, connection: Hashable, deadline: float) -> Turn:
         """Wait for a turn, which the caller must `end`. Raises `Overloaded` if there is none."""
@@ -142,8 +109,7 @@ class PageTurns:
         # If the queue is full, only a client that has no waiting page may add one.
         if self.waiting >= QUEUE_SHARE * self._requests_max() and self._queue.has((user, host)):
             raise _too_many()
-        path = user, host, connection, turn
-        self._queue.add(path)
+        self._queue.add((user, host, connection), turn)
         self.waiting += 1
         self._start_next()
         if not self._is_probing:
@@ -153,7 +119,7 @@ class PageTurns:
             await self._wait(turn, max(0.0, deadline - self._monotonic()))
         except BaseException:  # Leave the queue, or pass on a turn that has just been granted.
             if not turn.is_set():
-                self._queue.remove(path)
+                self._queue.remove(turn)
                 self.waiting -= 1
             self.end(turn)
             raise
@@ -185,6 +151,8 @@ class PageTurns:
             await trio.sleep(PROBE_S)
             now_s = self._monotonic()
             punctual = punctual + 1 if now_s <= due_s + LAG_S_MAX else punctual // 2
+            if max(now_s - due_s, self._lag_s()) > LAG_S:
+                self._lags_until_s, punctual = now_s + TURN_S_MAX, 0
             punctual = min(punctual, EXTRA_TURNS_MAX * IDLE_PROBES)
             self._start(punctual // IDLE_PROBES, now_s)
         self._is_probing = False
@@ -209,7 +177,8 @@ class PageTurns:
         # Turns expire sooner if no page finishes, so that stuck pages cannot block all others.
         is_stalled = now_s >= self._progress_s + STALL_S
         oldest_s = now_s - (STALL_S if is_stalled else TURN_S_MAX)
-        self._started_s = {turn: at_s for turn, at_s in self._started_s.items() if at_s > oldest_s}
+        if now_s >= self._lags_until_s:
+            self._started_s = {turn: at for turn, at in self._started_s.items() if at > oldest_s}
         turns_max = TURNS_MAX
         if self._must_yield(now_s):
             # Rule 2: use few turns, plus some more if the replicas are far away.
@@ -223,7 +192,6 @@ class PageTurns:
     def _start(self, count: int, now_s: float) -> None:
         for _ in range(min(count, self.waiting)):
             turn = self._queue.pop()
-            assert isinstance(turn, Turn)
             self.waiting -= 1
             self._started_s[turn] = now_s
             turn.set()
@@ -245,12 +213,12 @@ class PageTurns:
 
     def _check(self) -> None:
         assert self._is_probing or not self.waiting
-        assert bool(self.waiting) == bool(self._queue)
+        assert self.waiting == len(self._queue.paths)
         assert self._has_timer or not self.waiting
 
 
 def _too_many() -> Overloaded:
-    return Overloaded(
+    return busy(
         "too many scans, counts, finds and feeds are waiting at this node: run fewer concurrently,"
         " or try again (`dyn-cli top` shows the clients that scan)"
     )

@@ -37,6 +37,8 @@ class Cause(StrEnum):
     """The receiver's release lacks a message. The subject is the name of the message's class."""
     TOO_LATE = auto()
     """The request's deadline seemed to have passed when it arrived."""
+    BUSY = auto()
+    """The node has rejected the request because it has too much work."""
     UNKNOWN_USER = auto()
     """A change names a user who does not exist."""
     TOO_FEW_NODES = auto()

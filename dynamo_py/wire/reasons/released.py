@@ -37,6 +37,7 @@ _UNSTAGED = re.compile(r"not staged any more: (.*)")
 _UNKNOWN_MESSAGE = re.compile(r"which has no ([A-Z]\w+)")
 _CAUSES = {
     Cause.TOO_LATE: re.compile(r"^the request arrived too late$"),
+    Cause.BUSY: re.compile(r"this node has more than it can serve|requests are in flight here"),
     Cause.UNKNOWN_USER: re.compile(r"^there is no user "),
     Cause.TOO_FEW_NODES: re.compile(r" needs at least \d+ nodes "),
     Cause.MEMBERS_CHANGING: re.compile(r"the members are changing"),

@@ -350,7 +350,7 @@ async def test_the_first_of_what_has_piled_up_tell_how_long_the_others_have_wait
 ):
     told: list[int] = []
     answers, count = new_answers(), 2 * admission.BACKLOG_BYTES // 1000
-    async with linked(sheds_load=True, refusal=told.append) as (ours, theirs):
+    async with linked(sheds_load=True, refusal=lambda _, ms: told.append(ms)) as (ours, theirs):
         ours.ask(answers, "first")
         await theirs.wait_requests(1)
         ours.connection.hold()
@@ -381,7 +381,7 @@ async def test_requests_are_refused_by_their_head_where_too_many_arrive(linked, 
     refused: list[int] = []
     too_many = to_message(Overloaded("too many"))
 
-    def refusal(held_up_ms: int) -> link.Refusal:
+    def refusal(_, held_up_ms: int) -> link.Refusal:
         skipped = Skipped(frozenset({NUMBERS[GetTable]}), 10_000, 1000, [])
         return link.Refusal(skipped, too_many, refused.extend)
 

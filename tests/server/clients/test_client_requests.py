@@ -375,7 +375,7 @@ async def test_a_redirect_is_not_counted_as_a_failure(door, reason):
 
 @pytest.mark.parametrize("waited_ms", [80, 600])
 async def test_shed_requests_are_a_problem_unless_they_are_direct_reads(door, waited_ms):
-    shed = door.requests.refusal(waited_ms).on_rejected
+    shed = door.requests.refusal(door.link, waited_ms).on_rejected
     shed([NUMBERS[GetCopy]] * 5)
     assert problems_of(door) == []
     shed([NUMBERS[kind] for kind in (Get, GetCopy, Put)])

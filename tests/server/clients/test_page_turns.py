@@ -26,6 +26,7 @@ class Pages:
         self.turns = PageTurns(
             trio.current_time,
             timers,
+            lag_s=lambda: 0.0,
             answered=lambda: len(self.started) * self.has_gets,
             requests_max=lambda: self.requests_max,
             start_task=lambda work: self.probes and nursery.start_soon(work),
