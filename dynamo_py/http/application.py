@@ -64,6 +64,7 @@ def server_of(node: NodeApi) -> HttpServer:
         # If tracing is on, this wraps the routes so that each request is traced.
         recorder().routes(routes),
         clock=environment.clock,
+        phases=environment.phases,
         offload=environment.offload,
         check=guard.check,
         logins=logins,
@@ -71,6 +72,7 @@ def server_of(node: NodeApi) -> HttpServer:
         # A random prefix keeps the generated request ids unique across nodes and restarts.
         process=f"{environment.random.getrandbits(48):012x}",
     )
+    server.on_shed.subscribe(lambda: node.requests.record_shed_over_http())
     for kind in RESOURCES:
         routes.add_all(kind(node, server))
     return server

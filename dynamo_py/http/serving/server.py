@@ -28,14 +28,17 @@ from dynamo_py.http.serving.event_streams import EventStreams, is_event_source, 
 from dynamo_py.http.serving.failures import problem_of, response_to, slow_transfer_of
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.routes import Routes
+from dynamo_py.http.serving.shedding import Shedding
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.observability.deferred_log import deferring_logger
-from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload
+from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload, Phases
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.server.access.access_control import REMOTE
 from dynamo_py.server.clients.recent_problems import ProblemSource
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.server.clients.workers import Workers
+from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.released import has_cause
 
 CONNECTIONS_MAX = 4096
 SWEEP_S = 1.0
@@ -70,12 +73,14 @@ class HttpServer:
 
     _start: Callable[..., None]
     """Starts a task in the server's nursery."""
+    _shedding: Shedding
 
     def __init__(
         self,
         routes: Routes,
         *,
         clock: Clock,
+        phases: Callable[[], Phases],
         offload: Offload,
         check: Check,
         logins: Logins | None,
@@ -103,6 +108,9 @@ class HttpServer:
         """Gets each failed request that no other part of the node records. See `problem_of`."""
         self.on_slow_transfer: Subscribers[[ProblemSource, float]] = Subscribers()
         """Gets each slow upload and download, with its duration in seconds."""
+        self._phases = phases
+        self.on_shed: Subscribers[[]] = Subscribers()
+        """Is called for each request that is rejected because of overload without its handler."""
         self.bucket_used_s = -math.inf
         """The monotonic time of an application's latest request that has named a bucket."""
         self._open: dict[HttpConnection, int] = {}
@@ -144,6 +152,7 @@ class HttpServer:
         """Serve connections from ``listening`` until cancelled. The caller must close it."""
         async with trio.open_nursery() as nursery:
             self._start = nursery.start_soon
+            self._shedding = Shedding(self._clock.monotonic, nursery.start_soon)
             await nursery.start(self._workers.run)
             nursery.start_soon(self._sweep)
             while True:
@@ -241,6 +250,8 @@ class HttpServer:
     def _serve(self, http: HttpConnection, request: HttpRequest) -> None:
         """Start handling a request. The event loop calls this, so it must not block or raise."""
         request.id = self._ids.of(request)
+        if http.answered < 2:  # The very first request may be read by the connection's task.
+            self._phases().make_deferrable()
         try:
             self._check_request(request, http.connection)
             if self._logins is None or self._logins.find(http, request):
@@ -263,6 +274,10 @@ class HttpServer:
         route, request.parameters = self.routes.find(request.method, request.segments)
         if "bucket" in request.parameters and request.segments[0] != "console":
             self.bucket_used_s = self._clock.monotonic()
+        is_shedding = self._shedding.is_active and not is_event_source(request)
+        if is_shedding and self._shedding.rejects(http, request):
+            self.on_shed()
+            return
         if "ttl" in request.query and not route.takes_ttl:
             raise HttpError(
                 400, "ttl has no effect here: only writes of a value, counter, set or map take it"
@@ -305,6 +320,10 @@ class HttpServer:
         """Send a handler's response or error to the client, compressing the body if possible."""
         if not isinstance(answer, HttpResponse):
             self._record_failure(request, answer, is_login=is_login)
+            if isinstance(answer, DynamoError) and has_cause(answer, Cause.BUSY):
+                self._shedding.close_for(request)
+        elif self._shedding.is_active:
+            self._shedding.record_response()
         response = answer if isinstance(answer, HttpResponse) else _response_to(answer, request)
         body = response.body
         assert isinstance(body, bytes), "whole"

@@ -17,6 +17,7 @@ from dynamo_py.http.serving.failures import problem_of, slow_transfer_of
 from dynamo_py.http.serving.routes import Routes
 from dynamo_py.http.serving.server import SWEEP_BATCH_SIZE, SWEEP_S, HttpServer
 from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
+from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import RealClock
 
 REQUEST = b"GET /%b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
@@ -49,7 +50,9 @@ async def serving(**options):
         "logins": None,
         "upload_quota": lambda: None,
     }
-    server = HttpServer(routes, clock=RealClock(), offload=in_thread, **stand_ins | options)
+    server = HttpServer(
+        routes, clock=RealClock(), phases=current_phases, offload=in_thread, **stand_ins | options
+    )
     listening = await TcpTransport().listen("127.0.0.1:0")
     host, port = listening.address.split(":")
     async with AsyncExitStack() as clients, trio.open_nursery() as nursery:
@@ -158,6 +161,7 @@ async def test_many_connections_are_looked_at_one_after_the_other_within_a_secon
     server = HttpServer(
         Routes(),
         clock=RealClock(),
+        phases=current_phases,
         offload=in_thread,
         check=lambda request, connection: None,
         logins=None,

@@ -19,6 +19,7 @@ from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Listening
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.event_loop import current_phases
 from shopping_cart.web.cluster import Cluster, running_cluster
 from shopping_cart.web.demonstration import Demonstration
 from shopping_cart.web.pages import WebPages
@@ -100,6 +101,7 @@ async def _serve_pages(
     server = HttpServer(
         routes,
         clock=environment.clock,
+        phases=current_phases,
         offload=environment.offload,
         check=guard.check,
         process="shop",
