@@ -83,7 +83,7 @@ class _MemoryRequests(InlineEmbeddedRequests):
         super().__init__(node, source)
         self._clock = client_environment(node).clock
         # Write ids contain the time, so they must follow the clock that jumps.
-        self.writes = Writes(self.write_id, self.monotonic)
+        self.writes = Writes(self.write_id, self.monotonic, self.wakeup)
         self.writes.lanes.observe_time(self._clock.wall_ms())
 
     def monotonic(self) -> float:

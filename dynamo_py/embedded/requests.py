@@ -14,6 +14,7 @@ import trio
 from dynamo_py.client.backends.on_trio import is_cancelled, repeat_in
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.routing.many_gets import GetWindow, ManyGets, WantedKey
+from dynamo_py.client.routing.pacing import PACED
 from dynamo_py.client.routing.requests import (
     Step,
     Task,
@@ -27,7 +28,14 @@ from dynamo_py.embedded.inline.requests import (
     fetch_many_inline,
 )
 from dynamo_py.embedded.inline.sources import RecordSource
-from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, WrongState, with_cause
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    Overloaded,
+    WrongState,
+    with_cause,
+)
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -38,6 +46,7 @@ from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.released import has_cause
 
 _NO_CONTACT = (
     "worker processes cannot connect to an embedded store: use scan(values=True), or open the node"
@@ -160,7 +169,8 @@ class EmbeddedRequests:
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""
-        await GetWindow(gets, self._start_gets, AwaitedReply).run(in_parallel)
+        window = GetWindow(gets, self._start_gets, AwaitedReply)
+        await window.run_paced(in_parallel, self.writes.pacing)
 
     def _start_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
         """Start the gets of ``keys`` as one batch, and report each reply to ``window``."""
@@ -186,11 +196,23 @@ class EmbeddedRequests:
             raise store_closed()
         if self._process != process_id():
             raise opened_before_fork()
+        pacing = self.writes.pacing
+        is_crowded = pacing.in_flight >= pacing.unpaced_max
+        if is_crowded and type(message) in PACED and pacing.needs_slot(timeout_s):
+            return await pacing.send(message, partial(self.ask, message), timeout_s)
         # An earlier put to this key has an unknown outcome. Resolve that put first, so that it
         # cannot take effect after this request.
         if self.writes.unsettled and self.writes.must_settle_before(message):
             timeout_s = await self.writes.settle(self.ask, in_parallel, message, timeout_s)
-        return await self._node.requests.ask(message, timeout_s=timeout_s)
+        pacing.in_flight += 1
+        try:
+            return await self._node.requests.ask(message, timeout_s=timeout_s)
+        except Overloaded as error:
+            if has_cause(error, Cause.BUSY):
+                pacing.record_rejection()
+            raise
+        finally:
+            pacing.in_flight -= 1
 
 
 class InlineEmbeddedRequests(EmbeddedRequests):

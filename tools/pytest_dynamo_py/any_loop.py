@@ -47,6 +47,8 @@ class _ThreadSafeWakeup(AsyncioWakeup):
 class _AnyLoopRequests(AsyncioRequests):
     """Forwards requests to the loop in which it was created."""
 
+    _has_one_thread = False
+
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         self._check_loop()
         if self.is_closed:

@@ -127,7 +127,10 @@ class _Connection(asyncio.BufferedProtocol):
         return self._write(data)
 
     def _write(self, data: bytes | memoryview) -> int:
-        self._transport.write(data)
+        # After a failed send, asyncio reports the loss only in its next iteration. Until then, it
+        # would log a warning for every write.
+        if not self._transport.is_closing():
+            self._transport.write(data)
         return len(data)
 
     def unacknowledged_bytes(self) -> int:

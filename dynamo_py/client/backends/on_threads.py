@@ -270,7 +270,7 @@ class ThreadedRequests(RemoteRequests):
         return super().write_id()
 
     _hedges = False  # A connection with an outstanding reply would have to be closed.
-    _has_event_loop = False
+    _has_event_loop = _has_one_thread = False
 
     def _may_use_links(self) -> bool:
         return self._process == process_id()

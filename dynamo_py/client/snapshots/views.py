@@ -38,6 +38,7 @@ from dynamo_py.wire.client.buckets import (
     properties_in,
 )
 from dynamo_py.wire.client.cuts import PREFIXES_MAX
+from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import prefixed_key
 
 if TYPE_CHECKING:
@@ -104,7 +105,13 @@ class Snapshot:
             text = "a snapshot serves one `with` block: call store.snapshot(…) again"
             raise WrongState(text, outcome="not_applied")
         self._was_entered = True
-        left = Countdown(self._requests, self._timeout_s)
+        pacing = self._requests.writes.pacing
+        if pacing.needs_slot(self._timeout_s):  # Wait behind the reads of open snapshots.
+            return await pacing.run(Scan, self._take, self._timeout_s, key=min(self._buckets))
+        return await self._take(self._timeout_s)
+
+    async def _take(self, timeout_s: float) -> Snapshot:
+        left = Countdown(self._requests, timeout_s)
         # The values keep their codec, even if the bucket is dropped or changed during the block.
         self._properties = await self._current_properties(left())
         await self._reader.open(left(), may_retry=True)

@@ -20,7 +20,8 @@ import threading
 from collections import OrderedDict
 from collections.abc import Collection
 
-from dynamo_py.client.routing.requests import Requests, Wakeup
+from dynamo_py.client.routing.pacing import Wakeup
+from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.updates.update import TICK_S
 from dynamo_py.client.updates.update_queue import STALL_S
 from dynamo_py.runtime.process_id import process_id

@@ -37,7 +37,7 @@ import msgspec
 
 from dynamo_py.causality.field_changes import FieldChange
 from dynamo_py.client.results import Stored
-from dynamo_py.client.routing.requests import Wakeup
+from dynamo_py.client.routing.pacing import Wakeup
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.values import Fetched

@@ -1,0 +1,269 @@
+"""Bounds the calls that one store has in flight. The other calls wait unsent, at a constant cost.
+
+The first `UNPACED_MAX` concurrent calls start immediately. Any further call needs a slot at a
+*gate*, which it holds through all of its requests and retries. Gets and puts have one gate for each
+node, so that a busy node does not delay the keys of other nodes. Other calls have one per kind.
+
+If a node rejects a request because it is busy, the call's gate halves its limit, and then slowly
+raises it again. The excess of a spike therefore waits in the client, and costs the nodes nothing.
+
+Waiting calls start round-robin by bucket and by key, and those that complete earlier work go first.
+A call that has waited for `LATE_SHARE` of its timeout lets all others pass. Otherwise, in a long
+spike, every call would start with too little time left.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable
+from contextvars import ContextVar
+from functools import partial
+from typing import Protocol, TypeVar
+
+import msgspec
+
+from dynamo_py.errors import Overloaded
+from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.fair_queue import URGENT, FairQueue
+from dynamo_py.wire.client.buckets import CountKeys
+from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan
+from dynamo_py.wire.key_requests import completes_a_call, scope_of
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.messages import Message
+
+UNPACED_MAX = 256
+"""Maximum number of calls in flight without a slot, unless calls wait or the store is strained."""
+SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 16, 64, 1024
+"""The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
+KEY_SLOTS = 256
+"""The limit of the extra gate for the puts of one key. Each concurrent put enlarges the record."""
+STRAINED_S = 10.0
+"""How long after a rejection a store or a gate counts as *strained*."""
+HALVING_S = 0.5
+"""Minimum time between two halvings, because one overload rejects many requests."""
+GROWTH, DECLINE = 0.1, 0.5
+"""The change of a full gate's limit after a call, and a strained gate's after a slow call."""
+SLOW_SHARE = 0.2
+"""A call is slow if it holds its slot for more than this share of its timeout."""
+LATE_SHARE = 0.3
+WAIT_SHARE_MAX = 0.75
+"""The share of its timeout after which a waiting call fails. A write that started later would
+probably end with an unknown outcome."""
+
+PACED = frozenset({Get, Scan, Find, CountKeys, OverwriteMany})
+"""The requests that take a slot when they are sent. Puts, transactions and snapshots take theirs
+earlier. Long polls and the requests of operators take none."""
+
+T = TypeVar("T")
+Call = Callable[..., Awaitable[T]]
+"""Makes a call, given the rest of its timeout as the keyword argument ``timeout_s``."""
+
+
+class Wakeup(Protocol):
+    """An event with which one task or thread that uses a store wakes another."""
+
+    def set(self) -> None:
+        """Wake the waiter. If nothing is waiting, the next `wait` returns immediately."""
+        ...
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait for `set`, or until ``timeout_s`` has passed."""
+        ...
+
+
+class _Slot(msgspec.Struct, eq=False):
+    """A call's place at a gate, for which the call may still be waiting."""
+
+    pacing: Pacing
+    gate: _Gate
+    path: tuple[Hashable, ...]
+    arrived_s: float
+    timeout_s: float
+    may_requeue: bool
+    is_held: bool = False
+    wake: Callable[[], None] = ignore
+
+
+class _Gate:
+    """A limited number of slots, and the calls that wait for them."""
+
+    __slots__ = ("halved_s", "held", "late", "limit", "limit_max", "waiting")
+
+    def __init__(self, limit: int, limit_max: int) -> None:
+        self.limit: float = limit
+        self.limit_max = limit_max
+        self.held = 0
+        self.halved_s = -math.inf
+        self.waiting: FairQueue[_Slot] = FairQueue()
+        self.late: OrderedDict[_Slot, None] = OrderedDict()
+
+    def leave(self, slot: _Slot, now_s: float) -> None:
+        """Remove a call that has ended, and pass the free slots on."""
+        if slot.is_held:
+            slot.is_held = False
+            self.held -= 1
+        elif slot in self.waiting.paths:
+            self.waiting.remove(slot)
+        else:
+            self.late.pop(slot, None)
+        while self.held < self.limit and (successor := self._next(now_s)):
+            self.held += 1
+            successor.is_held = True
+            successor.wake()
+
+    def _next(self, now_s: float) -> _Slot | None:
+        while self.waiting.paths:
+            slot = self.waiting.pop()
+            if now_s < slot.arrived_s + LATE_SHARE * slot.timeout_s:
+                return slot
+            self.late[slot] = None
+        return self.late.popitem()[0] if self.late else None  # The newest has the most time left.
+
+    def adapt(self, now_s: float, *, is_slow: bool) -> None:
+        """Adjust the limit at the end of a call. Without a rejection, slowness may be distance."""
+        if is_slow and now_s < self.halved_s + STRAINED_S:
+            self.limit = max(SLOTS_MIN, self.limit - DECLINE)
+        elif self.held >= self.limit:
+            self.limit = min(self.limit_max, self.limit + GROWTH)
+
+
+_current: ContextVar[_Slot | None] = ContextVar("slot", default=None)
+
+
+class Pacing:
+    """The gates of one store. Callers count their own requests in `in_flight`."""
+
+    def __init__(
+        self,
+        monotonic: Callable[[], float],
+        wakeup: Callable[[], Wakeup] | None,
+        node_of: Callable[[bytes], str | None],
+    ) -> None:
+        """``wakeup`` is None for a store that threads share, whose number bounds the calls.
+
+        ``node_of`` returns the first primary of a routing key, or None in an embedded store.
+        """
+        self._monotonic = monotonic
+        self._wakeup = wakeup
+        self._node_of = node_of
+        self.in_flight = 0
+        self.unpaced_max = math.inf if wakeup is None else UNPACED_MAX
+        """From this value of `in_flight` on, a new request must check `needs_slot`."""
+        self._waiting = 0
+        self._strained_until_s = -math.inf
+        self._gates: dict[Hashable, _Gate] = {}
+        """The gates at which a slot is held."""
+
+    def needs_slot(self, timeout_s: object) -> bool:
+        """Return whether the caller lacks a slot. A call with an invalid timeout needs none."""
+        is_valid = isinstance(timeout_s, int | float) and timeout_s > 0
+        return is_valid and self._wakeup is not None and self._own_slot() is None
+
+    def _own_slot(self) -> _Slot | None:
+        # A task that a transaction has started inherits the slot, and may outlive it.
+        slot = _current.get()
+        return slot if slot is not None and slot.is_held and slot.pacing is self else None
+
+    async def send(self, message: Message, call: Call[T], timeout_s: float) -> T:
+        """Like `run`, for a call that sends ``message``."""
+        key, is_urgent = scope_of(message), completes_a_call(message)
+        name = self._node_of(key) if isinstance(message, Get | Put) else type(message)
+        paced = partial(self.run, name, call, key=key, is_urgent=is_urgent, may_requeue=True)
+        if isinstance(message, Put):
+            return await self.run(key, paced, timeout_s, key=key, is_urgent=is_urgent)
+        return await paced(timeout_s)
+
+    async def run(
+        self,
+        name: Hashable,
+        call: Call[T],
+        timeout_s: float,
+        *,
+        key: bytes = b"",
+        is_urgent: bool = False,
+        may_requeue: bool = False,
+    ) -> T:
+        """Make ``call`` with a slot at the gate ``name``. Raises `Overloaded` if it gets none.
+
+        ``may_requeue`` means that the call has only one request in flight. See `requeue`.
+        """
+        began_s = self._monotonic()
+        if not self._waiting and began_s >= self._strained_until_s:
+            self.unpaced_max = UNPACED_MAX
+        gate = self._gates.get(name) or self._open(name, began_s)
+        path = key.partition(SEPARATOR)[0], URGENT if is_urgent else None, key
+        slot = _Slot(self, gate, path, began_s, timeout_s, may_requeue)
+        outer, left_s = _current.get(), timeout_s
+        try:
+            if gate.held < gate.limit:
+                gate.held += 1
+                slot.is_held = True
+            else:
+                has_slot = await self._wait(slot)
+                began_s = self._monotonic()
+                left_s -= began_s - slot.arrived_s
+                if not has_slot:
+                    raise _not_sent(began_s - slot.arrived_s)
+            _current.set(slot)
+            result = await call(timeout_s=left_s)
+            now_s = self._monotonic()
+            gate.adapt(now_s, is_slow=now_s - began_s > SLOW_SHARE * timeout_s)
+            return result
+        finally:
+            _current.set(outer)
+            gate.leave(slot, self._monotonic())
+            if not gate.held:
+                del self._gates[name]
+
+    def _open(self, name: Hashable, now_s: float) -> _Gate:
+        if isinstance(name, bytes):
+            gate = _Gate(KEY_SLOTS, KEY_SLOTS)
+        else:
+            is_strained = now_s < self._strained_until_s
+            gate = _Gate(SLOTS_STRAINED if is_strained else SLOTS_MAX, SLOTS_MAX)
+        self._gates[name] = gate
+        return gate
+
+    async def _wait(self, slot: _Slot) -> bool:
+        """Wait until ``slot`` is held. Return False if that has taken too long."""
+        assert self._wakeup is not None, "`needs_slot` has said so"
+        wakeup = self._wakeup()
+        slot.wake = wakeup.set
+        slot.gate.waiting.add(slot.path, slot)
+        last_s = slot.arrived_s + WAIT_SHARE_MAX * slot.timeout_s
+        self.unpaced_max = 0  # New calls must not overtake this one.
+        self._waiting += 1
+        try:
+            await wakeup.wait(max(0.0, last_s - self._monotonic()))
+        finally:
+            self._waiting -= 1
+        return slot.is_held and self._monotonic() <= last_s
+
+    async def requeue(self) -> bool:
+        """Before a retry, wait again if the limit has fallen. Return False if no slot is free."""
+        slot = self._own_slot()
+        if slot is None or not slot.may_requeue or slot.gate.held - 1 < slot.gate.limit:
+            return True
+        slot.gate.leave(slot, self._monotonic())
+        return await self._wait(slot)
+
+    def record_rejection(self) -> None:
+        """Slow down, because a busy node has rejected a request of the current call."""
+        if self._wakeup is None:
+            return
+        now_s = self._monotonic()
+        self._strained_until_s = now_s + STRAINED_S
+        self.unpaced_max = 0
+        slot = self._own_slot()
+        if slot is not None and now_s >= (gate := slot.gate).halved_s + HALVING_S:
+            gate.halved_s = now_s
+            gate.limit = max(SLOTS_MIN, min(gate.limit, gate.held) / 2)
+
+
+def _not_sent(waited_s: float) -> Overloaded:
+    return Overloaded(
+        f"the call was not sent, because it has waited {waited_s:.1f} s behind other calls of this"
+        " store: make fewer calls concurrently, or raise the timeout"
+    )

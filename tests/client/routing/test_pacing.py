@@ -1,0 +1,104 @@
+"""A store bounds its calls in flight, and lets the others wait unsent."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+from dynamo_py.client.backends.trio_waits import TrioWakeup
+from dynamo_py.client.routing import pacing
+from dynamo_py.client.routing.attempts import QUICK_RETRIES_PER_S, RetryBudget
+from dynamo_py.errors import Overloaded
+from dynamo_py.wire.client.values import Get, Quorum
+
+SLOTS = 8
+
+
+class Calls:
+    def __init__(self):
+        self.pacing = pacing.Pacing(trio.current_time, TrioWakeup, lambda key: key[:1].decode())
+        self.sent, self.failed_s = [], []
+        self.running = self.running_max = 0
+
+    async def call(self, key=b"a\0hot", took_s=0.1, timeout_s=4.0):
+        async def send(timeout_s):
+            assert not self.pacing.needs_slot(timeout_s), "nested requests share the slot"
+            self.sent.append((key, timeout_s))
+            self.running += 1
+            self.running_max = max(self.running_max, self.running)
+            await trio.sleep(took_s)
+            self.running -= 1
+
+        try:
+            await self.pacing.send(Get(key, Quorum(), 0), send, timeout_s)
+        except Overloaded:
+            self.failed_s.append(trio.current_time())
+
+    async def start(self, nursery, count, **options):
+        for _ in range(count):
+            nursery.start_soon(partial(self.call, **options))
+        await trio.sleep(0.01)
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    monkeypatch.setattr(pacing, "SLOTS_MAX", SLOTS)
+    monkeypatch.setattr(pacing, "SLOTS_MIN", 1)
+    calls = Calls()
+    yield calls
+    assert not calls.pacing._gates
+
+
+async def test_a_burst_is_sent_gradually_and_its_rest_fails_unsent_in_time(calls, autojump_clock):
+    async with trio.open_nursery() as nursery:
+        await calls.start(nursery, 100, took_s=0.4)
+    assert calls.running_max == SLOTS
+    assert len(calls.sent) == 8 * SLOTS
+    assert calls.failed_s == [3.0] * (100 - 8 * SLOTS)
+
+
+async def test_in_a_long_spike_calls_start_with_most_of_their_time(calls, autojump_clock):
+    async with trio.open_nursery() as nursery:
+        for _ in range(500):
+            await calls.start(nursery, 1, took_s=0.5)
+        assert calls.failed_s
+        assert min(left_s for _, left_s in calls.sent) >= 2.7
+
+
+@pytest.mark.parametrize(("key", "wait_s"), [(b"a\0k", 0.09), (b"ab\0hot", 0.09), (b"b\0k", 0)])
+async def test_other_keys_buckets_and_nodes_do_not_wait_behind_a_hot_key(
+    calls, autojump_clock, key, wait_s
+):
+    async with trio.open_nursery() as nursery:
+        await calls.start(nursery, 100)
+        await calls.call(key)
+        nursery.cancel_scope.cancel()
+    assert dict(calls.sent)[key] == pytest.approx(4 - wait_s)
+
+
+async def test_rejections_halve_the_limit_once_and_retries_wait_for_a_slot(calls, autojump_clock):
+    retried_s = []
+
+    async def rejected(timeout_s):
+        await trio.sleep(0.1)
+        calls.pacing.record_rejection()
+        assert await calls.pacing.requeue()
+        retried_s.append(trio.current_time())
+        await trio.sleep(0.1)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(SLOTS):
+            nursery.start_soon(calls.pacing.send, Get(b"a\0k", Quorum(), 0), rejected, 4.0)
+    assert retried_s == [0.1] * (SLOTS // 2) + [0.2] * (SLOTS // 2)
+    assert calls.pacing.unpaced_max == 0
+    await trio.sleep(pacing.STRAINED_S)
+    await calls.call()
+    assert calls.pacing.unpaced_max == pacing.UNPACED_MAX
+
+
+def test_the_budget_limits_the_rate_of_quick_retries():
+    budget = RetryBudget()
+    taken = sum(budget.take(step / 1000) for step in range(4000))
+    assert taken == pytest.approx(5 * QUICK_RETRIES_PER_S, abs=1)
