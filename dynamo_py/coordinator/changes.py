@@ -61,8 +61,10 @@ CHANGES_BYTES_MAX = 64 * 1024
 LARGE_RECORD_BYTES = 32 * 1024
 """Size from which a record counts towards `LARGE_BYTES_MAX`. Smaller ones never wait for others."""
 LARGE_BYTES_MAX = 1024 * 1024
-"""Total size of the large records being read at which other large records wait. This bounds the
-data that the event loop may have to decode without a pause."""
+"""Total size of the large records in flight at which other large records wait. This bounds the
+data that the event loop decodes without a pause, and the backlog of the replicas."""
+LARGE_S_MAX = 0.5
+"""Maximum time for which a round makes other keys wait, because its replicas may be down."""
 WAIT_SHARE = 0.5
 """Fraction of its time after which a change gives up if its round has not started."""
 UNWRITTEN_SHARE = WAIT_SHARE + (1 - WAIT_SHARE) * READ_SHARE
@@ -200,6 +202,8 @@ class ChangeCoordinator:
             self._large_bytes += large_bytes
             ticket = self._in_flight.register(target.partition)
             rounds.append(_Round(target, changes, own, ticket, large_bytes))
+            if large_bytes:
+                self._timers.set(LARGE_S_MAX, partial(self._release_share, rounds[-1]))
         view = self._view()
         self._run(self._write if len(view.nodes) == 1 else self._read, view, rounds)
 
@@ -259,7 +263,7 @@ class ChangeCoordinator:
             except (DynamoError, MemoryError) as error:
                 failed.append((each, without_frames(refusal_of(error))))
                 continue
-            self._release_records(each)
+            each.own = each.found = None
             if not each.changes:
                 failed.append((each, _too_late()))
                 continue
@@ -308,7 +312,7 @@ class ChangeCoordinator:
                 continue
             each.is_finished = True
             answers += zip(each.changes, _outcomes_of(each, outcome), strict=True)
-            self._release_records(each)
+            self._release_share(each)
             self._in_flight.end(each.ticket)
             if self._queues[each.target]:
                 busy.append(each.target)
@@ -347,11 +351,11 @@ class ChangeCoordinator:
         error = _not_confirmed if stage == "writing" else _too_late
         self._answer([(change, error()) for change in changes if change.stage == stage])
 
-    def _release_records(self, round_: _Round) -> None:
+    def _release_share(self, round_: _Round) -> None:
         """Let other large records be read, after the event loop has served other work."""
         if round_.large_bytes:
             self._timers.set(0, partial(self._start_large, round_.large_bytes))
-        round_.own, round_.found, round_.large_bytes = None, None, 0
+            round_.large_bytes = 0
 
     def _start_large(self, released_bytes: int) -> None:
         self._large_bytes -= released_bytes
