@@ -130,8 +130,12 @@ def _decode_with_fields(data: bytes) -> Record:
         found = _records_with_fields.decode(memoryview(data)[1:])
     except UNREADABLE as error:
         raise ProtocolError(f"not a record: {error}") from None
-    # This turns each sibling without fields back into a plain `Sibling`.
-    siblings = tuple(with_fields(s, dict(s.fields)) for s in found.siblings)
+    siblings: tuple[Sibling, ...] = found.siblings
+    for each in found.siblings:
+        if not each.fields or each.fields != tuple(sorted(dict(each.fields).items())):
+            # This sorts the fields, and turns a sibling without any back into a plain `Sibling`.
+            siblings = tuple(with_fields(s, dict(s.fields)) for s in found.siblings)
+            break
     record = Record(found.vector, siblings, found.retired, found.superseded)
     if encode_record(record) != data:
         raise ProtocolError("not a record: its named fields are not sorted, or there are none")

@@ -229,7 +229,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         nested too deeply. Raises `WrongState` if a counter would overflow, or if a field already
         has a different type.
         """
-        for name in change.names:
+        names = change.names
+        for name in names:
             if PATH_SEPARATOR in name:
                 _check_path(name)
         # Removals apply to the parts of all actors, but new entries go only into the actor's own.
@@ -239,7 +240,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         }
         parts[actor] = parts.get(actor, ActorEntries()).with_change(change, now)
         changed = TypeState(parts)
-        changed._check_types(change.names)
+        changed._check_types(names)
         return changed
 
     def _seen_until(self, actor: int, seen: Mapping[int, int] | None) -> int:

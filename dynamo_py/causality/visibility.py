@@ -62,6 +62,8 @@ def current_state(record: Record, data_type: str, now_ms: int) -> TypeState:
     that a merge with a delayed version removes them.
     """
     versions = _versions(record, data_type)
+    if len(versions) == 1 and versions[0].is_value_at(now_ms):  # The usual case.
+        return decode_state(versions[0].value or b"")
     alive = [each for each in live_values(record, now_ms) if data_type_of(each) == data_type]
     state = merged_state(alive, data_type) if alive else merged_state(versions, data_type).emptied()
     # Record when the last expired version has ended, so that rule 3 can apply on other nodes.
