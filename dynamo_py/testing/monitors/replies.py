@@ -50,6 +50,8 @@ class ReplyMonitor:
         """Count a batch that ``host`` has started against each unread message from another node."""
         boot = self._sim.network.machine(host.machine).boot
         assert boot is not None
+        if not boot.loop.phases.is_iterating:
+            return  # A task has started the batch, and only the phases know of unread input.
         node_machines = {each.machine for each in self._sim.hosts}
         for connection in boot.connections:
             sender = connection.pipe.route.target.name

@@ -21,16 +21,16 @@ from dynamo_py.testing.spikes.measurement import slowed
 from dynamo_py.testing.workloads import Client
 from dynamo_py.testing.workloads.registers import Registers
 
-SLOWDOWN = 40.0
+SLOWDOWN = 20.0
 """Factor for the nodes' CPU costs, so that a few hundred requests per second overload them."""
 BOUNDS: dict[str, dict[str, float]] = {
     "server.clients.batches": {"BATCH_MAX": 2},
     "net.links.link": {"PART_BYTES": 256},
-    "net.admission": {"BACKLOG_BYTES": 1024},
+    "net.admission": {"BACKLOG_BYTES": 1024, "WINDOW_MIN": 12, "WINDOW_AT_REST": 24},
     "runtime.loop.phases": {"PHASE_S": 0.0005},
 }
-"""Batches and backlogs are scaled down with the load, so that several batches queue up. The time
-limit of a phase is so short that a few connections make the read phase reach it."""
+"""Batches, windows and backlogs are scaled down with the load, so that several batches queue up.
+The time limit of a phase is so short that a few connections make the read phase reach it."""
 CLIENTS = 4
 KEYS = 128
 PUTS_SHARE = 0.25
