@@ -16,6 +16,7 @@ from dynamo_py.causality import codec, data_types
 from dynamo_py.causality.siblings import Record
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.http.serving.server import HttpServer
+from dynamo_py.http.serving.shedding import Shedding
 from dynamo_py.storage.engine import RowPage
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.testing.machines.processor import Processor
@@ -56,6 +57,11 @@ def _page(processor: Processor, arguments: Sequence[Any], page: RowPage) -> None
     processor.charge("row read", 1 + len(page.rows))
 
 
+def _rejection(processor: Processor, arguments: Sequence[Any], is_rejected: bool) -> None:
+    if is_rejected:
+        processor.charge("http rejection")
+
+
 def _per_call(unit: str) -> Meter:
     return lambda processor, arguments, result: processor.charge(unit)
 
@@ -68,6 +74,7 @@ def _per_item(unit: str) -> Meter:
 _METHODS: tuple[tuple[type, str, Meter], ...] = (
     (FrameDecoder, "feed", _frames),
     (HttpServer, "_respond", _per_call("http request")),
+    (Shedding, "rejects", _rejection),
     (Coordinator, "begin", _batch),
     (Record, "merge", _merge),
     (MemoryEngine, "get", _per_call("row read")),

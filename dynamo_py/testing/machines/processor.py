@@ -24,6 +24,7 @@ COSTS_S = {
     "client message": 4e-6,  # Only its decoding, which a rejected request costs too.
     "peer message": 70e-6,
     "http request": 170e-6,
+    "http rejection": 110e-6,
     "batch": 42e-6,
     "batched request": 7e-6,
     "row read": 10e-6,

@@ -96,6 +96,7 @@ def test_each_unit_of_work_is_charged_but_only_while_a_host_is_slow():
                 await caller.store.bucket("spike").get("hot", r=3)
             await trio.sleep(1)
             assert FrameDecoder.feed is feed
-        assert {unit for host in sim.hosts for unit in host.processor.work} == set(COSTS_S)
+        charged = {unit for host in sim.hosts for unit in host.processor.work}
+        assert charged == COSTS_S.keys() - {"http rejection"}  # That one needs a spike.
 
     run_with_http(main, seed=1, nodes=3)
