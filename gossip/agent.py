@@ -167,6 +167,10 @@ class Agent:
         """Return the live members that this node regularly probes and gossips with."""
         return self._swim.partners()
 
+    def slowdown(self) -> float:
+        """Return the factor by which overload extends the timeouts in a large cluster, or 1."""
+        return self._swim.slowdown(self._clock())
+
     def member(self, node: bytes) -> Member | None:
         """Return the member with this node id, or None if it is unknown. O(1)."""
         return self._swim.member(node)

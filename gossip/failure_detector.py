@@ -215,7 +215,8 @@ class FailureDetector:
         """Probe the next member if a period has passed since the last regular probe."""
         if now < self._probe_at:
             return
-        self._probe_at = now + self._config.period_s * self._health.multiplier
+        stretch = max(self._health.multiplier, self._membership.slowdown(now))
+        self._probe_at = now + self._config.period_s * stretch
         target = self.order.next(self._membership.table, self._membership.partners())
         if target is not None:
             self._probe(now, target)

@@ -170,6 +170,10 @@ class Swim:
         """Return the live members that this node regularly probes and gossips with."""
         return tuple(self._membership.partners())
 
+    def slowdown(self, now: float) -> float:
+        """See `Agent.slowdown`."""
+        return self._membership.slowdown(now)
+
     def member(self, node: bytes) -> Member | None:
         """Return the member with this node id, or None if it is unknown. O(1)."""
         return self._membership.table.get(node)

@@ -26,3 +26,5 @@ class BackgroundContext(msgspec.Struct, frozen=True, kw_only=True):
     """Returns the current view of the cluster, which can change at every `await`."""
     throttle: Throttle
     clock: Clock
+    slowdown: Callable[[], float]
+    """Returns the factor by which gossip has extended its timeouts because nodes are slow."""

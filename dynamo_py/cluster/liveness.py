@@ -6,7 +6,6 @@ See docs/design/timeouts.md.
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -27,16 +26,19 @@ def is_doubted(view: ClusterView, node: bytes) -> bool:
 
 @asynccontextmanager
 async def while_up(
-    view: Callable[[], ClusterView], node: bytes, *, suspect_s: float = math.inf
+    view: Callable[[], ClusterView], node: bytes, *, suspect_s: Callable[[], float] | None = None
 ) -> AsyncIterator[None]:
     """Cancel the block and raise `NodeUnavailable` if ``node`` is down, or goes down.
 
-    Once the block has run for ``suspect_s``, a suspect node counts as down too.
+    Once the block has run for ``suspect_s()``, a suspect node counts as down too. That time is a
+    function because it may grow, if overload is noticed only during the block.
     """
 
     async def watch() -> None:
         waited_s = 0.0
-        while view().is_up(node) and not (waited_s >= suspect_s and is_doubted(view(), node)):
+        while view().is_up(node):
+            if suspect_s and waited_s >= suspect_s() and is_doubted(view(), node):
+                break
             await trio.sleep(WATCH_S)
             waited_s += WATCH_S
         scope.cancel()

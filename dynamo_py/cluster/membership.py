@@ -304,6 +304,10 @@ class Membership:
         """Return the reply to `GetTableDigests`."""
         return TableDigests(_encode(self._own_digest()))
 
+    def slowdown(self) -> float:
+        """See `gossip.Agent.slowdown`."""
+        return self._agent.slowdown()
+
     def regular_partners(self) -> set[bytes]:
         """Return the partners that this node has in its region while all members are up.
 

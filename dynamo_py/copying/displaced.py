@@ -26,9 +26,8 @@ import trio
 
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.peer_calls import ANSWER_S, send, wait_reply
-from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.view import Placement
-from dynamo_py.copying.history import ASKED_NODES_MAX, PRIMARIES_MIN, SILENT_S
+from dynamo_py.copying.history import ASKED_NODES_MAX, PRIMARIES_MIN, until_silent
 from dynamo_py.copying.remote_puller import is_remote
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import OnReply
@@ -249,7 +248,7 @@ class DisplacedPrimaries:
         """Return each partition's non-primaries that do not confirm its placement promptly."""
         view = self._view()
         asked = {at: self._displaced_among(at, view.local_nodes) for at in partitions}
-        confirmed = await self._confirming(asked, PROMPT_S)
+        confirmed = await self._confirming(asked, PROMPT_S * self._context.slowdown())
         return {at: set(asked[at] - confirmed[at]) for at in partitions}
 
     async def _confirming(
@@ -264,7 +263,7 @@ class DisplacedPrimaries:
 
         async def ask_node(node: bytes) -> None:
             with suppress(DynamoError):
-                async with while_up(self._view, node, suspect_s=SILENT_S):
+                async with until_silent(self._context, node):
                     aware = await self.share(node, wanted[node], wait_s=wait_s)()
                 for partition in aware:
                     confirmed[partition].add(node)

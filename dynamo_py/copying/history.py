@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from operator import eq
 
 import trio
@@ -236,6 +237,11 @@ class PlacementHistory:
         )
 
 
+def until_silent(context: BackgroundContext, node: bytes) -> AbstractAsyncContextManager[None]:
+    """Like `while_up`, but give a suspect node only `SILENT_S`, or more if all nodes are slow."""
+    return while_up(context.view, node, suspect_s=lambda: SILENT_S * context.slowdown())
+
+
 class HistoryInquiry:
     """Collects the histories of other nodes, under one view of the cluster."""
 
@@ -262,7 +268,7 @@ class HistoryInquiry:
                 self.silent.add(node)
             if node not in self.silent:
                 try:
-                    async with while_up(self._context.view, node, suspect_s=SILENT_S):
+                    async with until_silent(self._context, node):
                         await self.ask_node(node, by_node[node])
                 except DynamoError:
                     self.silent.add(node)

@@ -88,6 +88,7 @@ class Background:
             view=self._view,
             throttle=self.throttle,
             clock=local.clock,
+            slowdown=member.membership.slowdown,
         )
         environment = local.connections.environment
         # Each step uses the parts of earlier steps.

@@ -104,6 +104,7 @@ class Connections:
         self._listeners: dict[str, Listener] = {}
         self.http_server: HttpServer | None = None
         self._view: ClusterView | None = None
+        self._membership: Membership | None = None
 
     def _outgoing_links(self, me: bytes) -> Links:
         """Construct the pool of the links that this node opens to other nodes."""
@@ -113,6 +114,7 @@ class Connections:
             handle=one_by_one(_refuse_on_own_link),
             # This probe is answered from memory, so it adds no work to an overloaded node.
             probe=AskProgress(me),
+            slowdown=lambda: self._membership.slowdown() if self._membership else 1.0,
             on_unexpected=self._on_unexpected,
         )
         return Links(
@@ -130,6 +132,7 @@ class Connections:
     def join(self, membership: Membership, second_cluster: SecondCluster) -> None:
         """Start acting as a member of a cluster."""
         self.handshakes.join(membership, self.links, second_cluster)
+        self._membership = membership
         state = membership.state
         me = membership.view.me
         # If the others refuse this node for good, it has been removed. Record that here too.

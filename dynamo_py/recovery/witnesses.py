@@ -40,6 +40,8 @@ CHECK_S = 0.5
 """Interval at which a node with new replicas checks whether their sources seem to have failed."""
 UNSUSPECTED_S, UNSUSPECTED_S_MAX = 10.0, 60.0
 """Without a sign of a failure, the sources are asked with a backoff between these two pauses."""
+OVERLOADED_SLOWDOWN = 3
+"""Gossip's slowdown above which late replies and suspicions are too common to show a failure."""
 COPIED_NODES_MAX = 4
 """Maximum number of witnesses that are copied concurrently."""
 
@@ -72,7 +74,7 @@ class WitnessedBootstrap:
         while True:
             backoff = Backoff(UNSUSPECTED_S, UNSUSPECTED_S_MAX)
             while self._bootstrap.new_replicas():
-                with trio.move_on_after(backoff.take_pause_s()):
+                with trio.move_on_after(backoff.take_pause_s() * self._context.slowdown()):
                     await self._wait_for_failure()
                 if not self._view().members_last_seen_below(LEVEL_WITH_HISTORIES):
                     await self._rescue(self._needed_nodes())
@@ -95,7 +97,12 @@ class WitnessedBootstrap:
 
     def _seems_failed(self, node: bytes) -> bool:
         view = self._view()
-        return is_doubted(view, node) or self._context.peers.watch_process(view, node) is None
+        if not view.is_up(node) or self._context.peers.watch_process(view, node) is None:
+            return True
+        return is_doubted(view, node) and not self._is_overloaded()
+
+    def _is_overloaded(self) -> bool:
+        return self._context.slowdown() > OVERLOADED_SLOWDOWN
 
     async def _rescue(self, needed: Mapping[int, Collection[bytes]]) -> None:
         """Take all steps once, starting with the ``needed`` nodes of each new replica."""
@@ -103,6 +110,8 @@ class WitnessedBootstrap:
         inquiry = HistoryInquiry(self._context, view)
         witnesses = inquiry.witnesses
         await inquiry.ask(needed)
+        if self._is_overloaded() and not any(map(self._seems_failed, sorted(inquiry.silent))):
+            return
         stalled = [p for p in needed if inquiry.silent and not inquiry.has_majority_in_sync(p)]
         while await inquiry.ask({p: _further_nodes(witnesses[p]) for p in stalled}):
             pass

@@ -57,7 +57,7 @@ def is_removal(change: RowChange) -> bool:
 def build_context(**given: Any) -> BackgroundContext:
     """Return a context with its own throttle. Using another omitted collaborator fails."""
     stand_ins = {"replica": None, "peers": None, "view": None, "clock": None}
-    return BackgroundContext(**stand_ins | {"throttle": Throttle()} | given)
+    return BackgroundContext(**stand_ins | {"throttle": Throttle(), "slowdown": lambda: 1} | given)
 
 
 def _take(given: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:

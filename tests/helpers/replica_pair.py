@@ -107,6 +107,7 @@ class Side:
             view=lambda: self.view,
             throttle=self.throttle,
             clock=clock,
+            slowdown=lambda: 1,
         )
         self.anti_entropy = AntiEntropy(self.context, self.tree_builder)
         self.loops: tuple[Callable[[], Awaitable[None]], ...] = (

@@ -12,6 +12,7 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DeadlineExceeded
 from dynamo_py.net.links.links import Links
 from dynamo_py.testing import Simulation
+from dynamo_py.testing.spikes.measurement import slowed
 from dynamo_py.wire.peer.membership import GetNodeFacts, Table
 
 pytestmark = pytest.mark.slow
@@ -72,3 +73,18 @@ def test_repeated_stalls_of_a_node_cost_a_client_only_one_test_of_its_link(monke
         assert len(dials) == 1
 
     Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.long
+def test_a_large_join_settles_on_slow_processors():
+    async def main(sim):
+        added = [sim.add(is_staged=True) for _ in range(13)]
+        await trio.sleep(4)
+        for number in added:
+            await sim.store.admin.join(f"n{number}", staged=True)
+        await trio.sleep(2)
+        with slowed(sim.hosts, 120):
+            await sim.store.admin.commit(timeout=60)
+            await sim.wait_converged(timeout_s=90)
+
+    Simulation(nodes=3, partitions=64).run(main)

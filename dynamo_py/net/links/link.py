@@ -239,6 +239,8 @@ class LinkOwner(NamedTuple):
     on_unexpected: OnUnexpected = raise_again
     loop: Lagging = NoLag()
     """The event loop whose lag each reply reports."""
+    slowdown: Callable[[], float] | None = None
+    """Returns the factor by which a link may stay silent for longer, because nodes are slow."""
 
 
 class LinkCore:
@@ -569,7 +571,8 @@ class LinkCore:
             self._silent_s = 0.0
         else:
             # Limit the step, because this process could not receive anything if it was paused.
-            self._silent_s += min(now - self._swept_s, SILENCE_STEP_S)
+            step_s, slowdown = min(now - self._swept_s, SILENCE_STEP_S), self._owner.slowdown
+            self._silent_s += step_s / slowdown() if slowdown else step_s
         self._received_before, self._swept_s = self.received, now
         if self._silent_s >= SILENT_S:
             self.close(NodeUnavailable(f"{self.connection.remote} was silent for {SILENT_S:g} s"))

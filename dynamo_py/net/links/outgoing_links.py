@@ -46,7 +46,9 @@ SWEEP_S = 0.02
 more often would cost CPU time."""
 PROBE_GRACE_S = 0.2
 """How long a silent link still has to answer its probe, after a new connection to the same node has
-completed its handshake. A node whose handshake took longer is slow, and gets that time instead."""
+completed its handshake."""
+GRACE_HANDSHAKES = 4
+"""A slow node gets this multiple of that handshake's duration instead, to work off its queue."""
 ANOTHER_NODE = "another node answers there"
 
 L = TypeVar("L", bound=LinkCore)
@@ -642,7 +644,8 @@ class OutgoingLinks(Generic[L]):
             self._discard(second_link)
             unacknowledged_bytes = link.connection.unacknowledged_bytes()
             # Give the probe time to return. The new event is never set, so this only sleeps.
-            await self._wait(self._event(), max(PROBE_GRACE_S, self._monotonic() - began))
+            grace_s = max(PROBE_GRACE_S, GRACE_HANDSHAKES * (self._monotonic() - began))
+            await self._wait(self._event(), grace_s)
             if link.is_silent_since(received, unacknowledged_bytes):
                 if is_first and link.lost is None:
                     self._test_all_links(link)

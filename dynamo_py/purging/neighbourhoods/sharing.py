@@ -148,7 +148,7 @@ class RosterSharing:
             # The other node may use any of these digests as the base of its reply.
             included = [*filter(roster.includes, shared), *roster.recent(BASES)]
             asked = ShareRoster(view.me, delta, included, encode_mask(partitions), list(removed))
-            async with while_up(lambda: self._membership.view, node, suspect_s=ASK_S):
+            async with while_up(lambda: self._membership.view, node, suspect_s=self._suspect_s):
                 reply = await ask(self._peers, view, node, asked)
             if await self._merge(reply.roster) and reply.is_stored:
                 self._shared[node] = (delta.digest, reply.roster.digest)
@@ -156,6 +156,9 @@ class RosterSharing:
             # One side lacked the base. Try again with the digests that the reply has named.
             shared = (reply.roster.digest, reply.roster.base)
         raise NodeUnavailable("the roster keeps changing")
+
+    def _suspect_s(self) -> float:
+        return ASK_S * self._membership.slowdown()
 
     @property
     def is_shared(self) -> bool:
@@ -169,7 +172,7 @@ class RosterSharing:
     async def spread(self) -> None:
         """Pass each change on, until cancelled."""
         while True:
-            await trio.sleep(SPREAD_S)
+            await trio.sleep(SPREAD_S * self._membership.slowdown())
             self._shared = self._membership.view.members.without_removed(self._shared)
             await for_each(self._partners_behind(), self._share_with, at_once=ASKED_MAX)
             with trio.move_on_after(RETRY_S if self._partners_behind() else math.inf):

@@ -202,7 +202,10 @@ class ExchangeScheduler:
             for partition, state in peer.pairs.items()
             if is_full_round or state.problem or state.differences
         }
-        roots = await self._anti_entropy.compare_roots(node, list(pairs))
+        # Asking again cannot help before this node's own bootstrap has ended, but would delay it.
+        known = (p for p in pairs if pairs[p].problem_kind is PairProblem.BOOTSTRAPPING)
+        waiting = set(filter(self._is_bootstrapping, known))
+        roots = await self._anti_entropy.compare_roots(node, [p for p in pairs if p not in waiting])
         for partition in roots.equal:
             _set_in_sync(pairs[partition], started)
         todo = [p for p in roots.differing if not self._is_bootstrapping(p)]
