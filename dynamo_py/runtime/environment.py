@@ -11,7 +11,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -171,6 +171,12 @@ class Connection(Protocol):
         ...
 
 
+AcceptPace = Literal["normal", "eager", "slow"]
+"""An eager port accepts `EAGER_ACCEPTS` connections in a row, even if requests are waiting. A slow
+port lets only `SLOW_BACKLOG` connections wait, so that further clients cannot send a request."""
+EAGER_ACCEPTS, SLOW_BACKLOG = 16, 4
+
+
 class Listening(Protocol):
     """A bound address that accepts connections."""
 
@@ -181,6 +187,10 @@ class Listening(Protocol):
 
     async def accept(self) -> Connection:
         """Wait for the next incoming connection, and return it."""
+        ...
+
+    def set_pace(self, pace: AcceptPace) -> None:
+        """Change how readily new connections are accepted."""
         ...
 
     async def aclose(self) -> None:

@@ -11,6 +11,7 @@ URGENT = object()
 
 T = TypeVar("T", bound=Hashable)
 _Group: TypeAlias = "OrderedDict[Hashable, _Group]"
+_LEAF: _Group = OrderedDict()
 
 
 class FairQueue(Generic[T]):
@@ -40,10 +41,11 @@ class FairQueue(Generic[T]):
         """Add an item that is not in the queue."""
         self.paths[item] = path
         group = self._root
-        for name in (*path, item):
+        for name in path:
             if name not in group:
                 group[name] = OrderedDict()
             group = group[name]
+        group[item] = _LEAF
 
     def remove(self, item: T) -> None:
         """Remove an item that is in the queue."""

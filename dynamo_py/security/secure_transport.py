@@ -26,7 +26,7 @@ from dynamo_py.net.tls.connection import (
 )
 from dynamo_py.net.tls.core import NoTls
 from dynamo_py.observability.log import get_logger
-from dynamo_py.runtime.environment import Connection, Environment, Listening
+from dynamo_py.runtime.environment import AcceptPace, Connection, Environment, Listening
 from dynamo_py.wire.handshake import PEER
 
 if TYPE_CHECKING:
@@ -145,6 +145,10 @@ class _SecureListening:
         self.turns = turns
         self.all_ports = all_ports
         self.address = plain.address
+
+    def set_pace(self, pace: AcceptPace) -> None:
+        """See `Listening.set_pace`."""
+        self._plain.set_pace(pace)
 
     async def accept(self) -> Connection:
         """Accept the next connection. Its first byte will show whether it uses TLS."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from dynamo_py.net.tcp.real_environment import ACCEPT_RETRY_S, BACKLOG, TcpConnection
-from dynamo_py.runtime.environment import Connection
+from dynamo_py.runtime.environment import AcceptPace, Connection
 from dynamo_py.runtime.loop.event_loop import event_loop
 
 SOCKET_FILE = "node.sock"
@@ -94,6 +94,9 @@ class UnixListening:
             os.chmod(self.address, 0o600)
             self._socket.listen(BACKLOG)
             on_failure.pop_all()
+
+    def set_pace(self, pace: AcceptPace) -> None:
+        """Do nothing, because only the HTTP port changes its pace."""
 
     async def accept(self) -> Connection:
         """Wait for the next connection, and return it."""

@@ -290,6 +290,13 @@ class HttpConnection:
 
     # --- responses --------------------------------------------------------------------------------
 
+    def reject(self, response: HttpResponse, *, closes: bool) -> None:
+        """Like `respond`, but never log the request as slow, and possibly end the connection."""
+        assert self._current is not None, "asked"
+        self._current.is_last |= closes
+        self._since_s = self._monotonic()
+        self.respond(response)
+
     def respond(self, response: HttpResponse) -> None:
         """Send the response to the current request. The response's body must be ``bytes``."""
         current, body = self._current, response.body

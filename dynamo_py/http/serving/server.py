@@ -152,10 +152,13 @@ class HttpServer:
         """Serve connections from ``listening`` until cancelled. The caller must close it."""
         async with trio.open_nursery() as nursery:
             self._start = nursery.start_soon
-            self._shedding = Shedding(self._clock.monotonic, nursery.start_soon)
+            self._shedding = Shedding(
+                self._clock.monotonic, self._phases(), nursery.start_soon, listening
+            )
             await nursery.start(self._workers.run)
             nursery.start_soon(self._sweep)
             while True:
+                await self._shedding.before_accept(len(self._open))
                 connection = await listening.accept()
                 try:
                     # Read before starting a task, so that refusing a TLS handshake costs little.
@@ -274,10 +277,9 @@ class HttpServer:
         route, request.parameters = self.routes.find(request.method, request.segments)
         if "bucket" in request.parameters and request.segments[0] != "console":
             self.bucket_used_s = self._clock.monotonic()
-        is_shedding = self._shedding.is_active and not is_event_source(request)
-        if is_shedding and self._shedding.rejects(http, request):
-            self.on_shed()
-            return
+            if not is_event_source(request) and self._shedding.rejects(http, request):
+                self.on_shed()
+                return
         if "ttl" in request.query and not route.takes_ttl:
             raise HttpError(
                 400, "ttl has no effect here: only writes of a value, counter, set or map take it"
@@ -298,7 +300,9 @@ class HttpServer:
             answer = await handler(request)
             if isinstance(answer.body, bytes):
                 self._respond(http, request, answer)
-            elif answer.is_event_stream:
+                return
+            self._shedding.record_end(http, request, is_rejected=False)  # A stream may never end.
+            if answer.is_event_stream:
                 await self.event_streams.send(http, answer)
             else:
                 await http.respond_in_chunks(answer)
@@ -320,10 +324,9 @@ class HttpServer:
         """Send a handler's response or error to the client, compressing the body if possible."""
         if not isinstance(answer, HttpResponse):
             self._record_failure(request, answer, is_login=is_login)
-            if isinstance(answer, DynamoError) and has_cause(answer, Cause.BUSY):
-                self._shedding.close_for(request)
-        elif self._shedding.is_active:
-            self._shedding.record_response()
+        if self._shedding.is_active:
+            is_busy = isinstance(answer, DynamoError) and has_cause(answer, Cause.BUSY)
+            self._shedding.record_end(http, request, is_rejected=is_busy)
         response = answer if isinstance(answer, HttpResponse) else _response_to(answer, request)
         body = response.body
         assert isinstance(body, bytes), "whole"

@@ -38,7 +38,16 @@ from dynamo_py.net.tcp.sockets import (
 )
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.application.node_threads import for_node, this_thread
-from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening, PathStats
+from dynamo_py.runtime.environment import (
+    EAGER_ACCEPTS,
+    SLOW_BACKLOG,
+    AcceptPace,
+    Certificate,
+    Connection,
+    Environment,
+    Listening,
+    PathStats,
+)
 from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
 from dynamo_py.runtime.loop.read_threads import ReadThreads
 from dynamo_py.runtime.loop.real_clock import clock_and_random
@@ -310,6 +319,7 @@ class TcpListening:
         self._refusals = refusals
         self._sockets = [socket.socket(fileno=each.socket.detach()) for each in listeners]
         self._address = _text(self._sockets[0].getsockname())
+        self._is_eager = False
         self._accepted = 0
         """The number of calls of `accept` so far."""
 
@@ -318,13 +328,21 @@ class TcpListening:
         """The bound address, or the first of them if there are several."""
         return self._address
 
+    def set_pace(self, pace: AcceptPace) -> None:
+        """See `Listening.set_pace`."""
+        self._is_eager = pace == "eager"
+        for listening in self._sockets:
+            with suppress(OSError):  # The port may be closed.
+                listening.listen(SLOW_BACKLOG if pace == "slow" else BACKLOG)
+
     async def accept(self) -> Connection:
         """Return the next connection. While file descriptors are scarce, close new ones instead."""
         # A flood of connections must not starve their own tasks, or the requests on other links.
-        if self._accepted % ACCEPTS_PER_TURN == 0:
+        if self._accepted % (EAGER_ACCEPTS if self._is_eager else ACCEPTS_PER_TURN) == 0:
             await trio.lowlevel.checkpoint()
         self._accepted += 1
-        await event_loop().yield_to_requests()
+        if not self._is_eager:
+            await event_loop().yield_to_requests()
         while True:
             try:
                 if (connection := self._accept_now()) is not None:

@@ -26,7 +26,9 @@ from collections.abc import Callable
 
 PHASE_S = 0.005
 """Time limit of the read phase and of the begin phase. Each makes at least one call."""
-DEFERRABLE_READS_MIN = 32
+LONG_PASS_PHASES = 8
+"""Factor for the time limit of the read phase, once a pass has taken `LAG_S`."""
+DEFERRABLE_READS_MIN = 16
 """Number of deferrable connections that a pass reads even if it has already taken `LAG_S`."""
 LAG_S = 0.02
 """A process is short of CPU time if its input waits for longer than this on average."""
@@ -143,7 +145,8 @@ class PhaseQueues:
             if self._deferred:
                 self.readable, self._deferred = self._deferred | self.readable, {}
         is_long = now_s - self._pass_began_s > LAG_S
-        ends_s = now_s + PHASE_S
+        # Tasks have no time limit, so on a slow processor they could draw a pass out for seconds.
+        ends_s = now_s + (LONG_PASS_PHASES * PHASE_S if is_long else PHASE_S)
         readable = self.readable
         while readable:
             reader = next(iter(readable))

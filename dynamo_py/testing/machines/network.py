@@ -50,7 +50,16 @@ import trio
 
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_address, split_address
-from dynamo_py.runtime.environment import Certificate, Connection, Listening, PathStats, Phases
+from dynamo_py.runtime.environment import (
+    EAGER_ACCEPTS,
+    SLOW_BACKLOG,
+    AcceptPace,
+    Certificate,
+    Connection,
+    Listening,
+    PathStats,
+    Phases,
+)
 from dynamo_py.runtime.loop.phases import Reader
 from dynamo_py.runtime.loop.signal import Latch, Signal
 from dynamo_py.runtime.loop.task_reader import fail_trio_run, read_in_phases
@@ -869,9 +878,15 @@ class SimulatedListening:
     def __init__(self, boot: Boot, address: str) -> None:
         self.address = address
         self._boot = boot
+        self._pace: AcceptPace = "normal"
+        self._accepted = 0
         self._backlog: deque[SimulatedConnection] = deque()
         self._arrived = Signal()
         self._is_closed = False
+
+    def set_pace(self, pace: AcceptPace) -> None:
+        """See `Listening.set_pace`."""
+        self._pace = pace
 
     async def accept(self) -> Connection:
         """Wait for the next connection.
@@ -880,7 +895,9 @@ class SimulatedListening:
 
         In a crashed process, this call never returns.
         """
-        if self._backlog or self._is_closed:
+        self._accepted += 1
+        is_in_a_row = self._pace == "eager" and self._accepted % EAGER_ACCEPTS
+        if (self._backlog and not is_in_a_row) or self._is_closed:
             await trio.lowlevel.checkpoint()
         while self._boot.is_alive and not (self._backlog or self._is_closed):
             await self._arrived.wait()
@@ -902,7 +919,7 @@ class SimulatedListening:
     @property
     def is_full(self) -> bool:
         """Whether the backlog is full."""
-        return len(self._backlog) >= BACKLOG
+        return len(self._backlog) >= (SLOW_BACKLOG if self._pace == "slow" else BACKLOG)
 
     def take(self, connection: SimulatedConnection) -> bool:
         """Add ``connection`` to the backlog. Return False if the listener is closed or full."""

@@ -34,23 +34,30 @@ class HttpClient:
         request = f"{head}Content-Type: text/plain\r\n\r\n".encode() + body
         if not self._slots[address].value:
             raise NodeUnavailable("all connections are busy", outcome="not_applied")
+        connection = None
         with trio.move_on_after(TIMEOUT_S):
             async with self._slots[address]:
-                response = await self._exchange(address, request)
+                connection = await self._connection(address)
+                response = await self._exchange(connection, self._idle[address], request)
             status = int(response.split(maxsplit=2)[1])
             if status >= HTTPStatus.MULTIPLE_CHOICES:
                 is_rejected = b"not_applied" in response
                 text = f"HTTP status {status}"
                 raise NodeUnavailable(text, outcome="not_applied" if is_rejected else "unknown")
             return
-        raise DeadlineExceeded(f"{address} did not answer in time")
+        text = f"{address} did not answer in time"
+        raise DeadlineExceeded(text, outcome="unknown" if connection else "not_applied")
 
-    async def _exchange(self, address: str, request: bytes) -> bytes:
+    async def _connection(self, address: str) -> Connection:
         idle = self._idle[address]
         try:
-            connection = idle.pop() if idle else await self._transport.connect(address)
+            return idle.pop() if idle else await self._transport.connect(address)
         except NodeUnavailable as error:
             raise NodeUnavailable(error.message, outcome="not_applied") from None
+
+    async def _exchange(
+        self, connection: Connection, idle: list[Connection], request: bytes
+    ) -> bytes:
         try:
             await connection.send_all(request)
             response = await _read_response(connection)

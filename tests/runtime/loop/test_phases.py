@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from dynamo_py.runtime.loop.phases import PHASE_S, PhaseQueues, Reader
+from dynamo_py.runtime.loop.phases import DEFERRABLE_READS_MIN, LAG_S, PHASE_S, PhaseQueues, Reader
 
 
 class Process:
@@ -77,3 +77,31 @@ def test_only_the_first_error_of_a_reader_goes_to_its_callback(process):
         process.iterate()
     assert [type(error) for error in process.errors] == [ZeroDivisionError]
     assert not process.phases.commit_later(fail)
+
+
+def test_many_deferrable_connections_do_not_delay_a_reply_and_keep_their_order():
+    log = []
+    phases = PhaseQueues(lambda: len(log) * 0.002, pytest.fail)
+    for name in [*range(100), "reply"]:
+        reader = Reader(partial(log.append, name), pytest.fail)
+        reader.is_deferrable = name != "reply"
+        phases.readable[reader] = None
+    while phases.run_iteration():
+        pass
+    assert log.index("reply") == DEFERRABLE_READS_MIN
+    assert [each for each in log if each != "reply"] == list(range(100))
+
+
+@pytest.mark.parametrize(
+    ("pass_s", "idle_s", "lags"), [(0.001, 0, False), (0.05, 0.01, True), (0.1, 2, False)]
+)
+def test_only_frequent_long_passes_are_lag(pass_s, idle_s, lags):
+    spans_s = []
+    phases = PhaseQueues(lambda: sum(spans_s), pytest.fail)
+    for _ in range(50):
+        spans_s.append(idle_s)
+        phases.readable[Reader(partial(spans_s.append, pass_s), pytest.fail)] = None
+        phases.run_iteration()
+    assert (phases.lag_s > LAG_S) == lags
+    spans_s.append(1.0)
+    assert phases.lag_s < LAG_S
