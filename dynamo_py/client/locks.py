@@ -50,6 +50,8 @@ from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.vitals import QUEUED_S, SLOW_S
 from dynamo_py.wire.keys import routing_key, short_key
 from dynamo_py.wire.locks import LOCK_PREFIX, LOCKS, Claim, decode_claim, encode_claim
+from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.released import has_cause
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket
@@ -371,7 +373,9 @@ class Lease:
             except DynamoError as error:
                 # If the write was applied after all, the next attempt finds this lease's claim.
                 may_be_stored |= is_stored or error.outcome == "unknown"
-                if not error.retryable or not time_left():
+                # Under overload, another attempt would take as long as this one.
+                needed_s = self._write_s if has_cause(error, Cause.BUSY) else 0.0
+                if not error.retryable or time_left() <= needed_s:
                     raise with_final_outcome(error, has_earlier_attempt=may_be_stored) from None
                 pause_s = POLL_S_MAX
             await self._requests.pause(max(POLL_S_MIN, min(pause_s, time_left())))
@@ -501,6 +505,8 @@ def _check(name: Any, ttl_s: float, wait: Any, renew: Any) -> None:
 def _needs_withdrawal(error: BaseException) -> bool:
     """Return whether a waiter that failed with ``error`` may still be queued or hold the lock."""
     if isinstance(error, DynamoError):
+        if has_cause(error, Cause.BUSY):  # Spare the node: a place in its queue soon expires.
+            return error.outcome == "unknown"
         return (error.retryable or error.outcome == "unknown") and not isinstance(error, Locked)
     return not isinstance(error, GeneratorExit)  # A closing coroutine must not await.
 

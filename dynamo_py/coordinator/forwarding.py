@@ -128,7 +128,7 @@ class Forwarding:
         A step of a transaction gets `STEP_S`. A strong request (``is_decided``) gets extra time if
         the node is known to be slow. Any other request leaves half of its time for the next node.
         """
-        if message.is_decided and self._links.is_busy(view.address_of(node)):
+        if message.needs_arbiter and self._links.is_busy(view.address_of(node)):
             # The node rejects the request itself if it cannot serve it. A takeover would add work.
             return await self._ask_while_up(node, message, left_s)
         if type(message) is CommitStep:

@@ -33,8 +33,12 @@ from dynamo_py.wire.reasons.kinds import Cause
 
 WINDOW_MIN = 64
 """Minimum size of a window, in gets or puts. Smaller batches would cost more for each request."""
+SLOW_WINDOW_MIN, SLOW_DURATION_S = 16, 0.6
+"""The lower minimum that applies if requests would otherwise take longer than this duration."""
 WINDOW_AT_REST = 128
 """The size of a window when a burst begins."""
+TASK_WEIGHT = 4
+"""The room that a get or a put takes once it has left its batch, for example as a retry."""
 COMMIT_KEY_WEIGHT = 4
 """The room that each key of a commit takes in a window, because it needs several writes."""
 PAGE_WEIGHT, BULK_WEIGHT = 2, 16
@@ -133,7 +137,8 @@ class Window:
             # Unused room expires, because the next burst may consist of costlier requests.
             size = max(WINDOW_AT_REST, self.running * GROW_FAST, self.size * SHRINK)
         # By Little's law, this many concurrent requests take `DURATION_S` each.
-        self.size = max(WINDOW_MIN, size, self._rate * DURATION_S)
+        size_min = max(SLOW_WINDOW_MIN, min(WINDOW_MIN, self._rate * SLOW_DURATION_S))
+        self.size = max(size_min, size, self._rate * DURATION_S)
         if self.is_at_rest(now_s):
             self.size = WINDOW_AT_REST
 

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from dynamo_py.wire import codec as _codec  # noqa: F401  # Declares all requests of clients.
-from dynamo_py.wire.client.cuts import OpenSnapshot
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Put, Scan
@@ -87,6 +86,4 @@ def scope_of(message: Message) -> bytes:
         return message.key
     if isinstance(message, BULK):
         return message.first_key or b""
-    if isinstance(message, OpenSnapshot):
-        return min(message.prefixes, default=b"")
     return message.bucket if isinstance(message, Find) else getattr(message, "prefix", b"")

@@ -113,7 +113,7 @@ def saturated(window, *, rate, lag_s, seconds, from_s=0):
     return window
 
 
-@pytest.mark.parametrize(("rate", "size"), [(10, WINDOW_MIN), (10_000, 1500)])
+@pytest.mark.parametrize(("rate", "size"), [(10, 16), (200, WINDOW_MIN), (10_000, 1500)])
 def test_with_lag_a_window_holds_only_the_work_of_a_moment(rate, size):
     window = saturated(Window(), rate=rate, lag_s=0.0, seconds=1)
     assert window.size > 4096, "without lag, slow requests are only waiting for something"

@@ -1,8 +1,7 @@
-"""Marks and limits retries, and chooses the error to raise after several failed attempts."""
+"""Marks a request as a retry, and chooses the error to raise after several failed attempts."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import msgspec
@@ -23,26 +22,9 @@ from dynamo_py.wire.messages import Message, changes_state
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.sentences import no_answer_within
 
-QUICK_RETRIES_PER_S = 20
-"""Maximum rate at which a client takes rejected requests from a busy node straight to another."""
-
 _INFORMATIVE = (QuorumNotMet, StorageError, Overloaded, DeadlineExceeded, NodeUnavailable)
 """Error classes, most informative first. For example, "two of three replicas are down" is more
 useful than "this node rejected the request"."""
-
-
-class RetryBudget:
-    """A token bucket for retries without a pause, which holds the tokens of one second."""
-
-    def __init__(self) -> None:
-        self._full_s = -math.inf
-
-    def take(self, now_s: float) -> bool:
-        """Use up one token, or return False if there is none."""
-        if self._full_s >= now_s + 1:
-            return False
-        self._full_s = max(self._full_s, now_s) + 1 / QUICK_RETRIES_PER_S
-        return True
 
 
 def as_attempt(message: Message, attempt: int, age_s: float) -> Message:

@@ -15,7 +15,6 @@ spike, every call would start with too little time left.
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from functools import partial
@@ -24,9 +23,11 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from dynamo_py.errors import Overloaded
+from dynamo_py.net.admission import busy
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.fair_queue import URGENT, FairQueue
 from dynamo_py.wire.client.buckets import CountKeys
+from dynamo_py.wire.client.cuts import OpenSnapshot
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan
 from dynamo_py.wire.key_requests import completes_a_call, scope_of
@@ -39,6 +40,8 @@ SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 16, 64, 1024
 """The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
 KEY_SLOTS = 256
 """The limit of the extra gate for the puts of one key. Each concurrent put enlarges the record."""
+SNAPSHOT_SLOTS = 64
+"""The limit for snapshots that are being taken. They share a cut, and then all read at once."""
 STRAINED_S = 10.0
 """How long after a rejection a store or a gate counts as *strained*."""
 HALVING_S = 0.5
@@ -97,7 +100,7 @@ class _Gate:
         self.held = 0
         self.halved_s = -math.inf
         self.waiting: FairQueue[_Slot] = FairQueue()
-        self.late: OrderedDict[_Slot, None] = OrderedDict()
+        self.late: dict[_Slot, None] = {}
 
     def leave(self, slot: _Slot, now_s: float) -> None:
         """Remove a call that has ended, and pass the free slots on."""
@@ -166,14 +169,14 @@ class Pacing:
         slot = _current.get()
         return slot if slot is not None and slot.is_held and slot.pacing is self else None
 
-    async def send(self, message: Message, call: Call[T], timeout_s: float) -> T:
+    def send(self, message: Message, call: Call[T], timeout_s: float) -> Awaitable[T]:
         """Like `run`, for a call that sends ``message``."""
         key, is_urgent = scope_of(message), completes_a_call(message)
         name = self._node_of(key) if isinstance(message, Get | Put) else type(message)
         paced = partial(self.run, name, call, key=key, is_urgent=is_urgent, may_requeue=True)
         if isinstance(message, Put):
-            return await self.run(key, paced, timeout_s, key=key, is_urgent=is_urgent)
-        return await paced(timeout_s)
+            return self.run(key, paced, timeout_s, key=key, is_urgent=is_urgent)
+        return paced(timeout_s)
 
     async def run(
         self,
@@ -207,22 +210,24 @@ class Pacing:
                 if not has_slot:
                     raise _not_sent(began_s - slot.arrived_s)
             _current.set(slot)
-            result = await call(timeout_s=left_s)
-            now_s = self._monotonic()
-            gate.adapt(now_s, is_slow=now_s - began_s > SLOW_SHARE * timeout_s)
-            return result
+            return await call(timeout_s=left_s)
         finally:
+            now_s = self._monotonic()
+            if slot.is_held and _current.get() is slot:  # The call has run.
+                gate.adapt(now_s, is_slow=now_s - began_s > SLOW_SHARE * timeout_s)
             _current.set(outer)
-            gate.leave(slot, self._monotonic())
+            gate.leave(slot, now_s)
             if not gate.held:
                 del self._gates[name]
 
     def _open(self, name: Hashable, now_s: float) -> _Gate:
-        if isinstance(name, bytes):
+        slots = SLOTS_STRAINED if now_s < self._strained_until_s else SLOTS_MAX
+        if name is OpenSnapshot:
+            gate = _Gate(SNAPSHOT_SLOTS, SNAPSHOT_SLOTS)
+        elif isinstance(name, bytes):
             gate = _Gate(KEY_SLOTS, KEY_SLOTS)
         else:
-            is_strained = now_s < self._strained_until_s
-            gate = _Gate(SLOTS_STRAINED if is_strained else SLOTS_MAX, SLOTS_MAX)
+            gate = _Gate(slots, SLOTS_MAX)
         self._gates[name] = gate
         return gate
 
@@ -263,7 +268,7 @@ class Pacing:
 
 
 def _not_sent(waited_s: float) -> Overloaded:
-    return Overloaded(
+    return busy(
         f"the call was not sent, because it has waited {waited_s:.1f} s behind other calls of this"
         " store: make fewer calls concurrently, or raise the timeout"
     )

@@ -37,7 +37,7 @@ from dynamo_py.wire.client.buckets import (
     properties_by_bucket,
     properties_in,
 )
-from dynamo_py.wire.client.cuts import PREFIXES_MAX
+from dynamo_py.wire.client.cuts import PREFIXES_MAX, OpenSnapshot
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import prefixed_key
 
@@ -106,9 +106,20 @@ class Snapshot:
             raise WrongState(text, outcome="not_applied")
         self._was_entered = True
         pacing = self._requests.writes.pacing
-        if pacing.needs_slot(self._timeout_s):  # Wait behind the reads of open snapshots.
-            return await pacing.run(Scan, self._take, self._timeout_s, key=min(self._buckets))
+        if pacing.needs_slot(self._timeout_s):
+            return await pacing.run(OpenSnapshot, self._take_in_turn, self._timeout_s)
         return await self._take(self._timeout_s)
+
+    async def _take_in_turn(self, timeout_s: float) -> Snapshot:
+        """Wait behind the reads of open snapshots, but take none of their slots during the cut."""
+
+        async def time_left(timeout_s: float) -> float:
+            return timeout_s
+
+        pacing = self._requests.writes.pacing
+        return await self._take(
+            await pacing.run(Scan, time_left, timeout_s, key=min(self._buckets))
+        )
 
     async def _take(self, timeout_s: float) -> Snapshot:
         left = Countdown(self._requests, timeout_s)

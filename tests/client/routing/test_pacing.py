@@ -9,7 +9,6 @@ import trio
 
 from dynamo_py.client.backends.trio_waits import TrioWakeup
 from dynamo_py.client.routing import pacing
-from dynamo_py.client.routing.attempts import QUICK_RETRIES_PER_S, RetryBudget
 from dynamo_py.errors import Overloaded
 from dynamo_py.wire.client.values import Get, Quorum
 
@@ -96,9 +95,3 @@ async def test_rejections_halve_the_limit_once_and_retries_wait_for_a_slot(calls
     await trio.sleep(pacing.STRAINED_S)
     await calls.call()
     assert calls.pacing.unpaced_max == pacing.UNPACED_MAX
-
-
-def test_the_budget_limits_the_rate_of_quick_retries():
-    budget = RetryBudget()
-    taken = sum(budget.take(step / 1000) for step in range(4000))
-    assert taken == pytest.approx(5 * QUICK_RETRIES_PER_S, abs=1)

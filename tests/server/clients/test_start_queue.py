@@ -1,13 +1,15 @@
 """A busy node starts a limited number of requests, and shares the room fairly."""
+
 from __future__ import annotations
 
+import math
 from unittest.mock import Mock
 
 import pytest
 import trio
 
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.admission import WINDOW_AT_REST, WINDOW_MIN
+from dynamo_py.net.admission import WINDOW_AT_REST
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.failures import to_error
 from dynamo_py.wire.messages import NUMBERS, Done
@@ -67,7 +69,8 @@ async def test_other_requests_do_not_wait_behind_a_flood(door, other):
     door.send(message, COUNT)
     first, second = door.coordinator.batches
     finish(first)
-    finish(second, WINDOW_AT_REST - WINDOW_MIN - len(first.requests) + 2)
+    window = door.requests._main_queue._window
+    finish(second, window.running - math.ceil(window.size) + 2)
     await trio.sleep(0.01)
     assert len(started(door)) == WINDOW_AT_REST + 2
     assert message in started(door)
