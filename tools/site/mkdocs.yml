@@ -107,6 +107,7 @@ nav:
       - A first production cluster: docs/operate/first-cluster.md
       - Deployment: docs/operate/deployment.md
       - Sizing nodes and clusters: docs/operate/sizing.md
+      - Overload: docs/operate/overload.md
       - Choosing a storage engine: docs/operate/storage-engines.md
       - Regions: docs/operate/regions.md
       - Running a cluster: docs/operate/running-a-cluster.md
@@ -153,6 +154,7 @@ nav:
       - Scans over many partitions: docs/design/scans.md
       - Cold reads: docs/design/cold-reads.md
       - Connections: docs/design/connections.md
+      - Admission: docs/design/admission.md
       - Timeouts: docs/design/timeouts.md
       - Membership in large clusters: docs/design/membership.md
       - Machines: docs/design/machines.md
