@@ -68,20 +68,24 @@ class AsyncioWakeup:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._event = asyncio.Event()
+        self._is_set = False
+        self._woken: asyncio.Future[None] | None = None
 
     def set(self) -> None:
+        self._is_set = True
         # Abandoned tasks may be collected after the loop has closed.
-        if not self._loop.is_closed():
-            self._event.set()
+        if self._woken is not None and not self._woken.done() and not self._loop.is_closed():
+            self._woken.set_result(None)
 
     async def wait(self, timeout_s: float) -> None:
-        timer = self._loop.call_later(timeout_s, self._event.set)
-        try:
-            await self._event.wait()
-        finally:
-            timer.cancel()
-        self._event.clear()
+        if not self._is_set:
+            self._woken = self._loop.create_future()
+            timer = self._loop.call_later(timeout_s, AsyncioWakeup.set, self)
+            try:
+                await self._woken
+            finally:
+                timer.cancel()
+        self._is_set = False
 
 
 class AsyncioRequests(RemoteRequests):

@@ -156,8 +156,15 @@ class Pacing:
         """From this value of `in_flight` on, a new request must check `needs_slot`."""
         self._waiting = 0
         self._strained_until_s = -math.inf
+        self._keys: dict[bytes, int] = {}
+        """The number of slots that are held or awaited for each key."""
         self._gates: dict[Hashable, _Gate] = {}
         """The gates at which a slot is held."""
+
+    @property
+    def is_strained(self) -> bool:
+        """Whether a busy node has recently rejected a request."""
+        return self._monotonic() < self._strained_until_s
 
     def needs_slot(self, timeout_s: object) -> bool:
         """Return whether the caller lacks a slot. A call with an invalid timeout needs none."""
@@ -173,10 +180,10 @@ class Pacing:
         """Like `run`, for a call that sends ``message``."""
         key, is_urgent = scope_of(message), completes_a_call(message)
         name = self._node_of(key) if isinstance(message, Get | Put) else type(message)
-        paced = partial(self.run, name, call, key=key, is_urgent=is_urgent, may_requeue=True)
-        if isinstance(message, Put):
+        if key in self._keys and isinstance(message, Put):
+            paced = partial(self.run, name, call, key=key, is_urgent=is_urgent, may_requeue=True)
             return self.run(key, paced, timeout_s, key=key, is_urgent=is_urgent)
-        return paced(timeout_s)
+        return self.run(name, call, timeout_s, key=key, is_urgent=is_urgent, may_requeue=True)
 
     async def run(
         self,
@@ -196,7 +203,11 @@ class Pacing:
         if not self._waiting and began_s >= self._strained_until_s:
             self.unpaced_max = UNPACED_MAX
         gate = self._gates.get(name) or self._open(name, began_s)
-        path = key.partition(SEPARATOR)[0], URGENT if is_urgent else None, key
+        # Keys with a single call share one group, because a group for each would cost much memory.
+        others = self._keys.get(key, 0)
+        self._keys[key] = others + 1
+        bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
+        path = bucket, priority, others > 0, key if others else None
         slot = _Slot(self, gate, path, began_s, timeout_s, may_requeue)
         outer, left_s = _current.get(), timeout_s
         try:
@@ -217,6 +228,8 @@ class Pacing:
                 gate.adapt(now_s, is_slow=now_s - began_s > SLOW_SHARE * timeout_s)
             _current.set(outer)
             gate.leave(slot, now_s)
+            if others := self._keys.pop(key) - 1:
+                self._keys[key] = others
             if not gate.held:
                 del self._gates[name]
 
