@@ -12,12 +12,12 @@ that depends on such a state starts too late to be in the cut.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from random import Random
 from typing import NamedTuple
 
-import trio
 from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView
@@ -34,11 +34,10 @@ from dynamo_py.coordinator.replicas.cuts import (
 from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.strong_expiry import GetAll
-from dynamo_py.cuts.gate import PauseAccount, ReplyGate
+from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.cuts.settling import CutSettlement
 from dynamo_py.cuts.sharing import SnapshotQueue
 from dynamo_py.errors import (
-    DeadlineExceeded,
     DynamoError,
     InvalidRequest,
     Overloaded,
@@ -117,11 +116,10 @@ class CutCoordinator:
     ) -> None:
         self._peers = peers
         self._view = view
-        self._gate = gate
         self._get_all = get_all
         self._clock = clock
         self._random = random
-        self._queue = SnapshotQueue(self)
+        self._queue = SnapshotQueue(self, gate)
         self.handlers: dict[type[Message], Callable[..., Awaitable[Message]]] = {
             TakeCut: self._take_for_backup,
             OpenSnapshot: self._open,
@@ -151,14 +149,7 @@ class CutCoordinator:
         if asked.may_forward and not user and (taken := await self._forward(view, asked, left_s)):
             return taken
         waiting_s = OPENING_SHARE * max(0.0, deadline - self._clock.monotonic())
-        # Leave time for the cut itself, because an interrupted cut uses quota too.
-        if self.quota_wait_s(user) <= waiting_s / 2:
-            with trio.move_on_after(waiting_s):
-                return await self._queue.open(user, asked.prefixes)
-        if self.quota_wait_s(user):
-            text = "too many snapshots have been taken recently; try again later"
-            raise Overloaded(text, outcome="not_applied")
-        raise DeadlineExceeded("timed out while the snapshot was taken", outcome="not_applied")
+        return await self._queue.open(user, asked.prefixes, waiting_s)
 
     async def _forward(
         self, view: ClusterView, asked: OpenSnapshot, left_s: float
@@ -187,9 +178,12 @@ class CutCoordinator:
             primaries = [node for node in primaries if node in prompt]
         return next(iter(primaries), view.me)
 
-    def quota_wait_s(self, user: str) -> float:
-        """See `SharedCuts.quota_wait_s`."""
-        return round(self._gate.quota_wait_s(PauseAccount(user, is_exact=True)), 3)
+    async def round_trip_s(self) -> float:
+        """See `SharedCuts.round_trip_s`."""
+        view, began_s = self._view(), self._clock.monotonic()
+        with suppress(DynamoError):  # The cut's own probe reports the error to all sharers.
+            await self._ask(view, view.local_nodes, ProbeSnapshot(""), view.units.is_majority)
+        return self._clock.monotonic() - began_s
 
     async def take_shared(self, user: str, holders: Sequence[tuple[bytes, ...]]) -> list[TakenCut]:
         """See `SharedCuts.take_shared`."""

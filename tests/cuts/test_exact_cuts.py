@@ -239,6 +239,43 @@ def test_snapshots_are_paced_and_leave_backups_their_quota():
     run(main)
 
 
+def test_concurrent_callers_share_cuts_before_they_have_used_up_the_burst():
+    async def main(sim, bank):
+        async def take(number):
+            await trio.sleep(number / 10)
+            await as_user(sim, "", ReleaseCut((await as_user(sim, "", OPEN)).cut))
+
+        for link in ((1, 2), (1, 3), (2, 3)):
+            sim.slow(link, delay_s=0.03)
+        await for_each(range(50), take, at_once=50)
+        assert metric(sim, "cut_pause_seconds_total") < BURST_S * USER_SHARE
+
+    run(main)
+
+
+def test_a_waiting_request_with_little_time_does_not_interrupt_the_cut_of_others():
+    async def main(sim, bank):
+        for link in ((1, 2), (1, 3), (2, 3)):
+            sim.slow(link, delay_s=0.01)
+        began_s = sim.now
+        await as_user(sim, "", OPEN)
+        cut_s, pause_s = sim.now - began_s, metric(sim, "cut_pause_seconds_total")
+
+        async def take_after(delay_s):
+            await trio.sleep(delay_s)
+            await as_user(sim, "", OPEN)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take_after, 0)
+            nursery.start_soon(take_after, cut_s / 2)
+            await trio.sleep(cut_s / 4)
+            with pytest.raises(Overloaded):
+                await as_user(sim, "", OPEN, timeout_s=1.7 * cut_s)
+        assert round(metric(sim, "cut_pause_seconds_total") / pause_s) == 3
+
+    run(main)
+
+
 def test_open_snapshots_take_neither_the_slots_nor_the_memory_of_others(monkeypatch):
     async def main(sim, bank):
         for _ in range(requests.USER_EXACT_CUTS_MAX):

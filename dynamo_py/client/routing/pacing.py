@@ -40,7 +40,7 @@ SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 16, 64, 1024
 """The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
 KEY_SLOTS = 256
 """The limit of the extra gate for the puts of one key. Each concurrent put enlarges the record."""
-SNAPSHOT_SLOTS = 64
+SNAPSHOT_SLOTS = 128
 """The limit for snapshots that are being taken. They share a cut, and then all read at once."""
 STRAINED_S = 10.0
 """How long after a rejection a store or a gate counts as *strained*."""
@@ -165,6 +165,11 @@ class Pacing:
     def is_strained(self) -> bool:
         """Whether a busy node has recently rejected a request."""
         return self._monotonic() < self._strained_until_s
+
+    def is_taking_many_snapshots(self) -> bool:
+        """Return whether at least `SLOTS_MIN` snapshots are being taken."""
+        gate = self._gates.get(OpenSnapshot)
+        return gate is not None and gate.held >= SLOTS_MIN
 
     def needs_slot(self, timeout_s: object) -> bool:
         """Return whether the caller lacks a slot. A call with an invalid timeout needs none."""

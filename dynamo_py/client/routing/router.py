@@ -45,6 +45,9 @@ HEDGED_S = 1.0
 """How long direct gets query a third primary after a primary has stalled."""
 BUSY_S = 0.1
 """How long gets use a coordinator instead of direct reads after a node was busy or failed."""
+MEASURING_IN_FLIGHT_MAX = 4
+"""A store with more requests in flight does not measure the usual coordinator of snapshots. Its own
+load would make that node look slow, and the cuts of two coordinators make each other fail."""
 ARBITER_S_MAX = 0.2
 """Expected latency above which changes of a CRDT are routed like other puts. It is well above
 `SLOW_S`, because a large value makes its arbiter slow, and would be slower on several nodes."""
@@ -371,7 +374,7 @@ class Router:
         return first + [address for address in order if address not in first]
 
     def for_snapshot(
-        self, partition: int, order: list[str], now: float
+        self, partition: int, order: list[str], now: float, in_flight: int
     ) -> tuple[list[str], list[str]]:
         """Like `arbiter_first`, but skip slow arbiters. Also return the addresses to measure."""
         assert self.routing is not None, "only requests that are routed by a ring are measured"
@@ -384,9 +387,13 @@ class Router:
         slow = gets.slow(known, now)
         first = next(each for each in arbiters if each not in slow)
         relevant = arbiters if gets.is_suspect(arbiters[0], now) else arbiters[:1]
+        if first == arbiters[0] and in_flight > MEASURING_IN_FLIGHT_MAX:
+            relevant = []
         # Renew a latency before it goes stale, or the slow node would be chosen again.
         aging = [each for each in relevant if not gets.is_known(each, now + STALE_S / 2)]
-        unsure = [each for each in aging if not gets.in_flight(each)]
+        # A skipped node may only have been busy for a moment.
+        skipped = arbiters[: arbiters.index(first)]
+        unsure = [each for each in dict.fromkeys(aging + skipped) if not gets.in_flight(each)]
         return [first, *(each for each in order if each != first)], unsure
 
     def for_scan(self, partition: int, order: list[str]) -> list[str]:

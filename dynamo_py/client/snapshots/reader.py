@@ -68,6 +68,9 @@ class CutReader:
             # The pause is random, and on average half of its limit. It leaves time for a retry.
             advised_s = 2 * cause.retry_after if isinstance(cause, Overloaded) else 0.0
             await self._requests.pause(min(max(backoff.take_pause_s(), advised_s), left() / 2))
+            # Fail only after the pause, because the next waiting call would be rejected too.
+            if advised_s > 2 * left():
+                raise with_final_outcome(cause, is_write=False)
 
     async def _attempt(self, timeout_s: float) -> None:
         async def take() -> None:
