@@ -31,9 +31,7 @@ PASSED = SpikeResult(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_spike_passes(kind, request):
-    if kind == "snapshots":
-        request.applymarker(pytest.mark.xfail(reason="they stay rejected afterwards", strict=True))
+def test_a_spike_passes(kind):
     result = run_spike(Spike(kind))
     assert list(result.shortfalls()) == [], str(result)
     assert result.errors, "the nodes were not overloaded"
