@@ -95,6 +95,8 @@ class CoordinatorDependencies(NamedTuple):
     pace: Pace | None
     phases: Callable[[], Phases]
     """Returns the phases of the event loop."""
+    lag_s: Callable[[], float]
+    """Returns how long a request waits for a processor, on this node and on its peers."""
     regions: OtherRegions
 
 

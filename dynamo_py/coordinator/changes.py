@@ -1,6 +1,6 @@
 """The coordinator's state machine for changes of counters, sets and maps.
 
-    wait      queue the change while its key has a round in flight
+    wait      queue the change while a round blocks its key
     read      start a *round* with the key's waiting changes, and read the key from a quorum
     merge     merge the result into this node's replica, so that the changes see the whole state
     check     reject each retry whose first attempt the record does not contain
@@ -8,8 +8,11 @@
     answer    give each change its own outcome, and start the key's next round
 
 A round reads after all of its changes have arrived, so it misses no earlier write. Rounds that
-start together share their messages. The slower the replicas are, the more changes share a round,
-so a busy key costs less for each change. The only node of a cluster skips the read and the merge.
+start together share their messages. The only node of a cluster skips the read and the merge.
+
+If the nodes are short of CPU time, a round blocks its key until it ends. The busier they are, the
+more changes then share a round, and the less each change costs. A round that only waits for the
+network blocks its key for `BLOCK_S`, because distant replicas would otherwise double the latency.
 
 A change must never be applied twice, and the node that got its first attempt may be cut off. A
 retry therefore only confirms a change. For the same reason, a change that is running out of time
@@ -34,6 +37,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import CoordinatorDependencies, OnOutcomes
 from dynamo_py.coordinator.earlier_writes import READ_SHARE, held_record, retry_not_repeated
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
+from dynamo_py.coordinator.planning import BatchPlanner
 from dynamo_py.coordinator.put import PutCoordinator, PutRequest
 from dynamo_py.coordinator.replicas.quorum import because_of, retry_read_quorum
 from dynamo_py.coordinator.retries import PlacementChanged, RetryAlone
@@ -48,6 +52,7 @@ from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import ChangeGroup
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.runtime.loop.timers import TICK_S, Timer
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.wire.client.values import Fetched, Quorum, Stored
@@ -65,6 +70,11 @@ LARGE_BYTES_MAX = 1024 * 1024
 data that the event loop decodes without a pause, and the backlog of the replicas."""
 LARGE_S_MAX = 0.5
 """Maximum time for which a round makes other keys wait, because its replicas may be down."""
+BLOCK_S = 0.02
+"""Time after which the next round of a key may overlap a round in flight. A large record takes
+longer to send and decode, so it adds this time for each `LARGE_RECORD_BYTES`."""
+OVERLAP_LAG_S_MAX = LAG_S / 2
+"""Maximum lag at which rounds overlap. It is below the lag at which admission slows requests."""
 WAIT_SHARE = 0.5
 """Fraction of its time after which a change gives up if its round has not started."""
 UNWRITTEN_SHARE = WAIT_SHARE + (1 - WAIT_SHARE) * READ_SHARE
@@ -82,6 +92,8 @@ class _Target(NamedTuple):
     key: bytes
     quorum: Quorum
     stands_in_for: bytes | None
+    placement_digest: int
+    """The placement under which this node was chosen as the coordinator."""
     sole_id: bytes
     """The write id of an `END`, which rewrites a value of any type, and so shares no round."""
 
@@ -112,6 +124,9 @@ class _Round(msgspec.Struct):
     """Makes tombstone collection wait for the round, which may outlast its requests."""
     large_bytes: int
     """The round's share of `LARGE_BYTES_MAX`."""
+    began_s: float
+    overlap_s: float
+    """The time from which the next round may overlap this round."""
     found: bytes | None = None
     """The record that the quorum has returned."""
     group: ChangeGroup | None = None
@@ -124,21 +139,27 @@ class ChangeCoordinator:
     def __init__(
         self,
         replica: Replica,
+        planner: BatchPlanner,
         gets: GetCoordinator,
         puts: PutCoordinator,
         dependencies: CoordinatorDependencies,
         view: Callable[[], ClusterView],
     ) -> None:
         self._replica = replica
+        self._planner = planner
         self._gets = gets
         self._puts = puts
         self._view = view
         self._clock = dependencies.clock
         self._timers = dependencies.timers
+        self._lag_s = dependencies.lag_s
         self._in_flight = dependencies.peers.in_flight
         self._on_unexpected = dependencies.on_unexpected
         self._queues: dict[_Target, deque[_Change]] = {}
-        """The waiting changes of each target that has a round in flight, or is in `_large`."""
+        """The waiting changes of each target that is in `_blocking` or in `_large`."""
+        self._blocking: dict[_Target, _Round] = {}
+        """The latest round of each target, until it ends or is overlapped."""
+        self._overlap_timer: Timer | None = None
         self._large: deque[_Target] = deque()
         """The targets that wait until `_large_bytes` is below `LARGE_BYTES_MAX`."""
         self._large_bytes = 0
@@ -148,6 +169,7 @@ class ChangeCoordinator:
 
     def begin(
         self,
+        view: ClusterView,
         puts: Sequence[PutRequest],
         answer: OnOutcomes,
         *,
@@ -168,7 +190,8 @@ class ChangeCoordinator:
         idle = []
         for put, change in zip(puts, changes, strict=True):
             sole_id = put.write.write_id if put.write.data_type == END else b""
-            target = _Target(put.partition, put.key, put.quorum, stands_in_for, sole_id)
+            digest = view.route(put.partition).placement_digest
+            target = _Target(put.partition, put.key, put.quorum, stands_in_for, digest, sole_id)
             queue = self._queues.get(target)
             if queue is None:
                 queue = self._queues[target] = deque()
@@ -177,6 +200,23 @@ class ChangeCoordinator:
                 queue.popleft()
             queue.append(change)
         self._start(idle)
+        if self._overlap_timer is None and any(each.stage == "waiting" for each in changes):
+            self._overlap()
+
+    def _overlap(self) -> None:
+        """Start the changes behind rounds that only wait for the network. Repeat while any wait."""
+        self._overlap_timer = None
+        waiting = [target for target, queue in self._queues.items() if queue]
+        if not waiting:
+            return
+        lag_s, now_s = self._lag_s(), self._clock.monotonic()
+        self._overlap_timer = self._timers.set(max(TICK_S, lag_s), self._overlap)
+        if lag_s <= OVERLAP_LAG_S_MAX:
+            rounds = [self._blocking[target] for target in waiting if target in self._blocking]
+            due = [each.target for each in rounds if now_s >= each.overlap_s]
+            for target in due:
+                del self._blocking[target]
+            self._start(due)
 
     def _start(self, targets: Sequence[_Target]) -> None:
         """Start a round for each of ``targets``, unless it has to wait for other large records."""
@@ -186,6 +226,7 @@ class ChangeCoordinator:
         with suppress(DynamoError, MemoryError):  # The write reports a failure of the store.
             records = self._replica.read_ordinary([target[:2] for target in targets])
         rounds = []
+        now_s = self._clock.monotonic()
         for target in targets:
             own, is_omitted = records.get(target[:2]), target[:2] not in records
             may_be_large = is_omitted or len(own or b"") >= LARGE_RECORD_BYTES
@@ -201,11 +242,12 @@ class ChangeCoordinator:
             large_bytes = len(own) if own and len(own) >= LARGE_RECORD_BYTES else 0
             self._large_bytes += large_bytes
             ticket = self._in_flight.register(target.partition)
-            rounds.append(_Round(target, changes, own, ticket, large_bytes))
+            overlap_s = now_s + BLOCK_S * (1 + large_bytes / LARGE_RECORD_BYTES)
+            rounds.append(_Round(target, changes, own, ticket, large_bytes, now_s, overlap_s))
+            self._blocking[target] = rounds[-1]
             if large_bytes:
                 self._timers.set(LARGE_S_MAX, partial(self._release_share, rounds[-1]))
-        view = self._view()
-        self._run(self._write if len(view.nodes) == 1 else self._read, view, rounds)
+        self._run(self._write if len(self._view().nodes) == 1 else self._read, rounds)
 
     def _read(self, view: ClusterView, rounds: Sequence[_Round]) -> None:
         gets = []
@@ -217,35 +259,25 @@ class ChangeCoordinator:
                 self._finish([(each, without_frames(error))])
             else:
                 gets.append(GetRequest(number, partition, key, quorum))
-        on_read, wait_s = partial(self._on_read, view, rounds), self._left_s(rounds) * READ_SHARE
+        on_read, wait_s = partial(self._on_read, rounds), self._left_s(rounds) * READ_SHARE
         # The write sends the merged record to all replicas, so read repair would send it twice.
         self._gets.begin(view, gets, on_read, wait_s=wait_s, repairs=False)
 
     def _on_read(
-        self,
-        view: ClusterView,
-        rounds: Sequence[_Round],
-        numbers: Sequence[int],
-        outcomes: Sequence[_Outcome],
+        self, rounds: Sequence[_Round], numbers: Sequence[int], outcomes: Sequence[_Outcome]
     ) -> None:
-        current = self._view()
         ready, unread, failed = [], [], list[tuple[_Round, _Outcome]]()
         for number, outcome in zip(numbers, outcomes, strict=True):
             each = rounds[number]
-            partition = each.target.partition
             if isinstance(outcome, RetryAlone):  # The reply had no room for this record.
                 unread.append(each)
             elif not isinstance(outcome, Fetched):
                 failed.append((each, outcome))
-            elif current is not view and (
-                current.placement.digest(partition) != view.placement.digest(partition)
-            ):
-                failed.append((each, PlacementChanged(outcome="not_applied")))
             else:
                 each.found = outcome.record
                 ready.append(each)
-        self._run(self._read, current, unread)
-        self._run(self._write, current, ready)
+        self._run(self._read, unread)
+        self._run(self._write, ready)
         self._finish(failed)
 
     def _write(self, view: ClusterView, rounds: Sequence[_Round]) -> None:
@@ -253,10 +285,9 @@ class ChangeCoordinator:
         failed = []
         now_s = self._clock.monotonic()
         for number, each in enumerate(rounds):
-            partition, key, quorum, stands_in_for, _ = each.target
+            partition, key, quorum, stands_in_for, digest, _ = each.target
             try:
                 if each.found is not None and each.found != each.own:
-                    digest = view.route(partition).placement_digest
                     record = ReplicaPut(partition, key, digest, each.found, stands_in_for)
                     self._replica.merge([record], ignore)  # The put waits for a later commit.
                 each.changes = self._checked(each, now_s)
@@ -267,8 +298,9 @@ class ChangeCoordinator:
             if not each.changes:
                 failed.append((each, _too_late()))
                 continue
-            each.group = ChangeGroup([change.put.write for change in each.changes])
-            write = replace(each.group.writes[0], group=each.group)
+            writes = [self._planner.current_write(change.put) for change in each.changes]
+            each.group = ChangeGroup(writes)
+            write = replace(writes[0], group=each.group)
             put = PutRequest(number, partition, key, write, quorum)
             puts.setdefault(stands_in_for, []).append(put)
 
@@ -285,9 +317,10 @@ class ChangeCoordinator:
         known = None
         rejected: list[tuple[_Change, _Outcome]] = []
         accepted = []
+        written_s = now_s + (now_s - round_.began_s)  # The write takes about as long as the read.
         for change in round_.changes:
             write = change.put.write
-            if change.stage == "answered" or now_s >= change.caller.deadline:
+            if change.stage == "answered" or written_s >= change.caller.deadline:
                 rejected.append((change, _too_late()))
                 continue
             if write.retried and not self._replica.records.knows_all_attempts(
@@ -314,6 +347,9 @@ class ChangeCoordinator:
             answers += zip(each.changes, _outcomes_of(each, outcome), strict=True)
             self._release_share(each)
             self._in_flight.end(each.ticket)
+            if self._blocking.get(each.target) is not each:
+                continue
+            del self._blocking[each.target]
             if self._queues[each.target]:
                 busy.append(each.target)
             else:
@@ -363,16 +399,22 @@ class ChangeCoordinator:
             self._start([self._large.popleft()])
 
     def _run(
-        self,
-        step: Callable[[ClusterView, Sequence[_Round]], None],
-        view: ClusterView,
-        rounds: Sequence[_Round],
+        self, step: Callable[[ClusterView, Sequence[_Round]], None], rounds: Sequence[_Round]
     ) -> None:
-        """Run a step, so that even a bug in it cannot leave the keys blocked."""
+        """Run a step for the rounds whose replicas have not moved. A bug in it blocks no key."""
         self._steps_running += 1
         try:
-            if rounds:
-                step(view, rounds)
+            view = self._view()
+            placed, moved = [], []
+            for each in rounds:
+                route = view.route(each.target.partition)
+                if route.placement_digest == each.target.placement_digest:
+                    placed.append(each)
+                else:
+                    moved.append((each, PlacementChanged(outcome="not_applied")))
+            if placed:
+                step(view, placed)
+            self._finish(moved)
         except Exception as error:
             self._finish([(each, refusal()) for each in rounds])
             self._on_unexpected(error)

@@ -77,6 +77,8 @@ class PutRequest(msgspec.Struct, frozen=True, gc=False):
     key: bytes
     write: Write
     quorum: Quorum
+    ttl_ms: int = 0
+    """The TTL from which the write's expiry time was derived, if any."""
 
 
 _Accepted = tuple[PutRequest, Route, Needs]

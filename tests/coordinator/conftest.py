@@ -244,6 +244,7 @@ class World:
         self.slow = SlowRequests()
         self.timers = Timers(trio.current_time)
         self.phases = idle_phases()
+        self.lag_s = 0.0
         self._assemble()
 
     def _assemble(self) -> None:
@@ -255,6 +256,7 @@ class World:
             self.slow,
             raise_again,
             phases=lambda: self.phases,
+            lag_s=lambda: self.lag_s,
             pace=None,
             regions=cast(Any, None),
         )

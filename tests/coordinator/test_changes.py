@@ -10,7 +10,9 @@ from dynamo_py.causality.write_ids import MARKER
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator import changes
 from dynamo_py.coordinator.batch import Outcomes
+from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaPut, ReplicaPuts
 
@@ -22,6 +24,7 @@ def world(make_world, monkeypatch):
     monkeypatch.setattr(ClusterView, "require_support", lambda *args, **options: None)
     world = make_world(nodes=3)
     world[1].delay_s = world[2].delay_s = 0.02
+    world.lag_s = 0.05
     return world
 
 
@@ -67,13 +70,88 @@ async def test_waiting_changes_and_retries_share_the_next_round(world, autojump_
 
 @pytest.mark.parametrize(
     ("timeout_s", "outcome", "total"),
-    [(1.0, "not_applied", 2), (1.5, "not_applied", 2), (1.8, "unknown", 3), (3, 2, 3)],
-    ids=["waiting", "reading", "writing", "in time"],
+    [(1.0, "not_applied", 2), (1.5, "not_applied", 2), (1.8, "not_applied", 2), (3, 2, 3)],
+    ids=["waiting", "reading", "no time to write", "in time"],
 )
 async def test_a_change_keeps_its_own_deadline(world, autojump_clock, timeout_s, outcome, total):
     world[1].delay_s = world[2].delay_s = 0.65
     calls = (0, 0, {}), (0.7, 1, {"timeout_s": timeout_s}), (0.8, 2, {})
     assert await add_all(world, *calls) == [1, outcome, total]
+
+
+async def test_a_deadline_during_the_write_leaves_the_outcome_unknown(world, autojump_clock):
+    def slow_down():
+        world[1].delay_s = world[2].delay_s = 0.9
+
+    world[1].delay_s = world[2].delay_s = 0.1
+    world.timers.set(0.25, slow_down)  # The second round is reading.
+    calls = (0, 0, {}), (0.1, 1, {"timeout_s": 0.6}), (0.15, 2, {})
+    assert await add_all(world, *calls) == [1, "unknown", 3]
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "delay_s", "large_bytes", "rounds"),
+    [(0, 0.4, 10_000, 10), (0.05, 0.4, 10_000, 2), (0, 0.004, 10_000, 2), (0, 0.4, 1, 2)],
+    ids=["distant", "busy", "near", "large"],
+)
+async def test_rounds_overlap_only_while_they_wait_for_the_network(
+    world, autojump_clock, monkeypatch, lag_s, delay_s, large_bytes, rounds
+):
+    monkeypatch.setattr(changes, "LARGE_RECORD_BYTES", large_bytes)
+    await add_all(world, (0, 99, {}))
+    world.lag_s = lag_s
+    world[1].delay_s = world[2].delay_s = delay_s
+    calls = [(lane * delay_s / 10, lane, {}) for lane in range(10)]
+    assert await add_all(world, *calls) == list(range(2, 12))
+    assert len(world.peers.of(ReplicaPut)) == 2 * (1 + rounds)
+
+
+async def test_a_burst_does_not_wait_for_distant_replicas(world, key, autojump_clock, monkeypatch):
+    monkeypatch.setattr(changes, "CHANGES_MAX", 2)
+    world.lag_s = 0
+    world[1].delay_s = world[2].delay_s = 0.4
+    began_s = trio.current_time()
+    assert [each.amount for each in await add_to(world, [key] * 10)] == list(range(1, 11))
+    assert trio.current_time() - began_s < 1
+
+
+async def test_waiting_changes_restart_if_their_replicas_move(
+    world, key, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(changes, "CHANGES_MAX", 1)
+    owners = list(world.view.placement.ring.owners)
+    moved = world.view_of(owners[1:] + owners[:1])
+    world.timers.set(0.025, lambda: setattr(world, "view", moved))  # The first round is writing.
+    _, second = await add_to(world, [key] * 2)
+    assert (type(second), second.outcome) == (PlacementChanged, "not_applied")
+
+
+def set_distance(sim, one_way_s):
+    names = [host.name for host in sim.hosts]
+    sim.network.slow({(a, b): one_way_s for a in names for b in names if a != b})
+
+
+@pytest.mark.parametrize("of_bucket", [False, True], ids=["own ttl", "bucket's ttl"])
+def test_a_ttl_counts_from_the_write(of_bucket):
+    async def main(sim):
+        if of_bucket:
+            await sim.store.admin.set_bucket("b", ttl=0.3)
+            await trio.sleep(2)
+        set_distance(sim, 0.25)  # The read alone takes longer than the TTL.
+        counter = sim.store.bucket("b").counter("c")
+        amounts = []
+
+        async def add():
+            amounts.append(await (counter.add(1) if of_bucket else counter.add(1, ttl=0.3)))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(add)
+                await trio.sleep(0.05)
+        assert amounts == [1, 2, 3]
+        assert await counter.value() == 0
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
 
 
 async def test_a_node_that_is_cut_off_applies_nothing_and_recovers(world, autojump_clock):
