@@ -46,6 +46,7 @@ from dynamo_py.errors import (
     DynamoError,
     NodeUnavailable,
     QuorumNotMet,
+    with_cause,
     without_frames,
 )
 from dynamo_py.observability.unexpected_errors import refusal
@@ -58,6 +59,7 @@ from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.wire.client.values import Fetched, Quorum, Stored
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import ReplicaPut
+from dynamo_py.wire.reasons.kinds import Cause
 
 CHANGES_MAX = 256
 """Maximum number of changes in one round, which the event loop applies without a pause."""
@@ -473,11 +475,12 @@ def _not_read(error: QuorumNotMet, is_retry: bool) -> QuorumNotMet:
 
 
 def _attempt_not_found() -> DynamoError:
-    return NodeUnavailable(
+    error = NodeUnavailable(
         "the node that was asked to make this change has not answered, and the others do not know"
         " of it: read the key to see whether it was made",
         outcome="unknown",
     )
+    return with_cause(error, Cause.ATTEMPT_NOT_FOUND)
 
 
 def _too_late() -> DynamoError:

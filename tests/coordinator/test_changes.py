@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 import trio
 
@@ -131,6 +133,7 @@ def set_distance(sim, one_way_s):
     sim.network.slow({(a, b): one_way_s for a in names for b in names if a != b})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of_bucket", [False, True], ids=["own ttl", "bucket's ttl"])
 def test_a_ttl_counts_from_the_write(of_bucket):
     async def main(sim):
@@ -150,6 +153,29 @@ def test_a_ttl_counts_from_the_write(of_bucket):
                 await trio.sleep(0.05)
         assert amounts == [1, 2, 3]
         assert await counter.value() == 0
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_a_change_without_a_timeout_ends_if_its_attempt_is_lost():
+    async def main(sim):
+        async def restart_all():
+            await trio.sleep(0.05)  # The coordinator is reading.
+            for number in (1, 2, 3):
+                sim.crash(number)
+            await trio.sleep(1)
+            for number in (1, 2, 3):
+                sim.restart(number)
+
+        counter = sim.store.bucket("b").counter("c")
+        await counter.add(1)
+        set_distance(sim, 0.05)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(restart_all)
+            with trio.fail_after(30), pytest.raises(DynamoError) as raised:
+                await counter.add(1, timeout=math.inf)
+        assert (raised.value.outcome, await counter.value()) == ("unknown", 1)
 
     Simulation(seed=1, nodes=3, partitions=4).run(main)
 

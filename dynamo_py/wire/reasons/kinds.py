@@ -39,6 +39,8 @@ class Cause(StrEnum):
     """The request's deadline seemed to have passed when it arrived."""
     BUSY = auto()
     """The node has rejected the request because it has too much work."""
+    ATTEMPT_NOT_FOUND = auto()
+    """A quorum knows no earlier attempt of a retried change of a counter, set or map."""
     UNKNOWN_USER = auto()
     """A change names a user who does not exist."""
     TOO_FEW_NODES = auto()
