@@ -37,7 +37,6 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import CoordinatorDependencies, OnOutcomes
 from dynamo_py.coordinator.earlier_writes import READ_SHARE, held_record, retry_not_repeated
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
-from dynamo_py.coordinator.planning import BatchPlanner
 from dynamo_py.coordinator.put import PutCoordinator, PutRequest
 from dynamo_py.coordinator.replicas.quorum import because_of, retry_read_quorum
 from dynamo_py.coordinator.retries import PlacementChanged, RetryAlone
@@ -51,7 +50,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.writes import ChangeGroup
+from dynamo_py.replica.writes import ChangeGroup, Write
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.runtime.loop.timers import TICK_S, Timer
@@ -141,14 +140,15 @@ class ChangeCoordinator:
     def __init__(
         self,
         replica: Replica,
-        planner: BatchPlanner,
+        current_write: Callable[[PutRequest], Write],
         gets: GetCoordinator,
         puts: PutCoordinator,
         dependencies: CoordinatorDependencies,
         view: Callable[[], ClusterView],
     ) -> None:
+        """``current_write`` returns the write of a put, with its TTL counted from now."""
         self._replica = replica
-        self._planner = planner
+        self._current_write = current_write
         self._gets = gets
         self._puts = puts
         self._view = view
@@ -300,7 +300,7 @@ class ChangeCoordinator:
             if not each.changes:
                 failed.append((each, _too_late()))
                 continue
-            writes = [self._planner.current_write(change.put) for change in each.changes]
+            writes = [self._current_write(change.put) for change in each.changes]
             each.group = ChangeGroup(writes)
             write = replace(writes[0], group=each.group)
             put = PutRequest(number, partition, key, write, quorum)

@@ -204,6 +204,9 @@ class ScriptedLinks:
     answers: dict[int, Message | DynamoError | None] = field(default_factory=dict)
     asked: list[tuple[int, Message]] = field(default_factory=list)
 
+    def is_busy(self, address: str) -> bool:
+        return False
+
     async def ask(self, address: str, message: Message, *, wait_s: float) -> Message:
         k = int(address.removeprefix("n"))
         self.asked.append((k, message))
