@@ -147,8 +147,10 @@ class PageTurns:
         """Give out extra turns whenever the event loop has no lag, until no page waits."""
         punctual = 0  # Grows with each sleep that ends on time, and is halved by a late one.
         while self.waiting:
-            due_s = self._monotonic() + PROBE_S
-            await trio.sleep(PROBE_S)
+            # On a lagging node, frequent probes would take much of the little time that it has.
+            pause_s = STALL_S if self._monotonic() < self._lags_until_s else PROBE_S
+            due_s = self._monotonic() + pause_s
+            await trio.sleep(pause_s)
             now_s = self._monotonic()
             punctual = punctual + 1 if now_s <= due_s + LAG_S_MAX else punctual // 2
             if max(now_s - due_s, self._lag_s()) > LAG_S:
