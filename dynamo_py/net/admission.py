@@ -10,7 +10,7 @@ request is rejected, the less it costs, so the limit is applied in three places:
     check                   rejects a request if
     `before_decoding`       its sender's `Backlog` predicts a long wait. Only its header is read.
     `after_socket_wait`     it has waited too long on the socket.
-    `Window.patience_s`     it has waited too long for room in the window.
+    `patience_s`            it has waited too long for room in the window.
 
 Regardless of waits, `on_arrival` rejects requests if the node is starting, stopping, drained or
 full, and `before_upload_wait` bounds the clients that wait to send large values.
@@ -41,14 +41,16 @@ TASK_WEIGHT = 4
 """The room that a get or a put takes once it has left its batch, for example as a retry."""
 COMMIT_KEY_WEIGHT = 4
 """The room that each key of a commit takes in a window, because it needs several writes."""
-PAGE_WEIGHT, BULK_WEIGHT = 2, 16
-"""The room that a page and a bulk write take in their windows."""
+PAGE_WEIGHT = 2
+BULK_KEYS_PER_WEIGHT = 16
+"""A bulk write weighs 1, and 1 more for each group of this many keys."""
+WEIGHT_MAX = WINDOW_MIN // 2
 DURATION_S = 0.15
 """A window does not shrink while its requests take less than this on average. It is far below the
 delays after which nodes ask fallbacks or probe links."""
-ADJUST_S = 0.05
-"""Interval at which a busy node adjusts its windows. An overloaded node doubles it."""
-SHRINK, GROW, GROW_FAST = 0.7, 1.2, 1.5
+ADJUST_S, ADJUST_FAST_S = 0.1, 0.005
+"""Interval at which a busy node adjusts a window, and the interval if requests wait without lag."""
+SHRINK, GROW, GROW_FAST = 0.7, 1.2, 2.0
 """The factors of one adjustment: with lag, within `OVERLOADED_S` after lag, and otherwise."""
 OVERLOADED_S = 1.0
 """How long after its last lag a node counts as overloaded."""
@@ -56,11 +58,9 @@ SMOOTHING_S = 0.5
 """Approximate period over which rates are averaged."""
 WAIT_SHARE_MAX = 1 / 2
 """Maximum wait of a request, as a share of its timeout."""
-WAIT_SHARE = 1 / 4
+WAIT_SHARE = 1 / 3
 """Maximum expected wait of a new request, as a share of its timeout. It is below `WAIT_SHARE_MAX`,
 because rejecting a request before decoding it is cheapest."""
-RESERVE_S_MAX = 1.25
-"""Maximum time that a request must have left at its start because other requests are slow."""
 NEARLY_FULL_SHARE = 0.75
 """Above this share of the limit on requests in flight, the rest is kept for light senders."""
 RETRY_AFTER_S = 0.5
@@ -123,7 +123,7 @@ class Window:
 
     def adjust(self, now_s: float, lag_s: float) -> None:
         """Resize the window. ``lag_s`` is how long each step of a request waits for a processor."""
-        elapsed_s = max(now_s - self._adjusted_s, ADJUST_S)
+        elapsed_s = max(now_s - self._adjusted_s, ADJUST_FAST_S)
         finished = self.started - self.running
         period_s = max(elapsed_s, min(SMOOTHING_S, now_s - self._began_s))
         self._rate += (finished - self._finished - self._rate * elapsed_s) / period_s
@@ -151,13 +151,6 @@ class Window:
         is_light = max(self.running, self._rate * DURATION_S) <= WINDOW_MIN
         return is_light and not self.is_overloaded(now_s)
 
-    def patience_s(self, timeout_s: float, now_s: float) -> float:
-        """Return how long a request may wait for room, and still be expected to finish in time."""
-        reserve_s = 0.0
-        if self._rate > 0 and self.is_overloaded(now_s):
-            reserve_s = min(RESERVE_S_MAX, 2 * self.running / self._rate)  # Two average durations.
-        return min(timeout_s * WAIT_SHARE_MAX, timeout_s - reserve_s)
-
 
 class Backlog:
     """Predicts the wait of one sender's requests, from the rate at which they have started."""
@@ -183,6 +176,11 @@ class Backlog:
         age_s = now_s - self._since_s
         # Requests start in batches, so a young backlog may not have had its first turn yet.
         return 0.0 if age_s < DURATION_S else self.waiting * age_s / (self._started + 1)
+
+
+def patience_s(timeout_s: float) -> float:
+    """Return how long a request may wait for room in its window."""
+    return timeout_s * WAIT_SHARE_MAX
 
 
 def timeout_needed_s(expected_wait_s: float) -> float:

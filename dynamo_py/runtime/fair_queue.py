@@ -8,6 +8,9 @@ from typing import Generic, TypeAlias, TypeVar, cast
 
 URGENT = object()
 """The name of a group that is served before the other groups on its level."""
+PLAIN_TURN_EVERY = 7
+"""One in this many turns ignores urgency, so that urgent items cannot starve the others. It is
+prime, so that it does not keep falling to the same of a few groups."""
 
 T = TypeVar("T", bound=Hashable)
 _Group: TypeAlias = "OrderedDict[Hashable, _Group]"
@@ -21,10 +24,11 @@ class FairQueue(Generic[T]):
     All paths must have the same length, and each operation takes time in proportion to it.
     """
 
-    __slots__ = ("_root", "paths")
+    __slots__ = ("_root", "_turns", "paths")
 
     def __init__(self) -> None:
         self._root: _Group = OrderedDict()
+        self._turns = 0
         self.paths: dict[T, Sequence[Hashable]] = {}
         """The path of each item, oldest first."""
 
@@ -62,8 +66,9 @@ class FairQueue(Generic[T]):
     def pop(self) -> T:
         """Remove and return the item whose turn it is. The queue must not be empty."""
         group = self._root
+        self._turns = (self._turns + 1) % PLAIN_TURN_EVERY
         while group:
-            name = URGENT if URGENT in group else next(iter(group))
+            name = URGENT if self._turns and URGENT in group else next(iter(group))
             group.move_to_end(name)
             group = group[name]
         item = cast(T, name)

@@ -82,6 +82,9 @@ class MemoryConnection:
         """Make no call: the link wakes a task to send."""
         return False
 
+    def tolerate_stalls(self):
+        self.tolerates_stalls = True
+
     def unacknowledged_bytes(self) -> int:
         return 0
 

@@ -43,10 +43,10 @@ def verdict(error: DynamoError | None) -> str | None:
     [
         (9, 0.0, 0, ADMITTED),
         (9, 0.02, 0, ADMITTED),
-        (9, 0.5, 0, (2000, BEHIND)),
+        (9, 0.5, 0, (1500, BEHIND)),
         (9, 0.0, 600, (1200, BEHIND)),
-        (9, 0.5, 600, (2000, BEHIND)),
-        (9, 0.5, 1200, (2400, BEHIND)),
+        (9, 0.5, 600, (1500, BEHIND)),
+        (9, 0.5, 800, (1600, BEHIND)),
         (10, 0.0, 0, (ANY_TIMEOUT_MS, FULL.format(10))),
         (10, 0.5, 600, (ANY_TIMEOUT_MS, FULL.format(10))),
     ],
@@ -128,13 +128,6 @@ def test_an_unused_window_returns_to_its_size_at_rest():
         window.adjust(step / 10, 0.0)
     assert window.is_at_rest(5.0)
     assert window.size == WINDOW_AT_REST
-
-
-def test_a_request_may_wait_for_half_of_its_timeout_unless_it_could_not_finish_then():
-    assert Window().patience_s(2.0, 0.0) == 1.0
-    window = saturated(Window(), rate=160, lag_s=0.1, seconds=3)  # Each request takes 0.4 s.
-    assert window.patience_s(2.0, 3.0) == 1.0
-    assert window.patience_s(1.0, 3.0) == pytest.approx(0.2, abs=0.01)
 
 
 def test_a_backlog_predicts_the_wait_from_its_recent_rate():

@@ -84,6 +84,9 @@ class Sink:
     def send_now(self, data: bytes) -> int:
         return len(data)
 
+    def tolerate_stalls(self):
+        self.tolerates_stalls = True
+
     def unacknowledged_bytes(self) -> int:
         return 0
 

@@ -1,4 +1,5 @@
 """`FairQueue` serves groups in turn, and loses no item."""
+
 from __future__ import annotations
 
 from random import Random
@@ -30,3 +31,11 @@ def test_items_leave_once_and_in_the_order_of_their_group():
             del model[gone]
         assert queue.paths == model
         assert queue.has(path[:2]) == any(each[:2] == path[:2] for each in model.values())
+
+
+def test_urgent_items_do_not_starve_the_others():
+    queue = FairQueue()
+    for number in range(100):
+        queue.add((URGENT,), number)
+    queue.add((None,), "plain")
+    assert "plain" in [queue.pop() for _ in range(20)]

@@ -1,8 +1,8 @@
 """Bounds the calls that one store has in flight. The other calls wait unsent, at a constant cost.
 
 The first `UNPACED_MAX` concurrent calls start immediately. Any further call needs a slot at a
-*gate*, which it holds through all of its requests and retries. Gets and puts have one gate for each
-node, so that a busy node does not delay the keys of other nodes. Other calls have one per kind.
+*gate*, which it holds through its retries, but never in user code. Gets and puts have one gate
+for each node, so that a busy node does not delay other nodes' keys. Other calls have one per kind.
 
 If a node rejects a request because it is busy, the call's gate halves its limit, and then slowly
 raises it again. The excess of a spike therefore waits in the client, and costs the nodes nothing.
@@ -15,6 +15,7 @@ spike, every call would start with too little time left.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from functools import partial
@@ -36,20 +37,20 @@ from dynamo_py.wire.messages import Message
 
 UNPACED_MAX = 256
 """Maximum number of calls in flight without a slot, unless calls wait or the store is strained."""
-SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 16, 64, 1024
+SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 32, 64, 1024
 """The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
-KEY_SLOTS = 256
-"""The limit of the extra gate for the puts of one key. Each concurrent put enlarges the record."""
+KEY_SLOTS = 512
+"""The limit of the extra gate for one key, so that a held key cannot take all slots of its node."""
 SNAPSHOT_SLOTS = 128
 """The limit for snapshots that are being taken. They share a cut, and then all read at once."""
-STRAINED_S = 10.0
+STRAINED_S = 3.0
 """How long after a rejection a store or a gate counts as *strained*."""
 HALVING_S = 0.5
 """Minimum time between two halvings, because one overload rejects many requests."""
 GROWTH, DECLINE = 0.1, 0.5
-"""The change of a full gate's limit after a call, and a strained gate's after a slow call."""
-SLOW_SHARE = 0.2
-"""A call is slow if it holds its slot for more than this share of its timeout."""
+"""The change of a strained gate's limit after a fast and a slow call. Otherwise it grows by 1."""
+SLOW_S = 1.0
+"""A call is slow if it holds its slot for longer than this."""
 LATE_SHARE = 0.3
 WAIT_SHARE_MAX = 0.75
 """The share of its timeout after which a waiting call fails. A write that started later would
@@ -126,10 +127,11 @@ class _Gate:
 
     def adapt(self, now_s: float, *, is_slow: bool) -> None:
         """Adjust the limit at the end of a call. Without a rejection, slowness may be distance."""
-        if is_slow and now_s < self.halved_s + STRAINED_S:
+        is_strained = now_s < self.halved_s + STRAINED_S
+        if is_slow and is_strained:
             self.limit = max(SLOTS_MIN, self.limit - DECLINE)
         elif self.held >= self.limit:
-            self.limit = min(self.limit_max, self.limit + GROWTH)
+            self.limit = min(self.limit_max, self.limit + (GROWTH if is_strained or is_slow else 1))
 
 
 _current: ContextVar[_Slot | None] = ContextVar("slot", default=None)
@@ -173,11 +175,13 @@ class Pacing:
 
     def needs_slot(self, timeout_s: object) -> bool:
         """Return whether the caller lacks a slot. A call with an invalid timeout needs none."""
-        is_valid = isinstance(timeout_s, int | float) and timeout_s > 0
+        is_valid = isinstance(timeout_s, int | float) and (
+            0 < timeout_s <= sys.float_info.max or timeout_s == math.inf
+        )
         return is_valid and self._wakeup is not None and self._own_slot() is None
 
     def _own_slot(self) -> _Slot | None:
-        # A task that a transaction has started inherits the slot, and may outlive it.
+        # A task that a call has started inherits the slot, and may outlive it.
         slot = _current.get()
         return slot if slot is not None and slot.is_held and slot.pacing is self else None
 
@@ -185,10 +189,26 @@ class Pacing:
         """Like `run`, for a call that sends ``message``."""
         key, is_urgent = scope_of(message), completes_a_call(message)
         name = self._node_of(key) if isinstance(message, Get | Put) else type(message)
-        if key in self._keys and isinstance(message, Put):
+        if key in self._keys and isinstance(message, Get | Put):
             paced = partial(self.run, name, call, key=key, is_urgent=is_urgent, may_requeue=True)
             return self.run(key, paced, timeout_s, key=key, is_urgent=is_urgent)
         return self.run(name, call, timeout_s, key=key, is_urgent=is_urgent, may_requeue=True)
+
+    async def wait_for_turn(self, name: Hashable, timeout_s: float, key: bytes = b"") -> float:
+        """Wait until a gate has room for a call of several steps, and return the time left."""
+
+        async def time_left(timeout_s: float) -> float:
+            return timeout_s
+
+        if name not in self._gates:
+            return timeout_s
+        return await self.run(name, time_left, timeout_s, key=key)
+
+    def step(self, name: Hashable, call: Call[T], timeout_s: float) -> Awaitable[T]:
+        """Make one step of a call that has had its turn. It passes the calls that have not."""
+        if self.needs_slot(timeout_s):
+            return self.run(name, call, timeout_s, is_urgent=True)
+        return call(timeout_s=timeout_s)
 
     async def run(
         self,
@@ -230,7 +250,7 @@ class Pacing:
         finally:
             now_s = self._monotonic()
             if slot.is_held and _current.get() is slot:  # The call has run.
-                gate.adapt(now_s, is_slow=now_s - began_s > SLOW_SHARE * timeout_s)
+                gate.adapt(now_s, is_slow=now_s - began_s > SLOW_S)
             _current.set(outer)
             gate.leave(slot, now_s)
             if others := self._keys.pop(key) - 1:

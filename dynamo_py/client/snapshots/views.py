@@ -112,14 +112,8 @@ class Snapshot:
 
     async def _take_in_turn(self, timeout_s: float) -> Snapshot:
         """Wait behind the reads of open snapshots, but take none of their slots during the cut."""
-
-        async def time_left(timeout_s: float) -> float:
-            return timeout_s
-
         pacing = self._requests.writes.pacing
-        return await self._take(
-            await pacing.run(Scan, time_left, timeout_s, key=min(self._buckets))
-        )
+        return await self._take(await pacing.wait_for_turn(Scan, timeout_s, min(self._buckets)))
 
     async def _take(self, timeout_s: float) -> Snapshot:
         left = Countdown(self._requests, timeout_s)

@@ -302,6 +302,8 @@ class Listener:
             if self._checks.is_removed(caller.node):  # The node was removed during the handshake.
                 raise removed_error(self._identity().cluster, caller.name)
             self._incoming_links.add(link, caller.node)
+        else:
+            connection.tolerate_stalls()
         self._links.add(link)
         try:
             await link.run()

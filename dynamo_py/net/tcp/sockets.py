@@ -37,10 +37,11 @@ retransmissions. Nothing would then arrive for up to 2 minutes after a network p
 This timeout allows four transmissions on a local network.
 """
 STALLED_S = 60.0
-"""Replaces `UNACKED_S` on connections from other regions.
+"""Replaces `UNACKED_S` on connections from clients and from other regions.
 
 Linux also applies that timeout while the receiver's buffer is full. A proxy in front of a slow link
-can stay full for many seconds, so a large value would never get through.
+can stay full for many seconds, so a large value would never get through. A client whose event loop
+is busy would lose its connection, and then repeat all of its requests.
 """
 KEEPALIVE_S = 10
 """The kernel sends a keepalive probe after a connection has received nothing for this long."""

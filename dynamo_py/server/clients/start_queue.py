@@ -72,6 +72,8 @@ class StartQueue:
         self.backlogs: dict[Hashable, dict[type[Message], Backlog]] = {}
         """The backlogs of each sender that has waiting jobs."""
         self._is_regulating = False
+        self._pause = trio.CancelScope()
+        """Ends the wait for the next adjustment."""
 
     @property
     def waiting(self) -> int:
@@ -112,6 +114,9 @@ class StartQueue:
 
     def _add(self, jobs: Sequence[ClientJob]) -> None:
         """Queue jobs that have arrived together."""
+        if not self._queue.paths and not self._window.is_overloaded(jobs[0].started_s):
+            soon_s = trio.current_time() + admission.ADJUST_FAST_S
+            self._pause.deadline = min(self._pause.deadline, soon_s)
         ticket = self._open_jobs.new_ticket()
         self._open_jobs.add(ticket, len(jobs))
         client, source, kind = jobs[0].client, jobs[0].source, type(jobs[0].message)
@@ -123,7 +128,7 @@ class StartQueue:
             key = scope_of(job.message)
             bucket = key.partition(SEPARATOR)[0]
             path = client, bucket, link, URGENT if completes_a_call(job.message) else None, key
-            timeout_s = job.deadline - job.started_s
+            timeout_s = math.inf if math.isnan(job.deadline) else job.deadline - job.started_s
             sender: Hashable = link
             if link is None:
                 # Behind a proxy, all clients share an address, so a busy key counts separately.
@@ -137,7 +142,7 @@ class StartQueue:
             if kind not in backlogs:
                 backlogs[kind] = Backlog(job.started_s)
             backlogs[kind].waiting += 1
-            expires_s = job.started_s + self._window.patience_s(timeout_s, job.started_s)
+            expires_s = job.started_s + admission.patience_s(timeout_s)
             self._queue.add(path, _Waiter(job, sender, expires_s))
         self._window.on_room = self._start_waiting
         self._reject(hopeless, MORE_THAN_SERVED)
@@ -184,9 +189,11 @@ class StartQueue:
         window.begin_measuring(now_s)
         try:
             while self._queue.paths or not window.is_at_rest(now_s):
-                pause_s = admission.ADJUST_S * (2 if window.is_overloaded(now_s) else 1)
+                must_grow = self._queue.paths and not window.is_overloaded(now_s)
+                pause_s = admission.ADJUST_FAST_S if must_grow else admission.ADJUST_S
                 due_s = self._monotonic() + pause_s
-                await trio.sleep(pause_s)
+                with trio.move_on_after(pause_s) as self._pause:
+                    await trio.sleep_forever()
                 now_s = self._monotonic()
                 # Waking up late shows the work of tasks, which the loop's phases do not see.
                 window.adjust(now_s, max(now_s - due_s, self._lag_s()))
@@ -220,5 +227,5 @@ class StartQueue:
 
 def _rough_time_left_s(job: ClientJob, now_s: float) -> float:
     timeout_s = round(job.deadline - job.started_s, 6)
-    steps = int(TIMEOUT_STEPS * (now_s - job.started_s) / timeout_s) if timeout_s else 0
+    steps = int(TIMEOUT_STEPS * (now_s - job.started_s) / timeout_s) if timeout_s > 0 else 0
     return timeout_s * (1 - steps / TIMEOUT_STEPS)

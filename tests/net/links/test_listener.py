@@ -101,6 +101,7 @@ async def test_a_request_is_answered(network, environment, identity):
     async with listening(listener), client_of(environment) as links:
         await links.wait_connected("n1:1")
         assert await links.ask("n1:1", GetTable(), wait_s=5) == Done()
+        assert network.listening["n1:1"].accepted[0].tolerates_stalls, "a client may be busy"
     assert network.listening == {}
 
 

@@ -40,13 +40,13 @@ async def flood(door, lag_s=0.1):
     door.coordinator.takes_batches = True
     door.phases.lag_s = lag_s
     door.send_together([get()] * COUNT)
-    await trio.sleep(0.3)
+    await trio.sleep(0.25)
 
 
 async def test_the_excess_is_rejected_unstarted_after_half_of_its_timeout(door):
     await flood(door)
     assert not door.link.replies
-    await trio.sleep(0.35)
+    await trio.sleep(0.4)
     errors = [to_error(reply) for reply, _ in door.link.replies.values()]
     assert {(type(each).__name__, each.outcome) for each in errors} == {
         ("Overloaded", "not_applied")
@@ -117,3 +117,12 @@ async def test_a_waiting_local_caller_learns_that_the_node_has_stopped(closed_do
         closed_door.requests.start_gets([(get(), replies.append)], timeout_s=float("inf"))
         serving.cancel_scope.cancel()
     assert [(type(each), each.outcome) for each in replies] == [(NodeUnavailable, "not_applied")]
+
+
+@pytest.mark.parametrize("timeout_s", [math.nan, math.inf])
+async def test_a_local_request_without_a_deadline_starts_after_its_wait(door, timeout_s):
+    await flood(door)
+    door.requests.start_gets([(get(b"b\0own"), Mock())], timeout_s=timeout_s)
+    door.phases.lag_s = 0.0
+    await trio.sleep(2)
+    assert get(b"b\0own") in started(door)
