@@ -39,9 +39,7 @@ def test_a_spike_passes(kind):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["hot-counter", "strong", "update"])
-def test_the_cluster_recovers_if_a_node_is_killed_during_a_spike(kind, request):
-    if kind == "hot-counter":
-        request.applymarker(pytest.mark.xfail(reason="it recovers too late", strict=True))
+def test_the_cluster_recovers_if_a_node_is_killed_during_a_spike(kind):
     result = run_spike(Spike(kind, duration_s=SHORT_S, clients=4, kills=True), seed=2)
     assert list(result.lasting_harm()) == [], str(result)
 

@@ -523,11 +523,16 @@ class Router:
         """Return ``order`` starting with the arbiter, or None if that node is far or has stalled.
 
         Any primary can change a CRDT. But changes that meet at one node share their read and write,
-        and create no siblings that would have to be merged.
+        and create no siblings that would have to be merged. So if all primaries are slow, the
+        arbiter keeps the changes.
         """
         order, puts = self.arbiter_first(partition, order), self._stats.puts
         is_avoided = order[0] in puts.far or puts.expected_s(order[0], now) > ARBITER_S_MAX
-        return None if is_avoided else order
+        if not is_avoided:
+            return order
+        others = (each for each in self._usable(partition) if each != order[0])
+        has_faster = any(puts.expected_s(each, now) <= ARBITER_S_MAX for each in others)
+        return None if has_faster or order[0] in puts.far else order
 
     def _usable(self, partition: int) -> list[str]:
         """Return the primaries that are not marked as down and have not failed recently."""
