@@ -23,7 +23,7 @@ from dynamo_py.node.node import Node
 from dynamo_py.observability.deferred_log import flush_log
 from dynamo_py.runtime.application.exiting import after_exit_handlers, cancel_at_exit
 from dynamo_py.runtime.application.node_threads import for_node, this_thread
-from dynamo_py.runtime.environment import AcceptPace, Connection
+from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, RealTrioClock, event_loop
 from dynamo_py.runtime.process_id import process_id
@@ -166,7 +166,11 @@ class _InProcessListener:
     def __init__(self, arriving: trio.MemoryReceiveChannel[socket.socket]) -> None:
         self._arriving = arriving
 
-    def set_pace(self, pace: AcceptPace) -> None:
+    def waiting(self) -> int:
+        """Return 0, because only the HTTP port watches its backlog."""
+        return 0
+
+    def set_pace(self, backlog: int, *, is_eager: bool) -> None:
         """Do nothing, because only the HTTP port changes its pace."""
 
     async def accept(self) -> Connection:

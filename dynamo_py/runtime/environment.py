@@ -11,7 +11,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Literal, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -171,10 +171,10 @@ class Connection(Protocol):
         ...
 
 
-AcceptPace = Literal["normal", "eager", "slow"]
-"""An eager port accepts `EAGER_ACCEPTS` connections in a row, even if requests are waiting. A slow
-port lets only `SLOW_BACKLOG` connections wait, so that further clients cannot send a request."""
-EAGER_ACCEPTS, SLOW_BACKLOG = 16, 4
+BACKLOG_MAX = 1024
+"""Maximum number of connections that wait to be accepted."""
+EAGER_ACCEPTS = 16
+"""Number of connections that an eager port accepts in a row, even if requests are waiting."""
 
 
 class Listening(Protocol):
@@ -189,8 +189,12 @@ class Listening(Protocol):
         """Wait for the next incoming connection, and return it."""
         ...
 
-    def set_pace(self, pace: AcceptPace) -> None:
-        """Change how readily new connections are accepted."""
+    def waiting(self) -> int:
+        """Return the number of connections in the backlog, or 0 if that is unknown."""
+        ...
+
+    def set_pace(self, backlog: int, *, is_eager: bool) -> None:
+        """Set the length of the backlog, which keeps its connections. See also `EAGER_ACCEPTS`."""
         ...
 
     async def aclose(self) -> None:

@@ -26,7 +26,7 @@ from dynamo_py.net.tls.connection import (
 )
 from dynamo_py.net.tls.core import NoTls
 from dynamo_py.observability.log import get_logger
-from dynamo_py.runtime.environment import AcceptPace, Connection, Environment, Listening
+from dynamo_py.runtime.environment import Connection, Environment, Listening
 from dynamo_py.wire.handshake import PEER
 
 if TYPE_CHECKING:
@@ -146,9 +146,13 @@ class _SecureListening:
         self.all_ports = all_ports
         self.address = plain.address
 
-    def set_pace(self, pace: AcceptPace) -> None:
+    def waiting(self) -> int:
+        """See `Listening.waiting`."""
+        return self._plain.waiting()
+
+    def set_pace(self, backlog: int, *, is_eager: bool) -> None:
         """See `Listening.set_pace`."""
-        self._plain.set_pace(pace)
+        self._plain.set_pace(backlog, is_eager=is_eager)
 
     async def accept(self) -> Connection:
         """Accept the next connection. Its first byte will show whether it uses TLS."""

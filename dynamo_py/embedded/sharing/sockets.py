@@ -12,8 +12,8 @@ from pathlib import Path
 
 import trio
 
-from dynamo_py.net.tcp.real_environment import ACCEPT_RETRY_S, BACKLOG, TcpConnection
-from dynamo_py.runtime.environment import AcceptPace, Connection
+from dynamo_py.net.tcp.real_environment import ACCEPT_RETRY_S, TcpConnection
+from dynamo_py.runtime.environment import BACKLOG_MAX, Connection
 from dynamo_py.runtime.loop.event_loop import event_loop
 
 SOCKET_FILE = "node.sock"
@@ -92,10 +92,14 @@ class UnixListening:
                 self._socket.bind(path)
             # No client can connect before `listen`, so the umask's permissions are never in force.
             os.chmod(self.address, 0o600)
-            self._socket.listen(BACKLOG)
+            self._socket.listen(BACKLOG_MAX)
             on_failure.pop_all()
 
-    def set_pace(self, pace: AcceptPace) -> None:
+    def waiting(self) -> int:
+        """Return 0, because only the HTTP port watches its backlog."""
+        return 0
+
+    def set_pace(self, backlog: int, *, is_eager: bool) -> None:
         """Do nothing, because only the HTTP port changes its pace."""
 
     async def accept(self) -> Connection:

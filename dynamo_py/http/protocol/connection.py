@@ -136,7 +136,7 @@ class HttpConnection:
         self._quota_bytes = 0
         """The upload quota that the current request holds."""
         self._idle_s = UNAUTHENTICATED_S
-        self._has_client_ended = False
+        self.has_client_ended = False
         """Whether the client has closed its sending side."""
         self._is_ending = False
         """Whether to close the connection once all queued data has been sent."""
@@ -281,7 +281,7 @@ class HttpConnection:
         self._waiting.clear()
         self._closes_at_s = self.sweep_at_s = self._monotonic() + LINGER_S
         # If the client has already stopped sending, there is no input to wait for.
-        self._is_ending = self._has_client_ended
+        self._is_ending = self.has_client_ended
         body = f"{error.text}\n".encode()
         response = HttpResponse(error.status, body, {"Content-Type": TEXT})
         # No request was parsed, so use an empty one that gives the response `Connection: close`.
@@ -290,12 +290,12 @@ class HttpConnection:
 
     # --- responses --------------------------------------------------------------------------------
 
-    def reject(self, response: HttpResponse, *, closes: bool) -> None:
-        """Like `respond`, but never log the request as slow, and possibly end the connection."""
+    def end_after_rejection(self) -> None:
+        """Make the current request the last one, and do not log it as slow."""
         assert self._current is not None, "asked"
-        self._current.is_last |= closes
+        # Pipelined requests still get their responses, so that their outcome is known.
+        self._current.is_last |= not self._waiting
         self._since_s = self._monotonic()
-        self.respond(response)
 
     def respond(self, response: HttpResponse) -> None:
         """Send the response to the current request. The response's body must be ``bytes``."""
@@ -325,7 +325,7 @@ class HttpConnection:
         self._idle_s = IDLE_S
         self._send(self._head(current, response, None))
         # An event stream may never end, so the client's EOF is taken to mean that it has left.
-        if response.is_event_stream and self._has_client_ended:
+        if response.is_event_stream and self.has_client_ended:
             self.close()
         with trio.CancelScope() as self._streaming:
             if self.is_closed:
@@ -366,7 +366,7 @@ class HttpConnection:
         self.answered += 1
         if current.upload_s:  # Only now does the request have its user and its bucket.
             self._on_transfer(current.request, len(current.request.body), current.upload_s)
-        if current.is_last or (self._has_client_ended and not self._waiting):
+        if current.is_last or (self.has_client_ended and not self._waiting):
             self._is_ending = True
             self._waiting.clear()
             if not self._outbound:
@@ -496,7 +496,7 @@ class HttpConnection:
 
     def client_ended(self) -> None:
         """Handle EOF from the client: close the connection once its requests have been answered."""
-        self._has_client_ended = True
+        self.has_client_ended = True
         if self.is_idle or self._streaming is not None:
             self.close()
         elif self._current is None and not self._waiting:

@@ -24,10 +24,11 @@ from dynamo_py.http.protocol.responses import (
     is_compressible,
     takes_gzip,
 )
+from dynamo_py.http.serving.backlog import AcceptBacklog
 from dynamo_py.http.serving.event_streams import EventStreams, is_event_source, reconnect_response
 from dynamo_py.http.serving.failures import problem_of, response_to, slow_transfer_of
 from dynamo_py.http.serving.logins import Logins
-from dynamo_py.http.serving.routes import Routes
+from dynamo_py.http.serving.routes import HttpRoute, Routes
 from dynamo_py.http.serving.shedding import Shedding
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.observability.deferred_log import deferring_logger
@@ -153,12 +154,17 @@ class HttpServer:
         async with trio.open_nursery() as nursery:
             self._start = nursery.start_soon
             self._shedding = Shedding(
-                self._clock.monotonic, self._phases(), nursery.start_soon, listening
+                self._clock.monotonic,
+                self._phases(),
+                nursery.start_soon,
+                resume=self._resume,
+                on_shed=self.on_shed,
             )
+            backlog = AcceptBacklog(listening, self._clock.monotonic, nursery.start_soon)
             await nursery.start(self._workers.run)
             nursery.start_soon(self._sweep)
             while True:
-                await self._shedding.before_accept(len(self._open))
+                await backlog.before_accept(is_overloaded=self._shedding.is_overloaded)
                 connection = await listening.accept()
                 try:
                     # Read before starting a task, so that refusing a TLS handshake costs little.
@@ -185,6 +191,12 @@ class HttpServer:
 
     async def _read(self, http: HttpConnection, arrived: bytes, scope: trio.CancelScope) -> None:
         """Read from a connection until it is closed, starting with the bytes in ``arrived``."""
+        phases = self._phases()
+
+        def receive(data: bytes | memoryview) -> None:
+            phases.make_deferrable()  # Only here is the current reader that of this connection.
+            http.receive(data)
+
         try:
             with scope:
                 while True:
@@ -192,7 +204,7 @@ class HttpServer:
                         if arrived:
                             data, arrived = arrived, b""
                             http.receive(data)
-                        await http.connection.receive_each(http.receive, READ_BYTES)
+                        await http.connection.receive_each(receive, READ_BYTES)
                     except Paused:
                         await http.resumed.wait()
                     else:
@@ -253,8 +265,6 @@ class HttpServer:
     def _serve(self, http: HttpConnection, request: HttpRequest) -> None:
         """Start handling a request. The event loop calls this, so it must not block or raise."""
         request.id = self._ids.of(request)
-        if http.answered < 2:  # The very first request may be read by the connection's task.
-            self._phases().make_deferrable()
         try:
             self._check_request(request, http.connection)
             if self._logins is None or self._logins.find(http, request):
@@ -277,9 +287,19 @@ class HttpServer:
         route, request.parameters = self.routes.find(request.method, request.segments)
         if "bucket" in request.parameters and request.segments[0] != "console":
             self.bucket_used_s = self._clock.monotonic()
-            if not is_event_source(request) and self._shedding.rejects(http, request):
-                self.on_shed()
+            if not is_event_source(request) and self._shedding.holds(http, request):
                 return
+        self._start_handler(http, request, route)
+
+    def _resume(self, http: HttpConnection, request: HttpRequest) -> None:
+        """Pass a request that `Shedding` has held back to its handler."""
+        try:
+            route, _ = self.routes.find(request.method, request.segments)
+            self._start_handler(http, request, route)
+        except Exception as error:
+            self._respond(http, request, error)
+
+    def _start_handler(self, http: HttpConnection, request: HttpRequest, route: HttpRoute) -> None:
         if "ttl" in request.query and not route.takes_ttl:
             raise HttpError(
                 400, "ttl has no effect here: only writes of a value, counter, set or map take it"

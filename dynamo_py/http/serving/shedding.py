@@ -1,15 +1,12 @@
-"""Rejects excess HTTP requests before their handler runs, while the node is short of CPU time.
+"""Holds excess HTTP requests back before their handler runs, while the node is short of CPU time.
 
-The node's own queue suits HTTP only for a moment. A request reaches it inside its handler, at half
-the cost of serving it, and a proxy opens another connection for each request that waits. So a
-*sender*, which is a client's traffic for one bucket, is limited to `REQUESTS_MAX` concurrent
-requests if the node has rejected one of them, or if it keeps opening connections while they wait.
+A rejection costs a third as much as serving the request, and most HTTP clients ignore
+``Retry-After``. Prompt rejections would therefore use up the processor, whereas a waiting request
+keeps its connection quiet.
 
-Even a rejection costs two system calls, and most HTTP clients ignore ``Retry-After``. If rejections
-far outnumber the other responses, they are delayed, which keeps their connections quiet.
-
-No admission can see a request that waits in the backlog of the port. So new connections are first
-accepted eagerly. Once there are too many, the backlog is shortened, and the kernel turns them away.
+So each *sender*, which is a client's traffic for one bucket, has a queue. A request that has waited
+there for `WAIT_S_MAX` is rejected. Its connection is one too many, and is closed. Meanwhile the
+port accepts few new connections (`dynamo_py.http.serving.backlog`), so rejections stay rare.
 """
 
 from __future__ import annotations
@@ -17,48 +14,54 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Hashable
+from typing import NamedTuple
 
 import trio
 
 from dynamo_py.http.protocol.connection import HttpConnection
 from dynamo_py.http.protocol.exchange import HttpRequest
 from dynamo_py.http.serving.failures import response_to
-from dynamo_py.net.admission import MORE_THAN_SERVED, OVERLOADED_S
-from dynamo_py.runtime.environment import AcceptPace, Listening, Phases
+from dynamo_py.net.admission import MORE_THAN_SERVED
+from dynamo_py.runtime.environment import Phases
 from dynamo_py.runtime.loop.phases import LAG_S
 
-REQUESTS_MAX = 48
-"""Maximum number of requests that a limited sender has in progress, unless most share a path."""
+RUNNING_MIN = 48
+"""Number of requests that a sender may have in progress, however slow they are."""
 SLOW_S = 0.25
-"""A sender's requests count as waiting if one of them has taken this long."""
-REJECTIONS_PER_RESPONSE = 2
-"""Number of rejections that are sent without a delay for each request that has been served."""
-CREDIT_MAX = 32
-"""Maximum number of such rejections that can be saved up."""
-DELAY_S_MAX = 2.0
-"""Maximum delay of a rejection. Its connection is then one too many, and is closed."""
-DELAYED_MAX = 1024
-"""Maximum number of delayed rejections, which leaves most connections to other requests."""
-EAGER_CONNECTIONS_MAX = 96
-"""The number of open connections up to which a lagging node accepts eagerly."""
-ACCEPT_PAUSE_S = 0.1
-"""Pause between two accepts while rejections are being delayed."""
+"""A sender may have more requests in progress while they take less time than this."""
+LONG_WAIT_S = 1.0
+"""The port is overloaded if a request has waited this long."""
+WAIT_S_MAX = 2.5
+"""The wait after which a request is rejected."""
 CHECK_S = 0.25
+"""Interval at which the waits are checked."""
 
 _REJECTION = response_to(MORE_THAN_SERVED)
+
+
+class _Waiting(NamedTuple):
+    since_s: float
+    http: HttpConnection
+    request: HttpRequest
 
 
 class _Sender:
     def __init__(self) -> None:
         self.began_s: dict[HttpConnection, float] = {}
-        """The start of each request that is in progress, oldest first."""
+        """The start of each request that is in progress."""
         self.paths: Counter[tuple[str, ...]] = Counter()
-        self.limited_until_s = -math.inf
+        self.waiting: deque[_Waiting] = deque()
+        self.starts_due = 0
+        """Number of waiting requests that a running `Shedding._release` has yet to start."""
 
-    def is_full_for(self, path: tuple[str, ...]) -> bool:
-        """Return whether there is no room for ``path``. A few busy keys do not exclude others."""
-        is_busy_key = path in self.paths or len(self.paths) >= REQUESTS_MAX // 2
-        return is_busy_key and len(self.began_s) >= REQUESTS_MAX
+    def is_full_for(self, request: HttpRequest) -> bool:
+        """Return whether ``request`` must wait. A few busy keys do not exclude others."""
+        is_busy_key = tuple(request.segments) in self.paths or len(self.paths) >= RUNNING_MIN // 2
+        return is_busy_key and len(self.began_s) >= RUNNING_MIN
+
+    def record_start(self, http: HttpConnection, request: HttpRequest, now_s: float) -> None:
+        self.began_s[http] = now_s
+        self.paths[tuple(request.segments)] += 1
 
 
 class Shedding:
@@ -69,95 +72,99 @@ class Shedding:
         monotonic: Callable[[], float],
         loop: Phases,
         start: Callable[..., None],
-        listening: Listening,
+        *,
+        resume: Callable[[HttpConnection, HttpRequest], None],
+        on_shed: Callable[[], None],
     ) -> None:
-        """``start`` starts a task."""
+        """``start`` starts a task. ``resume`` serves a request after its wait, and never raises."""
         self._monotonic = monotonic
         self._loop = loop
         self._start = start
-        self._listening = listening
-        self._pace: AcceptPace = "normal"
-        self._rejected_s = -math.inf
+        self._resume = resume
+        self._on_shed = on_shed
+        self._overloaded_s = -math.inf
         self.is_active = False
         """If False, the server need not call `record_end`."""
         self._senders: defaultdict[Hashable, _Sender] = defaultdict(_Sender)
-        self._credit = CREDIT_MAX
-        self._delayed: deque[tuple[float, HttpConnection]] = deque()
 
-    async def before_accept(self, connections: int) -> None:
-        """Set the pace of the port, which has this many open connections."""
-        if not self.is_active:
-            return
-        if self._credit and connections < EAGER_CONNECTIONS_MAX:
-            self._set_pace("eager")
-        elif self._monotonic() < self._rejected_s + DELAY_S_MAX:
-            self._set_pace("slow")
-            await trio.sleep(0 if self._credit else ACCEPT_PAUSE_S)
-        else:
-            self._set_pace("normal")
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the open connections bring more requests than the node can serve."""
+        return self._monotonic() < self._overloaded_s + 2 * CHECK_S
 
-    def _set_pace(self, pace: AcceptPace) -> None:
-        if pace != self._pace:
-            self._pace = pace
-            self._listening.set_pace(pace)
+    def _lags(self) -> bool:
+        return self._loop.lag_ms >= 1000 * LAG_S / 2
 
-    def rejects(self, http: HttpConnection, request: HttpRequest) -> bool:
-        """Return whether a request for a bucket is rejected. If so, this object responds."""
-        if self._loop.lag_ms < 1000 * LAG_S / 2:
-            return False
+    def holds(self, http: HttpConnection, request: HttpRequest) -> bool:
+        """Return whether a request for a bucket must wait. It is then resumed or rejected later."""
+        if not self._lags():
+            known = self._senders.get(_sender_of(request)) if self.is_active else None
+            if known is None or not known.waiting:
+                return False
         if not self.is_active:
             self.is_active = True
             self._start(self._run)
-        sender, now_s = self._senders[_sender_of(request)], self._monotonic()
-        path = tuple(request.segments)
-        if sender.is_full_for(path):
-            if not http.answered and now_s - next(iter(sender.began_s.values())) > SLOW_S:
-                sender.limited_until_s = now_s + OVERLOADED_S
-            if now_s < sender.limited_until_s or self._delayed:
-                self._reject(http, now_s)
-                return True
-        sender.began_s[http] = now_s
-        sender.paths[path] += 1
+        sender = self._senders[_sender_of(request)]
+        if sender.is_full_for(request):
+            sender.waiting.append(_Waiting(self._monotonic(), http, request))
+            return True
+        sender.record_start(http, request, self._monotonic())
         return False
-
-    def _reject(self, http: HttpConnection, now_s: float) -> None:
-        self._rejected_s = now_s
-        if not self._credit and len(self._delayed) < DELAYED_MAX:
-            self._delayed.append((now_s + DELAY_S_MAX, http))
-        else:
-            self._credit = max(0, self._credit - 1)
-            http.reject(_REJECTION, closes=False)
 
     def record_end(self, http: HttpConnection, request: HttpRequest, *, is_rejected: bool) -> None:
         """Record that a handler has ended. ``is_rejected`` means that the node was too busy."""
-        sender = self._senders.get(_sender_of(request))
-        if sender is None or sender.began_s.pop(http, None) is None:
+        sender, now_s = self._senders.get(_sender_of(request)), self._monotonic()
+        if sender is None or (began_s := sender.began_s.pop(http, None)) is None:
             return
         path = tuple(request.segments)
         sender.paths[path] -= 1
         if not sender.paths[path]:
             del sender.paths[path]
         if is_rejected:
-            self._rejected_s, self._credit = self._monotonic(), max(0, self._credit - 1)
-            sender.limited_until_s = self._rejected_s + OVERLOADED_S
+            self._overloaded_s = now_s
+            http.end_after_rejection()
+        if not is_rejected and now_s - began_s < SLOW_S:
+            self._release(sender, 2)
+        elif len(sender.began_s) < RUNNING_MIN or not self._lags():
+            self._release(sender, 1)
+
+    def _release(self, sender: _Sender, count: int) -> None:
+        """Start up to ``count`` waiting requests."""
+        sender.starts_due += count
+        if sender.starts_due > count:  # A handler has ended at once. The outer call continues.
             return
-        self._credit = min(CREDIT_MAX, self._credit + REJECTIONS_PER_RESPONSE)
-        while self._delayed and self._credit:
-            self._credit -= 1
-            self._delayed.popleft()[1].reject(_REJECTION, closes=False)
+        while sender.starts_due and sender.waiting:
+            since_s, http, request = sender.waiting.popleft()
+            now_s = self._monotonic()
+            if http.is_closed or (http.has_client_ended and now_s - since_s > SLOW_S):
+                self._reject(http)  # The client has most likely given up.
+            else:
+                sender.record_start(http, request, now_s)
+                self._resume(http, request)
+                sender.starts_due -= 1
+        sender.starts_due = 0
+
+    def _reject(self, http: HttpConnection) -> None:
+        self._on_shed()
+        http.end_after_rejection()
+        http.respond(_REJECTION)
 
     async def _run(self) -> None:
-        """Send the delayed rejections that are due, and forget idle senders."""
-        while self._senders or self._delayed:
+        """Reject the requests that have waited too long, and forget idle senders."""
+        while self._senders:
             await trio.sleep(CHECK_S)
             now_s = self._monotonic()
-            while self._delayed and self._delayed[0][0] <= now_s:
-                self._delayed.popleft()[1].reject(_REJECTION, closes=True)
             for name, sender in list(self._senders.items()):
-                if not sender.began_s and now_s >= sender.limited_until_s:
+                waiting = sender.waiting
+                if self._loop.lag_s < LAG_S / 4:  # The running requests wait for something else.
+                    self._release(sender, len(sender.began_s))
+                if waiting and now_s - waiting[0].since_s > LONG_WAIT_S:
+                    self._overloaded_s = now_s
+                while waiting and now_s - waiting[0].since_s > WAIT_S_MAX:
+                    self._reject(waiting.popleft().http)
+                if not sender.began_s and not waiting:
                     del self._senders[name]
-        self.is_active, self._credit = False, CREDIT_MAX
-        self._set_pace("normal")
+        self.is_active = False
 
 
 def _sender_of(request: HttpRequest) -> Hashable:

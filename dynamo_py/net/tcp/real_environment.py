@@ -35,13 +35,13 @@ from dynamo_py.net.tcp.sockets import (
     split_address,
     translated_errors,
     unacknowledged_bytes,
+    waiting_connections,
 )
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.application.node_threads import for_node, this_thread
 from dynamo_py.runtime.environment import (
+    BACKLOG_MAX,
     EAGER_ACCEPTS,
-    SLOW_BACKLOG,
-    AcceptPace,
     Certificate,
     Connection,
     Environment,
@@ -64,8 +64,6 @@ Otherwise all nodes that dial an unreachable host would send their SYN packets a
 With the jitter, one node reaches the host soon after it returns, and the others then hear that it
 is back.
 """
-BACKLOG = 1024
-"""Maximum number of connections that wait to be accepted."""
 PEEKED_BYTES = 256
 """Maximum number of unread bytes that `TcpConnection.may_contain` inspects."""
 ACCEPTS_PER_TURN = 4
@@ -328,12 +326,16 @@ class TcpListening:
         """The bound address, or the first of them if there are several."""
         return self._address
 
-    def set_pace(self, pace: AcceptPace) -> None:
+    def waiting(self) -> int:
+        """See `Listening.waiting`."""
+        return max(map(waiting_connections, self._sockets))
+
+    def set_pace(self, backlog: int, *, is_eager: bool) -> None:
         """See `Listening.set_pace`."""
-        self._is_eager = pace == "eager"
+        self._is_eager = is_eager
         for listening in self._sockets:
             with suppress(OSError):  # The port may be closed.
-                listening.listen(SLOW_BACKLOG if pace == "slow" else BACKLOG)
+                listening.listen(backlog)
 
     async def accept(self) -> Connection:
         """Return the next connection. While file descriptors are scarce, close new ones instead."""
@@ -468,7 +470,7 @@ class TcpTransport:
                 both = await _listen_on_both(port, *_BOTH_FAMILIES[host])
                 return TcpListening(both, self._refusals)
             # A host name may resolve to several addresses. Only the first is kept.
-            listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+            listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG_MAX)
             for extra in listeners[1:]:
                 await extra.aclose()
             return TcpListening(listeners[:1], self._refusals)
@@ -484,11 +486,11 @@ async def _listen_on_both(port: int, host: str, other: str) -> list[trio.SocketL
     This uses two sockets, because a dual-stack socket would report IPv4 addresses in IPv6 form.
     Raises `OSError`.
     """
-    listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+    listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG_MAX)
     # If ``port`` is 0, the system has chosen one, and the second socket needs the same.
     bound = listeners[0].socket.getsockname()[1]
     try:
-        listeners += await trio.open_tcp_listeners(bound, host=other, backlog=BACKLOG)
+        listeners += await trio.open_tcp_listeners(bound, host=other, backlog=BACKLOG_MAX)
     except OSError as error:
         # Clients may try the other address first, and must not reach a different program there.
         # Other errors are ignored, because the machine may lack that address family.

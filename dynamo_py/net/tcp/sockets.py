@@ -158,6 +158,16 @@ def path_stats(connected: socket.socket) -> PathStats:
     return PathStats(packets, max(0, retransmitted - duplicates), round_trip_us / 1e6)
 
 
+def waiting_connections(listening: socket.socket) -> int:
+    """Return the number of connections in a port's backlog. Only Linux provides it."""
+    if sys.platform == "linux":
+        with suppress(OSError, struct.error):
+            # For a listening socket, the field `tcpi_unacked` holds this number.
+            info = listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28)
+            return int(struct.unpack("24xI", info)[0])
+    return 0
+
+
 def set_tcp_options(connected: socket.socket, unacked_s: float = UNACKED_S) -> None:
     """Disable Nagle's algorithm, and let the kernel detect if the other host vanishes."""
     options = {

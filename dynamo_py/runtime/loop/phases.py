@@ -30,6 +30,9 @@ LONG_PASS_PHASES = 8
 """Factor for the time limit of the read phase, once a pass has taken `LAG_S`."""
 DEFERRABLE_READS_MIN = 16
 """Number of deferrable connections that a pass reads even if it has already taken `LAG_S`."""
+DEFERRED_SHARE = 1 / 4
+"""The share of the deferred connections that a pass reads in addition. Otherwise a long queue could
+form on their sockets, where no admission sees it."""
 LAG_S = 0.02
 """A process is short of CPU time if its input waits for longer than this on average."""
 LAG_PERIOD_S = 0.2
@@ -96,7 +99,7 @@ class PhaseQueues:
         """The average time for which input waited to be read, at the end of the last pass."""
         self._deferred: dict[Reader, None] = {}
         """The readers that the last pass has left out. The next pass begins with them."""
-        self._deferrable_reads = 0
+        self._deferrable_reads_left = 0
         self._pass_began_s: float | None = None
         self._pass_ended_s = 0.0
 
@@ -141,8 +144,9 @@ class PhaseQueues:
         """Call the readable readers, oldest first, until all are done or `PHASE_S` has passed."""
         now_s = self._now_s()
         if self._pass_began_s is None:
-            self._pass_began_s, self._deferrable_reads = now_s, 0
+            self._pass_began_s, self._deferrable_reads_left = now_s, DEFERRABLE_READS_MIN
             if self._deferred:
+                self._deferrable_reads_left += int(DEFERRED_SHARE * len(self._deferred))
                 self.readable, self._deferred = self._deferred | self.readable, {}
         is_long = now_s - self._pass_began_s > LAG_S
         # Tasks have no time limit, so on a slow processor they could draw a pass out for seconds.
@@ -152,8 +156,8 @@ class PhaseQueues:
             reader = next(iter(readable))
             del readable[reader]
             if reader.is_deferrable:
-                self._deferrable_reads += 1
-                if is_long and self._deferrable_reads > DEFERRABLE_READS_MIN:
+                self._deferrable_reads_left -= 1
+                if is_long and self._deferrable_reads_left < 0:
                     self._deferred[reader] = None
                     continue
             self._call(reader, reader.read)

@@ -57,11 +57,6 @@ def _page(processor: Processor, arguments: Sequence[Any], page: RowPage) -> None
     processor.charge("row read", 1 + len(page.rows))
 
 
-def _rejection(processor: Processor, arguments: Sequence[Any], is_rejected: bool) -> None:
-    if is_rejected:
-        processor.charge("http rejection")
-
-
 def _per_call(unit: str) -> Meter:
     return lambda processor, arguments, result: processor.charge(unit)
 
@@ -74,7 +69,7 @@ def _per_item(unit: str) -> Meter:
 _METHODS: tuple[tuple[type, str, Meter], ...] = (
     (FrameDecoder, "feed", _frames),
     (HttpServer, "_respond", _per_call("http request")),
-    (Shedding, "rejects", _rejection),
+    (Shedding, "_reject", _per_call("http rejection")),
     (Coordinator, "begin", _batch),
     (Record, "merge", _merge),
     (MemoryEngine, "get", _per_call("row read")),

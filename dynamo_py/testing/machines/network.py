@@ -52,8 +52,6 @@ from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_address, split_address
 from dynamo_py.runtime.environment import (
     EAGER_ACCEPTS,
-    SLOW_BACKLOG,
-    AcceptPace,
     Certificate,
     Connection,
     Listening,
@@ -878,15 +876,19 @@ class SimulatedListening:
     def __init__(self, boot: Boot, address: str) -> None:
         self.address = address
         self._boot = boot
-        self._pace: AcceptPace = "normal"
+        self._backlog_max, self._is_eager = BACKLOG, False
         self._accepted = 0
         self._backlog: deque[SimulatedConnection] = deque()
         self._arrived = Signal()
         self._is_closed = False
 
-    def set_pace(self, pace: AcceptPace) -> None:
+    def waiting(self) -> int:
+        """See `Listening.waiting`."""
+        return len(self._backlog)
+
+    def set_pace(self, backlog: int, *, is_eager: bool) -> None:
         """See `Listening.set_pace`."""
-        self._pace = pace
+        self._backlog_max, self._is_eager = min(BACKLOG, backlog), is_eager
 
     async def accept(self) -> Connection:
         """Wait for the next connection.
@@ -896,7 +898,7 @@ class SimulatedListening:
         In a crashed process, this call never returns.
         """
         self._accepted += 1
-        is_in_a_row = self._pace == "eager" and self._accepted % EAGER_ACCEPTS
+        is_in_a_row = self._is_eager and self._accepted % EAGER_ACCEPTS
         if (self._backlog and not is_in_a_row) or self._is_closed:
             await trio.lowlevel.checkpoint()
         while self._boot.is_alive and not (self._backlog or self._is_closed):
@@ -919,7 +921,7 @@ class SimulatedListening:
     @property
     def is_full(self) -> bool:
         """Whether the backlog is full."""
-        return len(self._backlog) >= (SLOW_BACKLOG if self._pace == "slow" else BACKLOG)
+        return len(self._backlog) >= self._backlog_max
 
     def take(self, connection: SimulatedConnection) -> bool:
         """Add ``connection`` to the backlog. Return False if the listener is closed or full."""

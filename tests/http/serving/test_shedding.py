@@ -1,7 +1,8 @@
-"""A lagging node limits the HTTP clients that flood it, and only those."""
+"""A lagging node holds back the HTTP clients that flood it, and only those."""
 
 from __future__ import annotations
 
+from collections import deque
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -9,58 +10,109 @@ import pytest
 import trio
 
 from dynamo_py.http.protocol.exchange import HttpRequest
-from dynamo_py.http.serving.shedding import CREDIT_MAX, DELAY_S_MAX, REQUESTS_MAX, SLOW_S, Shedding
+from dynamo_py.http.serving.shedding import CHECK_S, RUNNING_MIN, SLOW_S, WAIT_S_MAX, Shedding
+
+
+class Client:
+    is_closed = has_client_ended = is_ending = False
+    rejection = None
+
+    def end_after_rejection(self):
+        self.is_ending = True
+
+    def respond(self, response):
+        self.rejection = response
 
 
 class Port:
     def __init__(self, nursery):
-        self.loop, self.listening = SimpleNamespace(lag_ms=40), Mock()
-        self.shedding = Shedding(trio.current_time, self.loop, nursery.start_soon, self.listening)
-        self.served, self.rejections = [], []
-
-    def rejects(self, key, bucket="b", host="10.0.0.1", answered=0):
-        request = HttpRequest("PUT", (bucket, str(key)), remote=f"{host}:5")
-        request.parameters = {"bucket": bucket}
-        http = Mock(
-            answered=answered, reject=lambda *a, closes: self.rejections.append((*a, closes))
+        self.loop, self.on_shed = SimpleNamespace(lag_ms=40, lag_s=0.04), Mock()
+        self.shedding = Shedding(
+            trio.current_time, self.loop, nursery.start_soon, resume=self.run, on_shed=self.on_shed
         )
-        if self.shedding.rejects(http, request):
+        self.running, self.held, self.served, self.ends_at_once = deque(), [], 0, False
+
+    def holds(self, key, bucket="b", host="10.0.0.1"):
+        http, request = Client(), HttpRequest("PUT", (bucket, str(key)), remote=f"{host}:5")
+        request.parameters = {"bucket": bucket}
+        if self.shedding.holds(http, request):
+            self.held.append(http)
             return True
-        self.served.append((http, request))
+        self.run(http, request)
         return False
 
-    async def fill(self, keys):
-        assert not any(self.rejects(number % keys) for number in range(REQUESTS_MAX + 1))
-        await trio.sleep(2 * SLOW_S)
+    def run(self, http, request):
+        self.running.append((http, request))
+        if self.ends_at_once:
+            self.finish()
+
+    def finish(self):
+        self.served += 1
+        self.shedding.record_end(*self.running.popleft(), is_rejected=False)
+
+    def fill(self, count, keys=1):
+        for number in range(count):
+            self.holds(number % keys)
+
+
+@pytest.fixture
+async def port(nursery, autojump_clock):
+    return Port(nursery)
 
 
 @pytest.mark.parametrize("keys", [1, 1000])
-async def test_a_growing_pool_gets_503_while_others_are_served(nursery, autojump_clock, keys):
-    port = Port(nursery)
-    await port.fill(keys)
-    assert not port.rejects(0, answered=1), "a fixed pool of connections may wait"
-    assert port.rejects(0)
-    ((response, _),) = port.rejections
-    assert (response.status, response.headers["Retry-After"]) == (503, "1")
-    assert response.headers["X-Dynamo-Outcome"] == "not_applied"
-    assert not port.rejects(0, bucket="other")
-    assert not port.rejects(0, host="10.0.0.2")
-    assert port.rejects("other key") == (keys > 1)
-    port.loop.lag_ms = 0
-    assert not port.rejects(0), "slow requests alone are no overload"
+async def test_a_flood_waits_while_others_are_served(port, keys):
+    port.fill(RUNNING_MIN, keys)
+    assert port.holds(0)
+    assert not port.holds(0, bucket="other")
+    assert not port.holds(0, host="10.0.0.2")
+    assert port.holds("other key") == (keys > 1)
 
 
-async def test_a_flood_is_slowed_down_until_it_ends(nursery, autojump_clock):
-    port = Port(nursery)
-    await port.fill(1)
-    assert all(port.rejects(0) for _ in range(CREDIT_MAX + 5))
-    assert len(port.rejections) == CREDIT_MAX
-    await port.shedding.before_accept(10)
-    port.listening.set_pace.assert_called_with("slow")
-    await trio.sleep(DELAY_S_MAX + 1)
-    assert [closes for _, closes in port.rejections] == [False] * CREDIT_MAX + [True] * 5
-    for served in port.served:
-        port.shedding.record_end(*served, is_rejected=False)
+async def test_slow_requests_alone_are_no_overload(port):
+    port.fill(2 * RUNNING_MIN)
+    port.loop.lag_ms = port.loop.lag_s = 0
+    await trio.sleep(2 * CHECK_S)
+    assert len(port.running) == 2 * RUNNING_MIN
+    assert not port.holds(0)
+
+
+async def test_a_large_pool_that_can_be_served_in_time_gets_no_503(port):
+    port.fill(1000)
+    for _ in range(100):
+        await trio.sleep(0.05)
+        for _ in range(30):
+            port.finish()
+            port.holds(0)
+    assert not port.on_shed.called
+    assert len(port.running) < 500
+
+
+async def test_a_long_wait_ends_with_503_and_closes_the_connection(port):
+    port.fill(RUNNING_MIN + 1)
+    await trio.sleep(WAIT_S_MAX + 1.5 * CHECK_S)
+    (http,) = port.held
+    assert (http.rejection.status, http.rejection.headers["Retry-After"]) == (503, "1")
+    assert http.rejection.headers["X-Dynamo-Outcome"] == "not_applied"
+    assert http.is_ending
+    assert port.shedding.is_overloaded
+    while port.running:
+        port.finish()
     await trio.sleep(1)
-    port.listening.set_pace.assert_called_with("normal")
     assert not port.shedding.is_active
+    assert not port.shedding.is_overloaded
+
+
+async def test_the_request_of_a_departed_client_is_not_executed(port):
+    port.fill(RUNNING_MIN + 2)
+    await trio.sleep(2 * SLOW_S)
+    port.held[0].has_client_ended = True
+    port.finish()
+    assert [http for http, _ in port.running if http in port.held] == port.held[1:]
+
+
+async def test_handlers_that_end_at_once_do_not_recurse(port):
+    port.fill(RUNNING_MIN + 2000)
+    port.ends_at_once = True
+    port.finish()
+    assert port.served == 2001

@@ -1,0 +1,69 @@
+"""Bounds the time for which new connections wait in the kernel's backlog of the HTTP port.
+
+A client sends its request as soon as the kernel has queued its connection, and no admission can see
+the request there. Behind a long backlog, a busy node would serve only clients that have given up.
+
+So a backlog that does not empty is shortened to the connections that are accepted in `WAIT_S`.
+Further clients cannot connect, which costs the node nothing and leaves their requests unsent. The
+connections that are already beyond the new length are accepted eagerly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from dynamo_py.runtime.environment import BACKLOG_MAX, Listening
+
+WAIT_S = 0.4
+"""Target for the wait in a full backlog."""
+BACKLOG_MIN = 4
+ADJUST_S = 0.25
+"""Interval at which the length is adjusted, until it is back at `BACKLOG_MAX`."""
+PAUSE_S = 0.1
+"""Pause between two accepts while the open connections already bring too many requests."""
+
+
+class AcceptBacklog:
+    """Sets the pace of one port. ``start`` starts a task."""
+
+    def __init__(
+        self, listening: Listening, monotonic: Callable[[], float], start: Callable[..., None]
+    ) -> None:
+        self._listening = listening
+        self._monotonic = monotonic
+        self._start = start
+        self._length = BACKLOG_MAX
+        self._is_adjusting = self._is_eager = self._was_empty = False
+        self._accepted = 0
+        """Number of accepts since the last adjustment, without the eager ones."""
+
+    async def before_accept(self, *, is_overloaded: bool) -> None:
+        """Wait until the next connection may be accepted."""
+        waiting = self._listening.waiting()
+        self._was_empty |= not waiting
+        if waiting > BACKLOG_MIN and not self._is_adjusting:
+            self._is_adjusting = True
+            self._start(self._adjust)
+        is_eager = waiting > self._length + 1  # Linux queues one more than it is asked to.
+        if is_eager != self._is_eager:
+            self._is_eager = is_eager
+            self._listening.set_pace(self._length, is_eager=is_eager)
+        if not is_eager:
+            self._accepted += 1
+            if is_overloaded:
+                await trio.sleep(PAUSE_S)
+
+    async def _adjust(self) -> None:
+        while self._is_adjusting:
+            began_s = self._monotonic()
+            self._accepted, self._was_empty = 0, False
+            await trio.sleep(ADJUST_S)
+            length = int(self._accepted * WAIT_S / max(ADJUST_S, self._monotonic() - began_s))
+            if self._was_empty or not self._listening.waiting():
+                # Grow in steps, because the clients that were turned away are about to try again.
+                length = max(length, 2 * self._length)
+            self._length = max(BACKLOG_MIN, min(BACKLOG_MAX, length))
+            self._listening.set_pace(self._length, is_eager=self._is_eager)
+            self._is_adjusting = self._length < BACKLOG_MAX
