@@ -11,6 +11,8 @@ import trio
 
 from dynamo_py.http.protocol.exchange import HttpRequest
 from dynamo_py.http.serving.shedding import CHECK_S, RUNNING_MIN, SLOW_S, WAIT_S_MAX, Shedding
+from dynamo_py.runtime.loop.phases import PhaseQueues
+from dynamo_py.testing.spikes.measurement import HTTP_PORT, run_with_http
 
 
 class Client:
@@ -56,12 +58,12 @@ class Port:
 
 
 @pytest.fixture
-async def port(nursery, autojump_clock):
+async def port(nursery):
     return Port(nursery)
 
 
 @pytest.mark.parametrize("keys", [1, 1000])
-async def test_a_flood_waits_while_others_are_served(port, keys):
+async def test_a_flood_waits_while_others_are_served(port, autojump_clock, keys):
     port.fill(RUNNING_MIN, keys)
     assert port.holds(0)
     assert not port.holds(0, bucket="other")
@@ -69,7 +71,7 @@ async def test_a_flood_waits_while_others_are_served(port, keys):
     assert port.holds("other key") == (keys > 1)
 
 
-async def test_slow_requests_alone_are_no_overload(port):
+async def test_slow_requests_alone_are_no_overload(port, autojump_clock):
     port.fill(2 * RUNNING_MIN)
     port.loop.lag_ms = port.loop.lag_s = 0
     await trio.sleep(2 * CHECK_S)
@@ -77,7 +79,7 @@ async def test_slow_requests_alone_are_no_overload(port):
     assert not port.holds(0)
 
 
-async def test_a_large_pool_that_can_be_served_in_time_gets_no_503(port):
+async def test_a_large_pool_that_can_be_served_in_time_gets_no_503(port, autojump_clock):
     port.fill(1000)
     for _ in range(100):
         await trio.sleep(0.05)
@@ -88,7 +90,7 @@ async def test_a_large_pool_that_can_be_served_in_time_gets_no_503(port):
     assert len(port.running) < 500
 
 
-async def test_a_long_wait_ends_with_503_and_closes_the_connection(port):
+async def test_a_long_wait_ends_with_503_and_closes_the_connection(port, autojump_clock):
     port.fill(RUNNING_MIN + 1)
     await trio.sleep(WAIT_S_MAX + 1.5 * CHECK_S)
     (http,) = port.held
@@ -103,7 +105,7 @@ async def test_a_long_wait_ends_with_503_and_closes_the_connection(port):
     assert not port.shedding.is_overloaded
 
 
-async def test_the_request_of_a_departed_client_is_not_executed(port):
+async def test_the_request_of_a_departed_client_is_not_executed(port, autojump_clock):
     port.fill(RUNNING_MIN + 2)
     await trio.sleep(2 * SLOW_S)
     port.held[0].has_client_ended = True
@@ -111,8 +113,26 @@ async def test_the_request_of_a_departed_client_is_not_executed(port):
     assert [http for http, _ in port.running if http in port.held] == port.held[1:]
 
 
-async def test_handlers_that_end_at_once_do_not_recurse(port):
+async def test_handlers_that_end_at_once_do_not_recurse(port, autojump_clock):
     port.fill(RUNNING_MIN + 2000)
     port.ends_at_once = True
     port.finish()
     assert port.served == 2001
+
+
+@pytest.mark.slow
+def test_pipelined_requests_make_only_their_own_connection_deferrable(monkeypatch):
+    marked = set()
+    monkeypatch.setattr(
+        PhaseQueues, "make_deferrable", lambda self: marked.add(self.current_reader)
+    )
+
+    async def main(sim):
+        address = f"{sim.hosts[0].machine}:{HTTP_PORT}"
+        connection = await sim.network.transport("proxy").connect(address)
+        await trio.sleep(1)
+        await connection.send_all(b"GET /buckets/b/keys/k HTTP/1.1\r\nHost: localhost\r\n\r\n" * 2)
+        await trio.sleep(1)
+
+    run_with_http(main, seed=1, nodes=3)
+    assert len(marked - {None}) == 1

@@ -280,3 +280,15 @@ async def test_a_connection_that_is_accepted_without_an_address_is_skipped(monke
     await connection.aclose()
     await listening.aclose()
     assert connection.remote == "127.0.0.1:2"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the backlog")
+async def test_a_shortened_backlog_keeps_and_counts_its_connections():
+    listening = await TcpTransport().listen("127.0.0.1:0")
+    async with contextlib.aclosing(listening):
+        for _ in range(5):
+            await (await TcpTransport().connect(listening.address)).aclose()
+        listening.set_pace(1, is_eager=True)
+        for left in reversed(range(5)):
+            await (await listening.accept()).aclose()
+            assert listening.waiting() == left
