@@ -6,6 +6,9 @@ the request there. Behind a long backlog, a busy node would serve only clients t
 So a backlog that does not empty is shortened to the connections that are accepted in `WAIT_S`.
 Further clients cannot connect, which costs the node nothing and leaves their requests unsent. The
 connections that are already beyond the new length are accepted eagerly.
+
+A full backlog stays shut until it has mostly drained. All handshakes that overlap are answered if
+there is one free place, so offering places one by one would make many clients send in vain.
 """
 
 from __future__ import annotations
@@ -23,6 +26,8 @@ ADJUST_S = 0.25
 """Interval at which the length is adjusted, until it is back at `BACKLOG_MAX`."""
 PAUSE_S = 0.1
 """Pause between two accepts while the open connections already bring too many requests."""
+FULL_PAUSE_S = 0.5
+"""The longer pause that applies if the backlog has filled up as well."""
 
 
 class AcceptBacklog:
@@ -35,7 +40,7 @@ class AcceptBacklog:
         self._monotonic = monotonic
         self._start = start
         self._length = BACKLOG_MAX
-        self._is_adjusting = self._is_eager = self._was_empty = False
+        self._is_adjusting = self._is_eager = self._is_shut = self._was_empty = False
         self._accepted = 0
         """Number of accepts since the last adjustment, without the eager ones."""
 
@@ -47,13 +52,17 @@ class AcceptBacklog:
             self._is_adjusting = True
             self._start(self._adjust)
         is_eager = waiting > self._length + 1  # Linux queues one more than it is asked to.
-        if is_eager != self._is_eager:
-            self._is_eager = is_eager
-            self._listening.set_pace(self._length, is_eager=is_eager)
+        is_shut = waiting > self._length // 4 if self._is_shut else waiting >= self._length
+        if (is_eager, is_shut) != (self._is_eager, self._is_shut):
+            self._is_eager, self._is_shut = is_eager, is_shut
+            self._set_pace()
         if not is_eager:
             self._accepted += 1
             if is_overloaded:
-                await trio.sleep(PAUSE_S)
+                await trio.sleep(FULL_PAUSE_S if is_shut else PAUSE_S)
+
+    def _set_pace(self) -> None:
+        self._listening.set_pace(0 if self._is_shut else self._length, is_eager=self._is_eager)
 
     async def _adjust(self) -> None:
         while self._is_adjusting:
@@ -65,5 +74,5 @@ class AcceptBacklog:
                 # Grow in steps, because the clients that were turned away are about to try again.
                 length = max(length, 2 * self._length)
             self._length = max(BACKLOG_MIN, min(BACKLOG_MAX, length))
-            self._listening.set_pace(self._length, is_eager=self._is_eager)
+            self._set_pace()
             self._is_adjusting = self._length < BACKLOG_MAX
