@@ -22,6 +22,8 @@ from dynamo_py.runtime.environment import BACKLOG_MAX, Listening
 WAIT_S = 0.4
 """Target for the wait in a full backlog."""
 BACKLOG_MIN = 4
+BURST_ROOM = 48
+"""Further places for connections that arrive together, unless the port is overloaded."""
 ADJUST_S = 0.25
 """Interval at which the length is adjusted, until it is back at `BACKLOG_MAX`."""
 PAUSE_S = 0.1
@@ -40,6 +42,7 @@ class AcceptBacklog:
         self._monotonic = monotonic
         self._start = start
         self._length = BACKLOG_MAX
+        self._is_overloaded = False
         self._is_adjusting = self._is_eager = self._is_shut = self._was_empty = False
         self._accepted = 0
         """Number of accepts since the last adjustment, without the eager ones."""
@@ -47,6 +50,7 @@ class AcceptBacklog:
     async def before_accept(self, *, is_overloaded: bool) -> None:
         """Wait until the next connection may be accepted."""
         waiting = self._listening.waiting()
+        self._is_overloaded = is_overloaded
         self._was_empty |= not waiting
         if waiting > BACKLOG_MIN and not self._is_adjusting:
             self._is_adjusting = True
@@ -62,7 +66,8 @@ class AcceptBacklog:
                 await trio.sleep(FULL_PAUSE_S if is_shut else PAUSE_S)
 
     def _set_pace(self) -> None:
-        self._listening.set_pace(0 if self._is_shut else self._length, is_eager=self._is_eager)
+        places = min(BACKLOG_MAX, self._length + (0 if self._is_overloaded else BURST_ROOM))
+        self._listening.set_pace(0 if self._is_shut else places, is_eager=self._is_eager)
 
     async def _adjust(self) -> None:
         while self._is_adjusting:
