@@ -3,7 +3,7 @@
 A client sends its request as soon as the kernel has queued its connection, and no admission can see
 the request there. Behind a long backlog, a busy node would serve only clients that have given up.
 
-So a backlog that does not empty is shortened to the connections that are accepted in `WAIT_S`.
+So a backlog with a long wait is shortened to the connections that are accepted in `WAIT_S`.
 Further clients cannot connect, which costs the node nothing and leaves their requests unsent. The
 connections that are already beyond the new length are accepted eagerly.
 
@@ -19,8 +19,10 @@ import trio
 
 from dynamo_py.runtime.environment import BACKLOG_MAX, Listening
 
+TOLERATED_S = 1.0
+"""A shorter wait is left alone, because a client that cannot connect retries after a second."""
 WAIT_S = 0.4
-"""Target for the wait in a full backlog."""
+"""Target for the wait in a shortened backlog."""
 BACKLOG_MIN = 4
 BURST_ROOM = 48
 """Further places for connections that arrive together, unless the port is overloaded."""
@@ -74,8 +76,10 @@ class AcceptBacklog:
             began_s = self._monotonic()
             self._accepted, self._was_empty = 0, False
             await trio.sleep(ADJUST_S)
-            length = int(self._accepted * WAIT_S / max(ADJUST_S, self._monotonic() - began_s))
-            if self._was_empty or not self._listening.waiting():
+            rate = self._accepted / max(ADJUST_S, self._monotonic() - began_s)
+            length, waiting = int(rate * WAIT_S), self._listening.waiting()
+            is_tolerated = self._length == BACKLOG_MAX and waiting <= rate * TOLERATED_S
+            if is_tolerated or self._was_empty or not waiting:
                 # Grow in steps, because the clients that were turned away are about to try again.
                 length = max(length, 2 * self._length)
             self._length = max(BACKLOG_MIN, min(BACKLOG_MAX, length))

@@ -46,3 +46,12 @@ async def test_the_backlog_is_short_during_a_spike(
     await trio.sleep(5)
     assert max(port.waits_s) < wait_s
     assert (port.length, port.is_eager) == (BACKLOG_MAX, False)
+
+
+async def test_callers_that_wait_under_a_second_can_always_connect(nursery, autojump_clock):
+    port = Port()
+    nursery.start_soon(port.serve, nursery, False)
+    for _ in range(100):
+        port.queued_s.extend([trio.current_time()] * (35 - port.waiting()))
+        await trio.sleep(0.02)
+        assert port.length == BACKLOG_MAX
