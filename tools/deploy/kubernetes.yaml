@@ -122,10 +122,13 @@ spec:
           livenessProbe:
             httpGet: {path: /health/live, port: http, scheme: HTTPS}
             periodSeconds: 10
-            failureThreshold: 6
+            # An overloaded node accepts few connections, and a restart would only add load.
+            timeoutSeconds: 10
+            failureThreshold: 30
           readinessProbe:
             httpGet: {path: /health/ready, port: http, scheme: HTTPS}
             periodSeconds: 5
+            timeoutSeconds: 5
           resources:
             requests: {cpu: "1", memory: 1Gi}
             limits: {memory: 2Gi}
