@@ -1,14 +1,14 @@
 """The admission policy: a node starts only the work that it can finish. Pure.
 
 Requests that share a processor delay each other, so starting too many makes all of them time out
-half done. A `Window` therefore limits the running requests. It shrinks only while requests are slow
-*and* event loops lag, because waiting for a distant node or a held key costs nothing.
+half done. A `RequestWindow` therefore limits the running requests. It shrinks only while requests
+are slow *and* event loops lag, because waiting for a distant node or a held key costs nothing.
 
 The other requests wait unstarted, for at most `WAIT_SHARE_MAX` of their timeout. The earlier a
 request is rejected, the less it costs, so the limit is applied in three places:
 
     check                   rejects a request if
-    `before_decoding`       its sender's `Backlog` predicts a long wait. Only its header is read.
+    `before_decoding`       its `SenderBacklog` predicts a long wait. Only its header is read.
     `after_socket_wait`     it has waited too long on the socket.
     `patience_s`            it has waited too long for room in the window.
 
@@ -97,7 +97,7 @@ RequestKind: TypeAlias = Literal["keys", "admin", "own"]
 a client, and "own" is a request from this process itself."""
 
 
-class Window:
+class RequestWindow:
     """Limits the total weight of the running requests. A get or a put weighs 1.
 
     A request may start while `running` is below `size`. The caller adds its weight to `running` and
@@ -152,7 +152,7 @@ class Window:
         return is_light and not self.is_overloaded(now_s)
 
 
-class Backlog:
+class SenderBacklog:
     """Predicts the wait of one sender's requests, from the rate at which they have started."""
 
     __slots__ = ("_since_s", "_started", "waiting")

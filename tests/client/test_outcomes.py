@@ -266,7 +266,7 @@ def test_a_request_cannot_be_declared_without_saying_whether_it_changes_state():
     class Purge(Request[Done], frozen=True):
         pass
 
-    unused = max(*RETIRED, *(each.number for each in DECLARED.values())) + 1
+    unused = max(set(range(255)) - {*RETIRED, *(each.number for each in DECLARED.values())})
     with pytest.raises(TypeError, match="changes_state"):
         request(unused, needs=ANY_USER)
     with pytest.raises(TypeError, match="changes_state"):

@@ -12,8 +12,8 @@ from dynamo_py.net.admission import (
     WINDOW_AT_REST,
     WINDOW_MIN,
     Admission,
-    Backlog,
-    Window,
+    RequestWindow,
+    SenderBacklog,
     after_socket_wait,
     before_upload_wait,
 )
@@ -115,14 +115,14 @@ def saturated(window, *, rate, lag_s, seconds, from_s=0):
 
 @pytest.mark.parametrize(("rate", "size"), [(10, 16), (200, WINDOW_MIN), (10_000, 1500)])
 def test_with_lag_a_window_holds_only_the_work_of_a_moment(rate, size):
-    window = saturated(Window(), rate=rate, lag_s=0.0, seconds=1)
+    window = saturated(RequestWindow(), rate=rate, lag_s=0.0, seconds=1)
     assert window.size > 4096, "without lag, slow requests are only waiting for something"
     saturated(window, rate=rate, lag_s=0.1, seconds=3, from_s=1)
     assert window.size == pytest.approx(size, rel=0.01)
 
 
 def test_an_unused_window_returns_to_its_size_at_rest():
-    window = saturated(Window(), rate=10_000, lag_s=0.1, seconds=1)
+    window = saturated(RequestWindow(), rate=10_000, lag_s=0.1, seconds=1)
     window.running = 0
     for step in range(11, 50):
         window.adjust(step / 10, 0.0)
@@ -131,7 +131,7 @@ def test_an_unused_window_returns_to_its_size_at_rest():
 
 
 def test_a_backlog_predicts_the_wait_from_its_recent_rate():
-    backlog = Backlog(0.0)
+    backlog = SenderBacklog(0.0)
     backlog.waiting = 100
     assert backlog.expected_wait_s(0.01, is_nearly_full=False) == 0
     for at_s in [step / 1000 for step in range(5000)] + [5 + step / 50 for step in range(500)]:

@@ -53,6 +53,9 @@ class Members:
     def view(self):
         return self._home.view
 
+    def slowdown(self) -> float:
+        return 1.0
+
     def publish_hint_targets(self, targets) -> None:
         pass
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo_py.testing.spikes.calls import KINDS
-from dynamo_py.testing.spikes.load import Ended, Load
+from dynamo_py.testing.spikes.load import Ended, SimulatedLoad
 from dynamo_py.testing.spikes.measurement import Spike, SpikeResult, run_spike
 
 SHORT_S = 6.0
@@ -61,6 +61,6 @@ def test_each_missed_requirement_is_reported(worse):
 
 
 def test_only_calls_with_an_unknown_outcome_may_count_or_not():
-    load = Load(KINDS["counters"].call, [], random.Random(1))
+    load = SimulatedLoad(KINDS["counters"].call, [], random.Random(1))
     load.ended = [Ended(0, 1), Ended(0, 1, "late", is_unknown=True), Ended(0, 1, "rejected")]
     assert [load.miscount(applied) for applied in range(4)] == [-1, 0, 0, 1]

@@ -23,7 +23,7 @@ from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.logs import silence_logs
 from dynamo_py.testing.machines.processor import COSTS_S
-from dynamo_py.testing.spikes.calls import KINDS, Caller
+from dynamo_py.testing.spikes.calls import KINDS, SpikeCaller
 from dynamo_py.testing.spikes.http_client import HttpClient
 from dynamo_py.testing.spikes.measurement import PARTITIONS, callers_of, run_with_http, slowed
 
@@ -39,15 +39,15 @@ Cases = dict[str, Usage]
 """The usage of one call in each case."""
 
 
-async def _put_large_value(caller: Caller, number: int) -> None:
+async def _put_large_value(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket("large").put(str(number), LARGE_VALUE)
 
 
-async def _add_to_large_set(caller: Caller, number: int) -> None:
+async def _add_to_large_set(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket("large").set_of("set").add(LARGE_SET[number % len(LARGE_SET)])
 
 
-async def _measure(caller: Caller, used_so_far: Callable[[], Usage]) -> Cases:
+async def _measure(caller: SpikeCaller, used_so_far: Callable[[], Usage]) -> Cases:
     for kind in KINDS.values():
         await kind.prepare(caller.store)
     await caller.store.bucket("large").set_of("set").add(*LARGE_SET)
@@ -70,7 +70,7 @@ async def _on_real_nodes(first_port: int | None) -> Cases:
     setup = ClusterSetup(NODES, PARTITIONS, first_port, None)
     async with setup.started() as cluster, connect(*cluster.addresses) as store:
         addresses = [server.http or "" for server in servers_of(cluster)]
-        caller = Caller(store, HttpClient(real_environment().transport, addresses))
+        caller = SpikeCaller(store, HttpClient(real_environment().transport, addresses))
         return await _measure(caller, lambda: {"seconds": nodes_cpu_s(cluster)})
 
 

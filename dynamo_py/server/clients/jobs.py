@@ -12,7 +12,7 @@ from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.admission import Window
+from dynamo_py.net.admission import RequestWindow
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.unexpected_errors import OnUnexpected
@@ -80,7 +80,7 @@ class ClientJob(msgspec.Struct, gc=False):
     """Whether the request has already waited for its record to be read from disk."""
     weight: int = 1
     """The room that the request takes in a window."""
-    window: Window | None = None
+    window: RequestWindow | None = None
     """The window in which the request is running, if any."""
     queue_ticket: SharedTicket | None = None
     """The ticket under which the request has waited for its window. The request keeps it until its

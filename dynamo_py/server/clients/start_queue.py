@@ -19,7 +19,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net import admission
-from dynamo_py.net.admission import MORE_THAN_SERVED, Backlog, Window
+from dynamo_py.net.admission import MORE_THAN_SERVED, RequestWindow, SenderBacklog
 from dynamo_py.runtime.fair_queue import URGENT, FairQueue
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode
 from dynamo_py.server.clients.replies import ClientReplies
@@ -39,7 +39,7 @@ _STOPPED = NodeUnavailable("this node has stopped", outcome="not_applied")
 class _Waiter:
     job: ClientJob
     sender: Hashable
-    """Identifies the `Backlog` that counts the job, together with the type of its message."""
+    """Identifies the `SenderBacklog` that counts the job, together with the type of its message."""
     expires_s: float
 
 
@@ -67,9 +67,9 @@ class StartQueue:
         self._workers = tasks.workers
         self._execute = execute
         self._is_nearly_full = is_nearly_full
-        self._window = Window()
+        self._window = RequestWindow()
         self._queue: FairQueue[_Waiter] = FairQueue()
-        self.backlogs: dict[Hashable, dict[type[Message], Backlog]] = {}
+        self.backlogs: dict[Hashable, dict[type[Message], SenderBacklog]] = {}
         """The backlogs of each sender that has waiting jobs."""
         self._is_regulating = False
         self._pause = trio.CancelScope()
@@ -140,7 +140,7 @@ class StartQueue:
                     continue
             backlogs = self.backlogs.setdefault(sender, {})
             if kind not in backlogs:
-                backlogs[kind] = Backlog(job.started_s)
+                backlogs[kind] = SenderBacklog(job.started_s)
             backlogs[kind].waiting += 1
             expires_s = job.started_s + admission.patience_s(timeout_s)
             self._queue.add(path, _Waiter(job, sender, expires_s))
@@ -172,7 +172,7 @@ class StartQueue:
             self._execute(jobs, local_timeout_s)
         self._reject(expired, MORE_THAN_SERVED)
 
-    def _leave_backlog(self, waiter: _Waiter) -> Backlog:
+    def _leave_backlog(self, waiter: _Waiter) -> SenderBacklog:
         backlogs, kind = self.backlogs[waiter.sender], type(waiter.job.message)
         backlog = backlogs[kind]
         backlog.waiting -= 1

@@ -19,7 +19,7 @@ LOOP_TASK = "<event loop>"
 """The name of the task that runs a process's phases."""
 
 
-class Turns:
+class ProcessorTurns:
     """The ready tasks of one slow host."""
 
     def __init__(self, processor: Processor) -> None:

@@ -61,7 +61,7 @@ from dynamo_py.testing.machines import alarms
 from dynamo_py.testing.machines.metering import metered
 from dynamo_py.testing.machines.processor import Processor
 from dynamo_py.testing.machines.randomness import Streams
-from dynamo_py.testing.machines.turns import Turns
+from dynamo_py.testing.machines.turns import ProcessorTurns
 
 T = TypeVar("T")
 
@@ -141,7 +141,7 @@ class Scheduler:
         # For each paused host, the tasks that are ready to run, in the order in which they became
         # ready.
         self._withheld: dict[str, dict[Task, _Interception | None]] = {}
-        self._slow: dict[str | None, Turns] = {}
+        self._slow: dict[str | None, ProcessorTurns] = {}
         self._metering = ExitStack()
         self._main_scope = trio.CancelScope()
         self._stuck: Stuck | None = None
@@ -172,7 +172,7 @@ class Scheduler:
             if not self._slow:
                 self._metering.enter_context(metered(self._current_processor))
                 self._queue.select = self._take_turns
-            self._slow[host] = Turns(processor)
+            self._slow[host] = ProcessorTurns(processor)
 
     def _current_processor(self) -> Processor | None:
         task = getattr(_run.GLOBAL_RUN_CONTEXT, "task", None)

@@ -21,37 +21,37 @@ GROUP_KEYS = 8
 _PLAIN, _STRONG, _SORTED, _INDEXED = "spike", "strong/spike", "sorted/spike", "spike-indexed"
 
 
-class Caller(NamedTuple):
+class SpikeCaller(NamedTuple):
     """The clients of one application process."""
 
     store: Store
     http: HttpClient
 
 
-Call = Callable[[Caller, int], Awaitable[None]]
+Call = Callable[[SpikeCaller, int], Awaitable[None]]
 
 
 def _stored_key(number: int) -> str:
     return f"{number % GROUPS}/{number // GROUPS % GROUP_KEYS}"
 
 
-async def _get(caller: Caller, number: int) -> None:
+async def _get(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket(_PLAIN).get(_stored_key(number))
 
 
-async def _put(caller: Caller, number: int) -> None:
+async def _put(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket(_PLAIN).put(f"put {number}", VALUE)
 
 
-async def _update(caller: Caller, number: int) -> None:
+async def _update(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket(_PLAIN).update(f"update {number}", lambda _: VALUE)
 
 
-async def _add_to_counter(caller: Caller, number: int) -> None:
+async def _add_to_counter(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket(_PLAIN).counter(f"counter {number % CRDT_KEYS}").add(1)
 
 
-async def _add_to_hot_counter(caller: Caller, number: int) -> None:
+async def _add_to_hot_counter(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket(_PLAIN).counter("hot").add(1)
 
 
@@ -64,15 +64,15 @@ async def _counters_total(store: Store) -> int:
     return sum([await counter.value() for counter in counters])
 
 
-async def _add_to_set(caller: Caller, number: int) -> None:
+async def _add_to_set(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket(_PLAIN).set_of(f"set {number % CRDT_KEYS}").add(str(number))
 
 
-async def _put_strongly(caller: Caller, number: int) -> None:
+async def _put_strongly(caller: SpikeCaller, number: int) -> None:
     await caller.store.bucket(_STRONG).put(f"put {number}", VALUE, if_absent=True)
 
 
-async def _transact(caller: Caller, number: int) -> None:
+async def _transact(caller: SpikeCaller, number: int) -> None:
     bucket = caller.store.bucket(_STRONG, codec="json")
 
     async def change(tx: Transaction) -> None:
@@ -83,31 +83,31 @@ async def _transact(caller: Caller, number: int) -> None:
     await caller.store.transaction(change)
 
 
-async def _lock(caller: Caller, number: int) -> None:
+async def _lock(caller: SpikeCaller, number: int) -> None:
     async with caller.store.lock(f"spike {number}"):
         pass
 
 
-async def _scan(caller: Caller, number: int) -> None:
+async def _scan(caller: SpikeCaller, number: int) -> None:
     async for _ in caller.store.bucket(_SORTED).scan(f"{number % GROUPS}/", values=True):
         pass
 
 
-async def _find(caller: Caller, number: int) -> None:
+async def _find(caller: SpikeCaller, number: int) -> None:
     async for _ in caller.store.bucket(_INDEXED, codec="json").find("group", number % GROUPS):
         pass
 
 
-async def _read_snapshot(caller: Caller, number: int) -> None:
+async def _read_snapshot(caller: SpikeCaller, number: int) -> None:
     async with caller.store.snapshot(_STRONG) as snapshot:
         await snapshot.bucket(_STRONG).get(_stored_key(number))
 
 
-async def _put_over_http(caller: Caller, number: int) -> None:
+async def _put_over_http(caller: SpikeCaller, number: int) -> None:
     await caller.http.put(f"/buckets/{_PLAIN}/keys/http-{number}", VALUE)
 
 
-class Kind(NamedTuple):
+class CallKind(NamedTuple):
     """A kind of request."""
 
     call: Call
@@ -130,18 +130,18 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "get": Kind(_get, 80.0, reads=_PLAIN),
-    "put": Kind(_put, 40.0),
-    "update": Kind(_update, 40.0),
-    "counters": Kind(_add_to_counter, 30.0, count_applied=_counters_total),
-    "hot-counter": Kind(_add_to_hot_counter, 30.0, count_applied=_hot_total),
-    "sets": Kind(_add_to_set, 30.0),
-    "strong": Kind(_put_strongly, 30.0),
-    "transactions": Kind(_transact, 10.0),
-    "locks": Kind(_lock, 20.0),
-    "scans": Kind(_scan, 30.0, reads=_SORTED),
-    "finds": Kind(_find, 20.0, reads=_INDEXED),
-    "snapshots": Kind(_read_snapshot, 20.0, reads=_STRONG),
-    "http": Kind(_put_over_http, 30.0),
+    "get": CallKind(_get, 80.0, reads=_PLAIN),
+    "put": CallKind(_put, 40.0),
+    "update": CallKind(_update, 40.0),
+    "counters": CallKind(_add_to_counter, 30.0, count_applied=_counters_total),
+    "hot-counter": CallKind(_add_to_hot_counter, 30.0, count_applied=_hot_total),
+    "sets": CallKind(_add_to_set, 30.0),
+    "strong": CallKind(_put_strongly, 30.0),
+    "transactions": CallKind(_transact, 10.0),
+    "locks": CallKind(_lock, 20.0),
+    "scans": CallKind(_scan, 30.0, reads=_SORTED),
+    "finds": CallKind(_find, 20.0, reads=_INDEXED),
+    "snapshots": CallKind(_read_snapshot, 20.0, reads=_STRONG),
+    "http": CallKind(_put_over_http, 30.0),
 }
 """All kinds, by their names on the command line."""

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import trio
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.testing.spikes.calls import Call, Caller
+from dynamo_py.testing.spikes.calls import Call, SpikeCaller
 
 TICK_S = 0.005
 """The open loop starts the calls of this interval together, which makes a run much cheaper."""
@@ -27,10 +27,12 @@ class Ended(NamedTuple):
     is_unknown: bool = False
 
 
-class Load:
+class SimulatedLoad:
     """Makes calls through each of ``callers`` in turn, and records how they end."""
 
-    def __init__(self, call: Call, callers: Sequence[Caller], generator: random.Random) -> None:
+    def __init__(
+        self, call: Call, callers: Sequence[SpikeCaller], generator: random.Random
+    ) -> None:
         self.ended: list[Ended] = []
         self._call = call
         self._callers = callers

@@ -21,9 +21,9 @@ import trio
 from dynamo_py.config import HttpConfig
 from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
-from dynamo_py.testing.spikes.calls import KINDS, VALUE, Caller
+from dynamo_py.testing.spikes.calls import KINDS, VALUE, SpikeCaller
 from dynamo_py.testing.spikes.http_client import HttpClient
-from dynamo_py.testing.spikes.load import Load
+from dynamo_py.testing.spikes.load import SimulatedLoad
 
 T = TypeVar("T")
 
@@ -143,8 +143,8 @@ async def measure(sim: Simulation, spike: Spike) -> SpikeResult:
     kind, generator = KINDS[spike.kind], sim.streams.named("spike")
     await kind.prepare(sim.store)
     async with callers_of(sim, spike.clients + 1) as callers:
-        light = Load(_light_call, callers[:1], generator)
-        load = Load(kind.call, callers[1:], generator)
+        light = SimulatedLoad(_light_call, callers[:1], generator)
+        load = SimulatedLoad(kind.call, callers[1:], generator)
         with slowed(sim.hosts, spike.slowdown or kind.slowdown):
             await load.closed_loop(spike.clients, WARM_UP_S)
             capacity = await load.closed_loop(WAITING_CALLERS, CAPACITY_S)
@@ -178,7 +178,7 @@ async def measure(sim: Simulation, spike: Spike) -> SpikeResult:
 
 
 @asynccontextmanager
-async def callers_of(sim: Simulation, count: int) -> AsyncIterator[list[Caller]]:
+async def callers_of(sim: Simulation, count: int) -> AsyncIterator[list[SpikeCaller]]:
     """Connect ``count`` callers, each on its own host."""
     addresses = [f"{host.machine}:{HTTP_PORT}" for host in sim.hosts]
     async with AsyncExitStack() as stack:
@@ -186,7 +186,7 @@ async def callers_of(sim: Simulation, count: int) -> AsyncIterator[list[Caller]]
         for number in range(count):
             store = await stack.enter_async_context(sim.client(f"caller{number}"))
             http = HttpClient(sim.network.transport(f"proxy{number}"), addresses)
-            callers.append(Caller(store, http))
+            callers.append(SpikeCaller(store, http))
         yield callers
 
 
@@ -203,7 +203,7 @@ def slowed(hosts: Sequence[Host], slowdown: float) -> Iterator[None]:
             processor.slowdowns.remove(slowdown)
 
 
-async def _light_call(caller: Caller, number: int) -> None:
+async def _light_call(caller: SpikeCaller, number: int) -> None:
     bucket, key = caller.store.bucket("light"), str(number // 2)
     if number % 2:
         await bucket.get(key)

@@ -12,9 +12,9 @@ import trio
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.testing.simulation import Simulation
-from dynamo_py.testing.spikes.calls import KINDS, Caller
+from dynamo_py.testing.spikes.calls import KINDS, SpikeCaller
 from dynamo_py.testing.spikes.http_client import HttpClient
-from dynamo_py.testing.spikes.load import Load
+from dynamo_py.testing.spikes.load import SimulatedLoad
 from dynamo_py.testing.spikes.measurement import slowed
 
 RUSHED_KINDS = ("update", "counters", "hot-counter", "sets", "strong", "transactions", "locks")
@@ -28,8 +28,8 @@ async def rush(sim: Simulation, store: Store, within_s: float, note: Callable[[s
     generator = sim.streams.named("rush")
     name = generator.choice(RUSHED_KINDS)
     kind, duration_s = KINDS[name], min(DURATION_S_MAX, within_s)
-    caller = Caller(store, HttpClient(sim.network.transport("proxy"), ()))
-    load = Load(kind.call, [caller], generator)
+    caller = SpikeCaller(store, HttpClient(sim.network.transport("proxy"), ()))
+    load = SimulatedLoad(kind.call, [caller], generator)
     await trio.sleep(generator.uniform(0, within_s - duration_s))
     note(f"rush: {name}, {RATE:g} calls/s, all CPUs {kind.slowdown:g} times slower")
     with slowed(sim.hosts, kind.slowdown):

@@ -13,16 +13,16 @@ from dynamo_py.aio import open_store
 from dynamo_py.errors import DeadlineExceeded, Overloaded
 from ports import free_ports
 from studies.overload import loads
-from studies.overload.http_client import BUCKET, HttpClient
+from studies.overload.http_client import BUCKET, HttpPool
 from studies.overload.kinds import KINDS, VALUE, StoreCalls
-from studies.overload.loads import Burst, Load, OpenLoop, Tally
-from studies.overload.plot import Curve, Point, draw
-from studies.overload.trials import Spike, SpikeResult, judge_spike
+from studies.overload.loads import Burst, OfferedLoad, OpenLoop, Tally
+from studies.overload.plot import Curve, CurvePoint, draw
+from studies.overload.trials import SpikeFigures, SpikeTrial, judge_spike
 
 HALF = Tally(seconds=1, served=100, started=300, succeeded=100, not_applied=200)
 CALM = Tally(seconds=1, started=50, succeeded=50)
 FAILING = replace(CALM, succeeded=49)
-HEALTHY = SpikeResult(100, [HALF, HALF], CALM, CALM, CALM, [50, 90, 91], [50, 90, 91])
+HEALTHY = SpikeFigures(100, [HALF, HALF], CALM, CALM, CALM, [50, 90, 91], [50, 90, 91])
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ HEALTHY = SpikeResult(100, [HALF, HALF], CALM, CALM, CALM, [50, 90, 91], [50, 90
     ],
 )
 def test_each_fault_misses_its_own_target(change, words):
-    verdict = judge_spike("put", Spike(3, 300, 1, kills=False), HEALTHY._replace(**change))
+    verdict = judge_spike("put", SpikeTrial(3, 300, 1, kills=False), HEALTHY._replace(**change))
     (missed,) = (each for each in verdict.objectives if not each.is_met)
     assert words in missed.name
 
@@ -57,7 +57,7 @@ def test_a_call_that_never_ends_delays_no_other_and_counts_as_unknown(phase, mon
             raise DeadlineExceeded("late", outcome="unknown")
 
     async def main():
-        return await Load(call).run([phase])
+        return await OfferedLoad(call).run([phase])
 
     (tally,) = asyncio.run(main())
     assert (tally.started, tally.succeeded, tally.not_applied, tally.unknown) == (8, 2, 2, 4)
@@ -73,7 +73,7 @@ def test_every_kind_of_call_succeeds():
                 if kind != "http":
                     call = await StoreCalls(store).prepared(kind)
                     await call(number)
-            http = HttpClient([address])
+            http = HttpPool([address])
             await http.put(1)
             ((_, writer),) = http._idle
             writer.close()
@@ -83,7 +83,7 @@ def test_every_kind_of_call_succeeds():
 
 
 def test_the_plot_marks_the_points_at_which_the_generator_was_behind():
-    points = [Point(1, 1, is_behind=False), Point(2.5, 0.2, is_behind=True)]
+    points = [CurvePoint(1, 1, is_behind=False), CurvePoint(2.5, 0.2, is_behind=True)]
     first, second = ElementTree.fromstring(draw([Curve("a", "etcd", points)])).findall(
         ".//{*}circle"
     )

@@ -20,9 +20,9 @@ from studies.overload import trials
 from studies.overload.kinds import KINDS
 from studies.overload.loads import Burst
 from studies.overload.plot import LABELS, draw, measure_curve
-from studies.overload.stores import Setup
+from studies.overload.stores import StoreSetup
 
-Trial = tuple[str, Callable[[], Awaitable[trials.Verdict]]]
+Trial = tuple[str, Callable[[], Awaitable[trials.TrialVerdict]]]
 
 BURST_KINDS = tuple(kind for kind in KINDS if kind not in ("hot-counter", "http"))
 """Each burst also runs on one key, and HTTP does not use the store's client."""
@@ -97,7 +97,10 @@ def spike(
         raise click.UsageError("--kill needs a cluster of at least three nodes")
     # The gets of a `file:` store run in the caller, so they cannot overload the node.
     kinds = kinds or [kind for kind in KINDS if (store, kind) != ("file", "get")]
-    nodes, shape = Setup(store, setup, quota), trials.Spike(factor, seconds, calm_seconds, kill)
+    nodes, shape = (
+        StoreSetup(store, setup, quota),
+        trials.SpikeTrial(factor, seconds, calm_seconds, kill),
+    )
     planned = [(kind, partial(trials.run_spike, nodes, kind, shape)) for kind in kinds]
     raise SystemExit(run_study(partial(_tabulate, trials.SPIKE_HEADINGS, planned)))
 
@@ -113,7 +116,12 @@ def burst(
 ) -> None:
     """Check that many concurrent calls of one client end in time, on one key and on many."""
     planned = [
-        (kind, partial(trials.run_burst, Setup(store, setup, quota), kind, Burst(in_flight, keys)))
+        (
+            kind,
+            partial(
+                trials.run_burst, StoreSetup(store, setup, quota), kind, Burst(in_flight, keys)
+            ),
+        )
         for kind in kinds or BURST_KINDS
         for keys in (1, in_flight)
     ]
@@ -135,7 +143,7 @@ def plot(
 
     async def study() -> list[Objective]:
         curves = [
-            await measure_curve(Setup(store, setup, quota), kind, seconds, calm_seconds)
+            await measure_curve(StoreSetup(store, setup, quota), kind, seconds, calm_seconds)
             for kind in LABELS
             for store in ("cluster", "etcd")
         ]

@@ -15,9 +15,9 @@ from functools import partial
 import msgspec
 
 from dynamo_py.aio import open_store
-from studies.overload.http_client import BUCKET, HttpClient
+from studies.overload.http_client import BUCKET, HttpPool
 from studies.overload.kinds import Call, EtcdCalls, StoreCalls
-from studies.overload.loads import Load, Phase
+from studies.overload.loads import OfferedLoad, Phase
 
 
 async def _prepared(kind: str, url: str, *http_addresses: str) -> Call:
@@ -31,14 +31,14 @@ async def _prepared(kind: str, url: str, *http_addresses: str) -> Call:
     await store.aclose()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    return HttpClient(http_addresses).put
+    return HttpPool(http_addresses).put
 
 
 async def main() -> None:
     """Run the loads that arrive on standard input."""
     call = await _prepared(*sys.argv[1:])
     await call(0)
-    load = Load(call)
+    load = OfferedLoad(call)
     print(flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
         tallies = await load.run(msgspec.json.decode(line, type=list[Phase]))

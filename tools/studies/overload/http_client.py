@@ -16,7 +16,7 @@ BUCKET = "web"
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class HttpClient:
+class HttpPool:
     """A pool of connections without a limit, because a limit would close the loop."""
 
     def __init__(self, addresses: Sequence[str]) -> None:

@@ -87,7 +87,7 @@ class Tally(msgspec.Struct):
         return math.inf
 
 
-class Load:
+class OfferedLoad:
     """Runs phases of one call, without a pause between them."""
 
     def __init__(self, call: Call) -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from bench.peers.servers import version_of
 from studies.objectives import print_progress
 from studies.overload.loads import OpenLoop
-from studies.overload.stores import Setup, capacity_of, offer, running
+from studies.overload.stores import StoreSetup, capacity_of, offer, running
 from studies.overload.trials import UNSENT_PERCENT_MAX
 
 FACTORS = (1, 2, 3, 5)
@@ -36,7 +36,7 @@ circle { fill: currentColor; stroke: currentColor; }
 """
 
 
-class Point(NamedTuple):
+class CurvePoint(NamedTuple):
     """The rates of started and of successful calls, each divided by the capacity."""
 
     offered: float
@@ -50,10 +50,10 @@ class Curve(NamedTuple):
 
     label: str
     css_classes: str
-    points: list[Point]
+    points: list[CurvePoint]
 
 
-async def measure_curve(setup: Setup, kind: str, step_s: float, calm_s: float) -> Curve:
+async def measure_curve(setup: StoreSetup, kind: str, step_s: float, calm_s: float) -> Curve:
     """Raise the load on new nodes step by step, and measure the second half of each step."""
     system = f"etcd {version_of('etcd')}" if setup.store == "etcd" else "dynamo-py"
     async with running(setup, kind) as (_, (generator,)):
@@ -65,7 +65,7 @@ async def measure_curve(setup: Setup, kind: str, step_s: float, calm_s: float) -
     for factor, tally in zip(FACTORS, tallies[1::2], strict=True):
         offered, goodput = tally.started / tally.seconds / capacity, tally.goodput / capacity
         is_behind = 100 * (1 - offered / factor) > UNSENT_PERCENT_MAX
-        points.append(Point(offered, goodput, is_behind))
+        points.append(CurvePoint(offered, goodput, is_behind))
         note = f"; the generator could not keep up with {factor} x" if is_behind else ""
         cpu = tally.cpu_s / tally.seconds
         print_progress(f"  {offered:.1f} x: goodput {goodput:.0%}, client CPU {cpu:.0%}{note}")

@@ -29,7 +29,7 @@ CALLERS = 32
 WARM_UP_S = 0.5
 
 
-class Setup(NamedTuple):
+class StoreSetup(NamedTuple):
     """The nodes that each trial starts."""
 
     store: str
@@ -81,7 +81,7 @@ def _generator(kind: str, *addresses: str) -> AbstractAsyncContextManager[Progra
 
 
 @asynccontextmanager
-async def running(setup: Setup, *kinds: str) -> AsyncIterator[tuple[Nodes, list[Program]]]:
+async def running(setup: StoreSetup, *kinds: str) -> AsyncIterator[tuple[Nodes, list[Program]]]:
     """Run new nodes, and a generator for each of ``kinds``."""
     node_cores, generator_cores = split_cores()
     start = {"cluster": _cluster, "file": _file, "etcd": _etcd}[setup.store]

@@ -15,7 +15,7 @@ from dynamo_py.runtime.lifetimes import background, for_each
 from studies.objectives import Objective
 from studies.overload.kinds import TIMEOUT_S, WITH_TWO_CALLS
 from studies.overload.loads import Burst, OpenLoop, Tally
-from studies.overload.stores import Setup, capacity_of, memory_mb, offer, running
+from studies.overload.stores import StoreSetup, capacity_of, memory_mb, offer, running
 
 GOODPUT_PERCENT_MIN = 70
 UNKNOWN_PERCENT_MAX = 5
@@ -41,7 +41,7 @@ SPIKE_HEADINGS = (
 BURST_HEADINGS = ("kind", "keys", "succeeded", "not applied", "unknown", "slowest")
 
 
-class Spike(NamedTuple):
+class SpikeTrial(NamedTuple):
     """The shape of a spike."""
 
     factor: float
@@ -51,7 +51,7 @@ class Spike(NamedTuple):
     kills: bool
 
 
-class SpikeResult(NamedTuple):
+class SpikeFigures(NamedTuple):
     """The measurements of a spike."""
 
     capacity: float
@@ -64,7 +64,7 @@ class SpikeResult(NamedTuple):
     client_mb: list[float]
 
 
-class Verdict(NamedTuple):
+class TrialVerdict(NamedTuple):
     """A trial's row in the table, its targets, and its errors by type."""
 
     row: tuple[str, ...]
@@ -72,7 +72,7 @@ class Verdict(NamedTuple):
     errors: Counter[str]
 
 
-async def run_spike(setup: Setup, kind: str, spike: Spike) -> Verdict:
+async def run_spike(setup: StoreSetup, kind: str, spike: SpikeTrial) -> TrialVerdict:
     """Measure the capacity of new nodes, offer a multiple of it, and then return to half of it."""
     node_mb, client_mb, tallies = list[float](), list[float](), dict[Program, list[Tally]]()
     async with running(setup, kind, "light", "status") as (nodes, (busy, light, operator)):
@@ -101,11 +101,11 @@ async def run_spike(setup: Setup, kind: str, spike: Spike) -> Verdict:
     *halves, _, later = tallies[busy]
     beside = tallies[light][0], tallies[operator][0]
     return judge_spike(
-        kind, spike, SpikeResult(capacity, halves, later, *beside, node_mb, client_mb)
+        kind, spike, SpikeFigures(capacity, halves, later, *beside, node_mb, client_mb)
     )
 
 
-def judge_spike(kind: str, spike: Spike, result: SpikeResult) -> Verdict:
+def judge_spike(kind: str, spike: SpikeTrial, result: SpikeFigures) -> TrialVerdict:
     """Compare the measurements of a spike with the targets."""
     halves, later, light = result.halves, result.later, result.light
     second = halves[1]
@@ -143,7 +143,7 @@ def judge_spike(kind: str, spike: Spike, result: SpikeResult) -> Verdict:
     errors = Counter(halves[0].errors) + Counter(second.errors)
     for name, tally in {"later": later, "light": light, "status": result.status}.items():
         errors.update({f"{name} {error}": calls for error, calls in tally.errors.items()})
-    return Verdict(row, objectives, errors)
+    return TrialVerdict(row, objectives, errors)
 
 
 def _failed_percent(tally: Tally) -> float:
@@ -156,7 +156,7 @@ def _peaks(samples: Sequence[float]) -> list[float]:
     return [max(samples[third * count // 3 : (third + 1) * count // 3]) for third in range(3)]
 
 
-async def run_burst(setup: Setup, kind: str, burst: Burst) -> Verdict:
+async def run_burst(setup: StoreSetup, kind: str, burst: Burst) -> TrialVerdict:
     """Start many calls at the same time in one client, which must all end near their timeout."""
     async with running(setup, kind) as (_, (generator,)):
         (tally,) = await offer(generator, [burst])
@@ -165,4 +165,6 @@ async def run_burst(setup: Setup, kind: str, burst: Burst) -> Verdict:
     keys = "one key" if burst.keys == 1 else "many keys"
     counts = (f"{calls:,}" for calls in (tally.succeeded, tally.not_applied, tally.unknown))
     objective = Objective(f"{kind}: slowest call on {keys}", slowest_s, limit_s, "s")
-    return Verdict((kind, keys, *counts, f"{slowest_s:.1f} s"), [objective], Counter(tally.errors))
+    return TrialVerdict(
+        (kind, keys, *counts, f"{slowest_s:.1f} s"), [objective], Counter(tally.errors)
+    )
