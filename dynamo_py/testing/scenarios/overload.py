@@ -26,10 +26,16 @@ SLOWDOWN = 20.0
 BOUNDS: dict[str, dict[str, float]] = {
     "server.clients.batches": {"BATCH_MAX": 2},
     "net.links.link": {"PART_BYTES": 256},
-    "net.admission": {"BACKLOG_BYTES": 1024, "WINDOW_MIN": 12, "WINDOW_AT_REST": 24},
+    "net.admission": {
+        "BACKLOG_BYTES": 1024,
+        "SLOW_WINDOW_MIN": 3,
+        "WINDOW_MIN": 12,
+        "WINDOW_AT_REST": 24,
+    },
+    "client.routing.pacing": {"SLOTS_MIN": 6, "SLOTS_STRAINED": 12, "UNPACED_MAX": 48},
     "runtime.loop.phases": {"PHASE_S": 0.0005},
 }
-"""Batches, windows and backlogs are scaled down with the load, so that several batches queue up.
+"""Batches, windows, slots and backlogs are scaled down with the load, so that batches queue up.
 The time limit of a phase is so short that a few connections make the read phase reach it."""
 CLIENTS = 4
 KEYS = 128
