@@ -182,11 +182,15 @@ def should_wait_for_minority(facts: StartFacts) -> bool:
     others = _other_members(facts)
     if expected_to_answer(facts, facts.up & set(others)):
         return True
-    # Members that seem to be down are worth a wait only if the directory has data to check.
-    if not facts.had_replicas or all(has_answered(facts, node) for node in others):
+    if all(has_answered(facts, node) for node in others):
         return False
-    # Wiped or restored nodes can form a majority before gossip shows a healthy member as up.
     reports = _reports_of(facts, others)
+    if not facts.had_replicas:
+        # There is no data to check. But nodes that join together can form a majority that has no
+        # watermarks to pass on.
+        is_joining = facts.progress == 0 and needs_all_watermarks(facts)
+        return is_joining and all(report.is_starting for report in reports)
+    # Wiped or restored nodes can form a majority before gossip shows a healthy member as up.
     return all(report.is_starting or report.filling for report in reports)
 
 

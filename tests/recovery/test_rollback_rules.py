@@ -76,7 +76,8 @@ minority   answered=bc unconnected=d                                yes
 minority   answered=bc up=abcX                                      no
 minority   answered=bc up=abc starting=b filling=c                  yes
 minority   answered=bc up=abc starting=b                            no
-minority   answered=bc up=abc starting=bc empty                     no
+minority   answered=bc up=abc starting=bc empty                     yes
+minority   answered=bc up=abc starting=b empty                      no
 minority   answered=bcde starting=bcde                              no
 expected   answered=b only_progress=c unconnected=d                 ce
 
