@@ -145,10 +145,10 @@ class TargetRing:
         if present != self._current_owners:
             self._current_owners = present
             self._unchanged_since_s = self._monotonic()
-            if self._target is not None and present == self._target.owners:
-                # The target has been reached. Keep it with this ring as its start, because another
-                # claim would change nothing.
-                self._target = self._target._replace(start=present, owners=present, schedule=None)
+        if self._target is not None and present == self._target.owners:
+            # The target has been reached. Keep it with this ring as its start, because another
+            # claim would change nothing.
+            self._target = self._target._replace(start=present, owners=present, schedule=None)
         if self._target is None or not self._is_valid(self._target, present):
             wanting = frozenset(
                 node for node, claimant in claimants(members).items() if claimant.weight
