@@ -194,7 +194,7 @@ class HttpServer:
         phases = self._phases()
 
         def receive(data: bytes | memoryview) -> None:
-            phases.make_deferrable()  # Only here is the current reader that of this connection.
+            phases.make_deferrable()  # Elsewhere, another connection may be the one being read.
             http.receive(data)
 
         try:
