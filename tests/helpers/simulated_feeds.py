@@ -14,7 +14,7 @@ from dynamo_py.testing.small_bounds import small_bounds
 NO_REPAIR = {"exchange_interval_s": 86_400}
 
 
-def simulated(nodes=3, **settings):
+def simulated(nodes=3, seed=1, **settings):
     """Run the test with small bounds, and pass it the simulation and a JSON bucket."""
 
     def decorate(test):
@@ -25,7 +25,7 @@ def simulated(nodes=3, **settings):
 
         def run(**parameters):
             with small_bounds():
-                sim = Simulation(1, nodes, **{"partitions": 8} | settings)
+                sim = Simulation(seed, nodes, **{"partitions": 8} | settings)
                 sim.run(lambda sim: checked(sim, **parameters))
 
         functools.update_wrapper(run, test)
