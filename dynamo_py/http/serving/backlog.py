@@ -8,7 +8,7 @@ Further clients cannot connect, which costs the node nothing and leaves their re
 connections that are already beyond the new length are accepted eagerly.
 
 A full backlog stays shut until it has mostly drained. All handshakes that overlap are answered if
-there is one free place, so offering places one by one would make many clients send in vain.
+there is one free place, so offering places one by one would waste the requests of many clients.
 """
 
 from __future__ import annotations

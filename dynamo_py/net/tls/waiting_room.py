@@ -26,7 +26,7 @@ HELLO_BYTES_MAX = 32 * 1024
 PAUSE_S = 0.5
 PAUSES_MAX = 4
 """Maximum number of pauses of a handshake whose host has just failed too many other handshakes.
-Behind a load balancer, these failures may be those of other clients."""
+Behind a load balancer, these failures may come from other clients."""
 
 
 class WaitingRoom:

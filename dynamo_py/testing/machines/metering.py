@@ -47,7 +47,7 @@ def _batch(processor: Processor, arguments: Sequence[Any], unbatched: Sized) -> 
 
 
 def _merge(processor: Processor, records: Sequence[Record], merged: Record) -> None:
-    # Equal records and those of strong buckets are not merged write by write.
+    # Equal records and strong records are not merged write by write.
     if all(merged is not each for each in records):
         sizes = (len(each.siblings) + len(each.retired) + len(each.superseded) for each in records)
         processor.charge("merged write", sum(sizes))
