@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -38,9 +39,11 @@ def directory(request, tmp_path_factory):
             [sys.executable, "-m", "celery", *options.split()],
             cwd=directory,
             env={**os.environ, "DYN_URL": url, "PYTHONPATH": str(Path(tasks.__file__).parent)},
+            process_group=0,
         )
         stack.enter_context(worker)
-        stack.callback(worker.terminate)
+        # After SIGTERM, Celery's pool waits forever for a child that it was just replacing.
+        stack.callback(os.killpg, worker.pid, signal.SIGKILL)
         yield directory
 
 
