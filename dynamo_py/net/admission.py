@@ -42,7 +42,7 @@ TASK_WEIGHT = 4
 COMMIT_KEY_WEIGHT = 4
 """The room that each key of a commit takes in a window, because it needs several writes."""
 PAGE_WEIGHT = 2
-BULK_KEYS_PER_WEIGHT = 16
+BULK_KEYS_PER_WEIGHT = 2
 """A bulk write weighs 1, and 1 more for each group of this many keys."""
 WEIGHT_MAX = WINDOW_MIN // 2
 DURATION_S = 0.15
@@ -61,6 +61,8 @@ WAIT_SHARE_MAX = 1 / 2
 WAIT_SHARE = 1 / 3
 """Maximum expected wait of a new request, as a share of its timeout. It is below `WAIT_SHARE_MAX`,
 because rejecting a request before decoding it is cheapest."""
+OVERFLOW_MIN = 8
+"""Number of expired requests that show a backlog to be too long. A few may have short timeouts."""
 NEARLY_FULL_SHARE = 0.75
 """Above this share of the limit on requests in flight, the rest is kept for light senders."""
 RETRY_AFTER_S = 0.5
@@ -153,12 +155,17 @@ class RequestWindow:
 
 
 class SenderBacklog:
-    """Predicts the wait of one sender's requests, from the rate at which they have started."""
+    """Predicts the wait of one sender's requests, from the rate at which they have started.
 
-    __slots__ = ("_since_s", "_started", "waiting")
+    It predicts no wait until `OVERFLOW_MIN` requests have expired in it. Requests start in batches,
+    so one slow batch could otherwise get a burst rejected that would have finished in time.
+    """
+
+    __slots__ = ("_since_s", "_started", "expired", "waiting")
 
     def __init__(self, now_s: float) -> None:
         self.waiting = 0
+        self.expired = 0
         self._since_s = now_s
         self._started = 0.0
 
@@ -173,9 +180,8 @@ class SenderBacklog:
         """Return how long a further request would wait, or infinity if it must not wait."""
         if is_nearly_full and self.waiting > WINDOW_MIN:
             return math.inf
-        age_s = now_s - self._since_s
-        # Requests start in batches, so a young backlog may not have had its first turn yet.
-        return 0.0 if age_s < DURATION_S else self.waiting * age_s / (self._started + 1)
+        age_s, has_overflowed = now_s - self._since_s, self.expired >= OVERFLOW_MIN
+        return self.waiting * age_s / (self._started + 1) if has_overflowed else 0.0
 
 
 def patience_s(timeout_s: float) -> float:

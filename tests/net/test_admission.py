@@ -133,7 +133,9 @@ def test_an_unused_window_returns_to_its_size_at_rest():
 def test_a_backlog_predicts_the_wait_from_its_recent_rate():
     backlog = SenderBacklog(0.0)
     backlog.waiting = 100
-    assert backlog.expected_wait_s(0.01, is_nearly_full=False) == 0
+    backlog.expired = 1
+    assert backlog.expected_wait_s(0.5, is_nearly_full=False) == 0
+    backlog.expired = 20
     for at_s in [step / 1000 for step in range(5000)] + [5 + step / 50 for step in range(500)]:
         backlog.record_start(at_s)
     assert backlog.expected_wait_s(15.0, is_nearly_full=False) == pytest.approx(2.0, rel=0.1)

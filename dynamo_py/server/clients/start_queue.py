@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
+from copy import copy
 from dataclasses import dataclass
 
 import trio
@@ -157,6 +158,7 @@ class StartQueue:
             job = waiter.job
             backlog = self._leave_backlog(waiter)
             if now_s >= waiter.expires_s:
+                backlog.expired += 1
                 expired.append(job)
                 continue
             backlog.record_start(now_s)
@@ -207,7 +209,7 @@ class StartQueue:
         expired = [waiter for waiter in self._queue.paths if waiter.expires_s <= now_s]
         for waiter in expired:
             self._queue.remove(waiter)
-            self._leave_backlog(waiter)
+            self._leave_backlog(waiter).expired += 1
         self._reject([waiter.job for waiter in expired], error)
 
     def _reject(self, jobs: Sequence[ClientJob], error: DynamoError) -> None:
@@ -216,7 +218,9 @@ class StartQueue:
             assert ticket is not None, "it was queued"
             self._open_jobs.finish(ticket, (job,))
         self._replies.shed += len(jobs)
-        self._replies.send(jobs, [error] * len(jobs), is_committed=True)
+        # A caller in this process raises its error, which then keeps that caller's frames alive.
+        errors = [copy(error) if job.is_local else error for job in jobs]
+        self._replies.send(jobs, errors, is_committed=True)
 
     def _check(self) -> None:
         counted = sum(each.waiting for kinds in self.backlogs.values() for each in kinds.values())

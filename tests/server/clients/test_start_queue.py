@@ -78,8 +78,20 @@ async def test_other_requests_do_not_wait_behind_a_flood(door, other):
 
 async def test_only_the_flooding_link_and_type_are_rejected_undecoded(door):
     await flood(door)
+    assert door.requests.refusal(door.link, 0) is None, "one slow batch predicts nothing"
+    for number in range(COUNT, COUNT + 10):
+        door.send(get(), number)
+    await trio.sleep(0.4)
     assert door.requests.refusal(door.link, 0).skipped.numbers == {NUMBERS[Get]}
     assert door.requests.refusal(type(door.link)(), 0) is None
+
+
+async def test_local_callers_share_no_error_whose_traceback_would_grow(door):
+    await flood(door)
+    errors = []
+    door.requests.start_gets([(get(), errors.append)] * 2, timeout_s=0.1)
+    await trio.sleep(0.2)
+    assert len({id(each) for each in errors if each.outcome == "not_applied"}) == 2
 
 
 async def test_the_steps_that_finish_a_commit_never_wait(door):
