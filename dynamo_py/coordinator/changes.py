@@ -48,6 +48,7 @@ from dynamo_py.errors import (
     with_cause,
     without_frames,
 )
+from dynamo_py.net import admission
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import ChangeGroup, Write
@@ -80,6 +81,9 @@ WAIT_SHARE = 0.5
 """Fraction of its time after which a change gives up if its round has not started."""
 UNWRITTEN_SHARE = WAIT_SHARE + (1 - WAIT_SHARE) * READ_SHARE
 """Fraction of its time after which a change gives up if its round is still reading."""
+WRITE_SHARE = 0.9
+"""The time that a write needs at least, as a fraction of its read's duration. It is below 1,
+because a read that waits for silent primaries takes half of the change's time."""
 
 _Stage = Literal["waiting", "reading", "writing", "answered"]
 _Outcome = Message | DynamoError
@@ -298,7 +302,7 @@ class ChangeCoordinator:
                 continue
             each.own = each.found = None
             if not each.changes:
-                failed.append((each, _too_late()))
+                failed.append((each, self._too_late()))
                 continue
             writes = [self._current_write(change.put) for change in each.changes]
             each.group = ChangeGroup(writes)
@@ -319,11 +323,11 @@ class ChangeCoordinator:
         known = None
         rejected: list[tuple[_Change, _Outcome]] = []
         accepted = []
-        written_s = now_s + (now_s - round_.began_s)  # The write takes about as long as the read.
+        written_s = now_s + WRITE_SHARE * (now_s - round_.began_s)
         for change in round_.changes:
             write = change.put.write
             if change.stage == "answered" or written_s >= change.caller.deadline:
-                rejected.append((change, _too_late()))
+                rejected.append((change, self._too_late()))
                 continue
             if write.retried and not self._replica.records.knows_all_attempts(
                 self._clock.wall_ms() - write.first_attempt_ms
@@ -386,8 +390,14 @@ class ChangeCoordinator:
         return max(0.0, max(deadlines) - self._clock.monotonic()) if deadlines else 0.0
 
     def _give_up(self, changes: Iterable[_Change], stage: _Stage) -> None:
-        error = _not_confirmed if stage == "writing" else _too_late
+        error = _not_confirmed if stage == "writing" else self._too_late
         self._answer([(change, error()) for change in changes if change.stage == stage])
+
+    def _too_late(self) -> DynamoError:
+        text = "too little time was left to make this change: try again"
+        # A client stays with a busy node, because a second coordinator would add merges.
+        is_busy = self._lag_s() > LAG_S
+        return admission.busy(text) if is_busy else DeadlineExceeded(text, outcome="not_applied")
 
     def _release_share(self, round_: _Round) -> None:
         """Let other large records be read, after the event loop has served other work."""
@@ -481,11 +491,6 @@ def _attempt_not_found() -> DynamoError:
         outcome="unknown",
     )
     return with_cause(error, Cause.ATTEMPT_NOT_FOUND)
-
-
-def _too_late() -> DynamoError:
-    text = "too little time was left to make this change: try again"
-    return DeadlineExceeded(text, outcome="not_applied")
 
 
 def _not_confirmed() -> DynamoError:

@@ -207,3 +207,18 @@ async def test_many_rounds_can_fail_immediately(world, key, autojump_clock, monk
     world[1].delay_s = world[2].delay_s = 0
     await world.put()
     assert {type(each) for each in await add_to(world, [key] * 150)} == {WrongState}
+
+
+def test_a_change_with_little_time_still_uses_fallbacks():
+    async def main(sim):
+        await sim.store.bucket("b").counter("c").add(1)
+        view, key = sim.nodes[1].view, b"b\0c"
+        primaries = view.route(view.partition_of(key)).primaries
+        first, *others = [int(view.name_of(each)[1:]) for each in primaries]
+        for number in others:
+            sim.pause(number)
+        change = encode_change(Operation(amounts={"": 1}))
+        put = Put(key, change, b"", b"1" * 16, 0, Quorum(), 0, data_type="counter")
+        assert (await sim.nodes[first].requests.ask(put, timeout_s=1)).amount == 2
+
+    Simulation(2, 5, partitions=8).run(main)
