@@ -169,8 +169,7 @@ class EmbeddedRequests:
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""
-        window = GetWindow(gets, self._start_gets, AwaitedReply)
-        await window.run_paced(in_parallel, self.writes.pacing)
+        await GetWindow(gets, self._start_gets, AwaitedReply).run(in_parallel)
 
     def _start_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
         """Start the gets of ``keys`` as one batch, and report each reply to ``window``."""

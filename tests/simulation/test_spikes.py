@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
+import trio
 from msgspec.structs import replace
 
+from dynamo_py.client.routing import pacing
+from dynamo_py.testing import Simulation
 from dynamo_py.testing.spikes.calls import KINDS
 from dynamo_py.testing.spikes.load import Ended, SimulatedLoad
-from dynamo_py.testing.spikes.measurement import Spike, SpikeResult, run_spike
+from dynamo_py.testing.spikes.measurement import Spike, SpikeResult, run_spike, slowed
 
 SHORT_S = 6.0
 """Just longer than the calls' timeout."""
@@ -64,3 +68,38 @@ def test_only_calls_with_an_unknown_outcome_may_count_or_not():
     load = SimulatedLoad(KINDS["counters"].call, [], random.Random(1))
     load.ended = [Ended(0, 1), Ended(0, 1, "late", is_unknown=True), Ended(0, 1, "rejected")]
     assert [load.miscount(applied) for applied in range(4)] == [-1, 0, 0, 1]
+
+
+@pytest.mark.long
+def test_a_store_keeps_its_lock_during_its_own_burst():
+    async def main(sim):
+        bucket = sim.store.bucket("b")
+        async with sim.store.lock("l", ttl=5, renew=True) as lease:
+            with slowed(sim.hosts, 40):
+                async with trio.open_nursery() as nursery:
+                    for number in range(4000):
+                        add = bucket.counter(f"k{number % 500}").add
+                        nursery.start_soon(partial(add, 1, timeout=60))
+                    while nursery.child_tasks:
+                        await trio.sleep(0.1)
+                        assert lease.left
+
+    Simulation(1, 3, partitions=8).run(main)
+
+
+@pytest.mark.long
+def test_bulk_calls_without_a_timeout_wait_for_their_turn_and_let_small_ones_pass(monkeypatch):
+    monkeypatch.setattr(pacing, "SLOTS_MAX", 32)
+    monkeypatch.setattr(pacing, "BULK_KEYS_MIN", 1)
+
+    async def main(sim):
+        bucket = sim.store.bucket("b")
+        with slowed(sim.hosts, 100):
+            async with trio.open_nursery() as nursery:
+                for number in range(2):
+                    nursery.start_soon(bucket.delete_many, [f"{number}/{n}" for n in range(2000)])
+                await trio.sleep(4)
+                await bucket.delete_many(["a", "b"])
+                assert len(nursery.child_tasks) == 2
+
+    Simulation(1, 3, partitions=8).run(main)

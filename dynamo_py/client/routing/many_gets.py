@@ -20,10 +20,9 @@ from functools import partial
 from itertools import chain, islice
 from typing import NamedTuple, Protocol
 
-from dynamo_py.client.routing.pacing import Pacing
 from dynamo_py.client.routing.router import Router
 from dynamo_py.client.routing.writes import Ask, InParallel
-from dynamo_py.errors import DynamoError, Overloaded
+from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.values import Get, Quorum
 from dynamo_py.wire.messages import Done, Message
 
@@ -79,7 +78,6 @@ class GetWindow:
         self.gets = gets
         self._send = send
         self._new_future = new_future
-        self._has_started = False
         self._in_flight = 0
         """The number of keys that were passed to ``send``, and not yet to `ManyGets.take`."""
         self._replies: list[KeyReply] = []
@@ -87,22 +85,8 @@ class GetWindow:
         self._idle: list[PendingReply] = []
         """A future for each task that is waiting for work."""
 
-    async def run_paced(self, in_parallel: InParallel, pacing: Pacing) -> None:
-        """Read all keys with one slot. If the call gets none, each key gets that error."""
-        left_s = self.gets.left()
-        if not pacing.needs_slot(left_s):
-            await self.run(in_parallel)
-            return
-        try:
-            await pacing.run(ManyGets, lambda timeout_s: self.run(in_parallel), left_s)
-        except Overloaded as error:
-            if self._has_started:  # `ManyGets.take` has raised it.
-                raise
-            self.gets.take([(key, error) for key, _ in self.gets.keys])
-
     async def run(self, in_parallel: InParallel) -> None:
         """Read all keys."""
-        self._has_started = True
         await in_parallel(self._slide, 1)
         if self._split_off:
             # With a task for each slot, a task is idle whenever a get needs one.

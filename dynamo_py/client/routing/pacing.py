@@ -19,7 +19,7 @@ import sys
 from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -43,6 +43,11 @@ KEY_SLOTS = 512
 """The limit of the extra gate for one key, so that a held key cannot take all slots of its node."""
 SNAPSHOT_SLOTS = 128
 """The limit for snapshots that are being taken. They share a cut, and then all read at once."""
+BULK_KEYS_MIN, BULK_KEYS_MAX = 256, 16_384
+"""The bounds of a gate for bulk calls, in keys that are in flight."""
+LIGHT_CALLS_MAX = 8
+"""A bucket with fewer calls uses separate gates. A lock's renewal must not wait for the slots of a
+busy bucket, whose calls may hold them for long."""
 STRAINED_S = 3.0
 """How long after a rejection a store or a gate counts as *strained*."""
 HALVING_S = 0.5
@@ -57,8 +62,8 @@ WAIT_SHARE_MAX = 0.75
 probably end with an unknown outcome."""
 
 PACED = frozenset({Get, Scan, Find, CountKeys, OverwriteMany})
-"""The requests that take a slot when they are sent. Puts, transactions and snapshots take theirs
-earlier. Long polls and the requests of operators take none."""
+"""The requests that take a slot when they are sent. Puts, bulk calls, transactions and snapshots
+take theirs earlier. Long polls and the requests of operators take none."""
 
 T = TypeVar("T")
 Call = Callable[..., Awaitable[T]]
@@ -77,6 +82,14 @@ class Wakeup(Protocol):
         ...
 
 
+class BulkKind(NamedTuple):
+    """Names a gate for bulk calls. They wait only for calls that take about as long."""
+
+    call: str
+    size_class: int
+    keys_in_flight: int
+
+
 class _Slot(msgspec.Struct, eq=False):
     """A call's place at a gate, for which the call may still be waiting."""
 
@@ -93,10 +106,11 @@ class _Slot(msgspec.Struct, eq=False):
 class _Gate:
     """A limited number of slots, and the calls that wait for them."""
 
-    __slots__ = ("halved_s", "held", "late", "limit", "limit_max", "waiting")
+    __slots__ = ("halved_s", "held", "late", "limit", "limit_max", "limit_min", "waiting")
 
-    def __init__(self, limit: int, limit_max: int) -> None:
-        self.limit: float = limit
+    def __init__(self, limit: int, limit_min: int, limit_max: int) -> None:
+        self.limit: float = max(limit, limit_min)
+        self.limit_min = limit_min
         self.limit_max = limit_max
         self.held = 0
         self.halved_s = -math.inf
@@ -129,7 +143,7 @@ class _Gate:
         """Adjust the limit at the end of a call. Without a rejection, slowness may be distance."""
         is_strained = now_s < self.halved_s + STRAINED_S
         if is_slow and is_strained:
-            self.limit = max(SLOTS_MIN, self.limit - DECLINE)
+            self.limit = max(self.limit_min, self.limit - DECLINE)
         elif self.held >= self.limit:
             self.limit = min(self.limit_max, self.limit + (GROWTH if is_strained or is_slow else 1))
 
@@ -160,6 +174,8 @@ class Pacing:
         self._strained_until_s = -math.inf
         self._keys: dict[bytes, int] = {}
         """The number of slots that are held or awaited for each key."""
+        self._buckets: dict[bytes, int] = {}
+        """The same number for each bucket."""
         self._gates: dict[Hashable, _Gate] = {}
         """The gates at which a slot is held."""
 
@@ -188,21 +204,18 @@ class Pacing:
     def send(self, message: Message, call: Call[T], timeout_s: float) -> Awaitable[T]:
         """Like `run`, for a call that sends ``message``."""
         key, is_urgent = scope_of(message), completes_a_call(message)
-        name = self._node_of(key) if isinstance(message, Get | Put) else type(message)
-        if key in self._keys and isinstance(message, Get | Put):
-            paced = partial(self.run, name, call, key=key, is_urgent=is_urgent, may_requeue=True)
-            return self.run(key, paced, timeout_s, key=key, is_urgent=is_urgent)
-        return self.run(name, call, timeout_s, key=key, is_urgent=is_urgent, may_requeue=True)
+        run = partial(self.run, key=key, is_urgent=is_urgent)
+        if not isinstance(message, Get | Put):
+            return run(type(message), call, timeout_s, may_requeue=True)
+        is_light = self._buckets.get(key.partition(SEPARATOR)[0], 0) < LIGHT_CALLS_MAX
+        at_node = partial(run, (self._node_of(key), is_light), call, may_requeue=True)
+        return run(key, at_node, timeout_s) if key in self._keys else at_node(timeout_s)
 
     async def wait_for_turn(self, name: Hashable, timeout_s: float, key: bytes = b"") -> float:
         """Wait until a gate has room for a call of several steps, and return the time left."""
-
-        async def time_left(timeout_s: float) -> float:
-            return timeout_s
-
         if name not in self._gates:
             return timeout_s
-        return await self.run(name, time_left, timeout_s, key=key)
+        return await self.run(name, _time_left, timeout_s, key=key)
 
     def step(self, name: Hashable, call: Call[T], timeout_s: float) -> Awaitable[T]:
         """Make one step of a call that has had its turn. It passes the calls that have not."""
@@ -232,6 +245,7 @@ class Pacing:
         others = self._keys.get(key, 0)
         self._keys[key] = others + 1
         bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
+        self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
         path = bucket, priority, others > 0, key if others else None
         slot = _Slot(self, gate, path, began_s, timeout_s, may_requeue)
         outer, left_s = _current.get(), timeout_s
@@ -249,23 +263,28 @@ class Pacing:
             return await call(timeout_s=left_s)
         finally:
             now_s = self._monotonic()
-            if slot.is_held and _current.get() is slot:  # The call has run.
+            if slot.is_held and _current.get() is slot and call is not _time_left:
                 gate.adapt(now_s, is_slow=now_s - began_s > SLOW_S)
             _current.set(outer)
             gate.leave(slot, now_s)
             if others := self._keys.pop(key) - 1:
                 self._keys[key] = others
+            if others := self._buckets.pop(bucket) - 1:
+                self._buckets[bucket] = others
             if not gate.held:
                 del self._gates[name]
 
     def _open(self, name: Hashable, now_s: float) -> _Gate:
         slots = SLOTS_STRAINED if now_s < self._strained_until_s else SLOTS_MAX
         if name is OpenSnapshot:
-            gate = _Gate(SNAPSHOT_SLOTS, SNAPSHOT_SLOTS)
+            gate = _Gate(SNAPSHOT_SLOTS, SLOTS_MIN, SNAPSHOT_SLOTS)
         elif isinstance(name, bytes):
-            gate = _Gate(KEY_SLOTS, KEY_SLOTS)
+            gate = _Gate(KEY_SLOTS, SLOTS_MIN, KEY_SLOTS)
+        elif isinstance(name, BulkKind):
+            limits = 2 * slots, BULK_KEYS_MIN, BULK_KEYS_MAX
+            gate = _Gate(*(math.ceil(keys / name.keys_in_flight) for keys in limits))
         else:
-            gate = _Gate(slots, SLOTS_MAX)
+            gate = _Gate(slots, SLOTS_MIN, SLOTS_MAX)
         self._gates[name] = gate
         return gate
 
@@ -302,7 +321,12 @@ class Pacing:
         slot = self._own_slot()
         if slot is not None and now_s >= (gate := slot.gate).halved_s + HALVING_S:
             gate.halved_s = now_s
-            gate.limit = max(SLOTS_MIN, min(gate.limit, gate.held) / 2)
+            gate.limit = max(gate.limit_min, min(gate.limit, gate.held) / 2)
+
+
+async def _time_left(timeout_s: float) -> float:
+    """A call that only waits for its turn. Its speed says nothing about the nodes."""
+    return timeout_s
 
 
 def _not_sent(waited_s: float) -> Overloaded:

@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.transactions import Transaction
+from dynamo_py.errors import DynamoError
 from dynamo_py.testing.spikes.http_client import HttpClient
 
 VALUE = bytes(100)
 CRDT_KEYS = 256
+BULK_KEYS = 40
 GROUPS = 8
 GROUP_KEYS = 8
 """The number of keys that one scan or find returns."""
@@ -103,6 +105,24 @@ async def _read_snapshot(caller: SpikeCaller, number: int) -> None:
         await snapshot.bucket(_STRONG).get(_stored_key(number))
 
 
+def _bulk_keys(number: int) -> list[str]:
+    return [f"bulk {number}/{each}" for each in range(BULK_KEYS)]
+
+
+async def _get_many(caller: SpikeCaller, number: int) -> None:
+    for found in (await caller.store.bucket(_PLAIN).get_many(_bulk_keys(number))).values():
+        if isinstance(found, DynamoError):
+            raise found
+
+
+async def _overwrite_many(caller: SpikeCaller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).overwrite_many(dict.fromkeys(_bulk_keys(number), VALUE))
+
+
+async def _delete_many(caller: SpikeCaller, number: int) -> None:
+    await caller.store.bucket(_PLAIN).delete_many(_bulk_keys(number))
+
+
 async def _put_over_http(caller: SpikeCaller, number: int) -> None:
     await caller.http.put(f"/buckets/{_PLAIN}/keys/http-{number}", VALUE)
 
@@ -142,6 +162,9 @@ KINDS = {
     "scans": CallKind(_scan, 30.0, reads=_SORTED),
     "finds": CallKind(_find, 20.0, reads=_INDEXED),
     "snapshots": CallKind(_read_snapshot, 20.0, reads=_STRONG),
+    "get-many": CallKind(_get_many, 40.0),
+    "overwrite-many": CallKind(_overwrite_many, 20.0),
+    "delete-many": CallKind(_delete_many, 30.0),
     "http": CallKind(_put_over_http, 30.0),
 }
 """All kinds, by their names on the command line."""

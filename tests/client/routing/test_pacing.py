@@ -45,9 +45,11 @@ class Calls:
 def calls(monkeypatch):
     monkeypatch.setattr(pacing, "SLOTS_MAX", SLOTS)
     monkeypatch.setattr(pacing, "SLOTS_MIN", 1)
+    monkeypatch.setattr(pacing, "LIGHT_CALLS_MAX", 0)
     calls = Calls()
     yield calls
     assert not calls.pacing._gates
+    assert not calls.pacing._buckets
 
 
 async def test_a_burst_is_sent_gradually_and_its_rest_fails_unsent_in_time(calls, autojump_clock):
@@ -75,6 +77,15 @@ async def test_other_keys_buckets_and_nodes_do_not_wait_behind_a_hot_key(
         await calls.call(key)
         nursery.cancel_scope.cancel()
     assert dict(calls.sent)[key] == pytest.approx(4 - wait_s)
+
+
+async def test_stalled_calls_leave_room_for_a_quiet_bucket(calls, autojump_clock, monkeypatch):
+    monkeypatch.setattr(pacing, "LIGHT_CALLS_MAX", 2)
+    async with trio.open_nursery() as nursery:
+        await calls.start(nursery, 100, took_s=30, timeout_s=60)
+        await calls.call(b"ab\0k")
+        nursery.cancel_scope.cancel()
+    assert dict(calls.sent)[b"ab\0k"] == 4
 
 
 async def test_rejections_halve_the_limit_once_and_retries_wait_for_a_slot(calls, autojump_clock):
