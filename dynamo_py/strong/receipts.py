@@ -24,6 +24,7 @@ Source: Liskov, Shrira and Wroclawski 1991 (at-most-once messages with a lower b
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 from typing import NamedTuple
 
 from dynamo_py.causality import Record
@@ -113,7 +114,10 @@ class Receipts:
         """Remove old or excess receipts, and raise the key's floor to cover them."""
         if len(self._by_lane) <= FEW_RECEIPTS:
             return
-        by_age = sorted((_ticks_of(entry), lane) for lane, entry in self._by_lane.items())
+        started = list(map(_ticks_of, self._by_lane.values()))
+        if len(started) <= RECEIPTS_MAX and min(started) > now_ticks - KEPT_TICKS:
+            return
+        by_age = sorted(zip(started, self._by_lane, strict=True))
         # Go from the oldest receipt on, and always keep the `FEW_RECEIPTS` newest.
         for ticks, lane in by_age[:-FEW_RECEIPTS]:
             if len(self._by_lane) <= RECEIPTS_MAX and ticks > now_ticks - KEPT_TICKS:
@@ -152,6 +156,7 @@ def floor_after_collection(record: Record, *, is_dropped: bool) -> int:
     return max((floor, *(strong_sequence_of(sibling.write_id) for sibling in dropped)))
 
 
+@lru_cache(maxsize=RECEIPTS_MAX)  # Each round of a busy key goes through all of its receipts.
 def _ticks_of(entry: bytes) -> int:
     """Return the time at which a write started, or was stored if its id contains no time."""
     write_id, timestamp, _ = _FIXED.unpack_from(entry)
