@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
-from dynamo_py.client.routing.pacing import BulkKind
+from dynamo_py.client.routing.pacing import WAIT_SHARE_MAX, BulkKind
 from dynamo_py.client.routing.requests import Countdown, Requests
 from dynamo_py.errors import DynamoError, Overloaded, without_frames
 
@@ -27,7 +27,8 @@ async def paced_bulk(
 ) -> dict[K, R | DynamoError]:
     """Make ``call`` with one slot for all ``keys``. If it gets none, each key gets that error."""
     pacing = requests.writes.pacing
-    timeout_s = left.for_requests(math.ceil(len(keys) / IN_FLIGHT_MAX))
+    # Without a timeout, the call may wait for as long as its requests could take in all.
+    timeout_s = left.for_requests(math.ceil(len(keys) / IN_FLIGHT_MAX) / WAIT_SHARE_MAX)
     if len(keys) < 2 or not pacing.needs_slot(timeout_s):
         return await call()
     has_started = False

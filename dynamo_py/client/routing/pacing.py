@@ -43,7 +43,7 @@ KEY_SLOTS = 512
 """The limit of the extra gate for one key, so that a held key cannot take all slots of its node."""
 SNAPSHOT_SLOTS = 128
 """The limit for snapshots that are being taken. They share a cut, and then all read at once."""
-BULK_KEYS_MIN, BULK_KEYS_MAX = 256, 16_384
+BULK_KEYS_MIN, BULK_KEYS_MAX = 256, 4096
 """The bounds of a gate for bulk calls, in keys that are in flight."""
 LIGHT_CALLS_MAX = 8
 """A bucket with fewer calls uses separate gates. A lock's renewal must not wait for the slots of a
