@@ -27,10 +27,11 @@ from dynamo_py.errors import Overloaded
 from dynamo_py.net.admission import busy
 from dynamo_py.runtime.fair_queue import FairQueue
 from dynamo_py.runtime.loop.phases import LAG_S
-from dynamo_py.runtime.loop.timers import Timers
 
 TURNS_MAX = CONCURRENT_PARTITIONS_MAX
 """Maximum number of pages that have a turn, apart from extra turns."""
+LAGGING_TURNS = TURNS_MAX // 2
+"""The number of turns while event loops lag. Pages also delay the gets and puts of other nodes."""
 TURNS_MIN = 2
 """The number of turns while more than `TURNS_MAX` pages compete with gets and puts."""
 DELAY_PER_TURN_S = 0.003
@@ -69,7 +70,6 @@ class PageTurns:
     def __init__(
         self,
         monotonic: Callable[[], float],
-        timers: Timers,
         *,
         lag_s: Callable[[], float],
         answered: Callable[[], int],
@@ -80,7 +80,6 @@ class PageTurns:
         ``requests_max`` its limit on requests in flight. See `ServingNode` for ``lag_s``."""
         self._lag_s = lag_s
         self._monotonic = monotonic
-        self._timers = timers
         self._answered = answered
         self._requests_max = requests_max
         self._start_task = start_task
@@ -93,7 +92,7 @@ class PageTurns:
         """The time at which each current turn has started."""
         self._progress_s = -math.inf
         """The last time at which a page finished within its turn."""
-        self._has_timer = self._is_probing = False
+        self._is_probing = False
         self._delay_s = 0.0
         self._delay_until_s = -math.inf
         self._last_answered = 0
@@ -144,7 +143,7 @@ class PageTurns:
             raise _too_many()
 
     async def _use_spare_time(self) -> None:
-        """Give out extra turns whenever the event loop has no lag, until no page waits."""
+        """Apply rules 4 and 5 whenever a probe finds no lag, until no page waits."""
         punctual = 0  # Grows with each sleep that ends on time, and is halved by a late one.
         while self.waiting:
             # On a lagging node, frequent probes would take much of the little time that it has.
@@ -155,6 +154,9 @@ class PageTurns:
             punctual = punctual + 1 if now_s <= due_s + LAG_S_MAX else punctual // 2
             if max(now_s - due_s, self._lag_s()) > LAG_S:
                 self._lags_until_s, punctual = now_s + TURN_S_MAX, 0
+            if now_s >= self._lags_until_s:
+                self._expire(now_s)
+            self._start_next()
             punctual = min(punctual, EXTRA_TURNS_MAX * IDLE_PROBES)
             self._start(punctual // IDLE_PROBES, now_s)
         self._is_probing = False
@@ -173,23 +175,20 @@ class PageTurns:
         if self.waiting:
             self._start_next()
 
-    def _start_next(self) -> None:
-        """Expire old turns (rule 4), and give the free turns to waiting pages."""
-        now_s = self._monotonic()
+    def _expire(self, now_s: float) -> None:
         # Turns expire sooner if no page finishes, so that stuck pages cannot block all others.
         is_stalled = now_s >= self._progress_s + STALL_S
         oldest_s = now_s - (STALL_S if is_stalled else TURN_S_MAX)
-        if now_s >= self._lags_until_s:
-            self._started_s = {turn: at for turn, at in self._started_s.items() if at > oldest_s}
-        turns_max = TURNS_MAX
+        self._started_s = {turn: at for turn, at in self._started_s.items() if at > oldest_s}
+
+    def _start_next(self) -> None:
+        """Give the free turns to waiting pages."""
+        now_s = self._monotonic()
+        turns_max = LAGGING_TURNS if now_s < self._lags_until_s else TURNS_MAX
         if self._must_yield(now_s):
             # Rule 2: use few turns, plus some more if the replicas are far away.
-            turns_max = min(TURNS_MAX, TURNS_MIN + int(self._delay_s / DELAY_PER_TURN_S))
+            turns_max = min(turns_max, TURNS_MIN + int(self._delay_s / DELAY_PER_TURN_S))
         self._start(turns_max - len(self._started_s), now_s)
-        # Check again later, because turns must expire even if no page ends.
-        if self.waiting and not self._has_timer:
-            self._has_timer = True
-            self._timers.set(STALL_S, self._on_timer)
 
     def _start(self, count: int, now_s: float) -> None:
         for _ in range(min(count, self.waiting)):
@@ -197,10 +196,6 @@ class PageTurns:
             self.waiting -= 1
             self._started_s[turn] = now_s
             turn.set()
-
-    def _on_timer(self) -> None:
-        self._has_timer = False
-        self._start_next()
 
     def _must_yield(self, now_s: float) -> bool:
         """Return whether pages must get fewer turns, in favour of gets and puts (rules 2 and 3)."""
@@ -216,7 +211,6 @@ class PageTurns:
     def _check(self) -> None:
         assert self._is_probing or not self.waiting
         assert self.waiting == len(self._queue.paths)
-        assert self._has_timer or not self.waiting
 
 
 def _too_many() -> Overloaded:

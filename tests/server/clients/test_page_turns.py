@@ -9,7 +9,6 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import Overloaded
-from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.page_turns import STALL_S, TURNS_MAX, TURNS_MIN, PageTurns
 
 PAGE_S = 0.002
@@ -18,15 +17,13 @@ ANN = ("ann", "web1", 0)
 
 class Pages:
     def __init__(self, nursery) -> None:
-        self.nursery, timers = nursery, Timers(trio.current_time)
-        nursery.start_soon(timers.run)
+        self.nursery = nursery
         self.has_gets, self.requests_max = False, 4096
-        self.probes = False
+        self.probes, self.lag_s = False, 0.0
         self.started, self.rejected, self.reading = [], [], 0
         self.turns = PageTurns(
             trio.current_time,
-            timers,
-            lag_s=lambda: 0.0,
+            lag_s=lambda: self.lag_s,
             answered=lambda: len(self.started) * self.has_gets,
             requests_max=lambda: self.requests_max,
             start_task=lambda work: self.probes and nursery.start_soon(work),
@@ -99,10 +96,20 @@ async def test_yielding_does_not_make_pages_time_out(pages, autojump_clock):
     assert len(pages.started) == 100
 
 
-async def test_stuck_pages_do_not_block_other_pages(pages, autojump_clock):
+async def test_stuck_pages_do_not_block_other_pages(pages, autojump_clock, monkeypatch):
+    monkeypatch.setattr("dynamo_py.server.clients.page_turns.EXTRA_TURNS_MAX", 0)
+    pages.probes = True
     await pages.add([ANN] * 100, math.inf)
     with trio.fail_after(2 * STALL_S):
         await pages.read(("bob", "web1", 0))
+
+
+async def test_pages_that_are_slow_because_of_lag_keep_their_turns(pages, autojump_clock):
+    pages.probes, pages.lag_s = True, 0.1
+    for _ in range(3):
+        await pages.add([ANN] * TURNS_MAX, math.inf)
+        await trio.sleep(10 * STALL_S)
+    assert pages.reading == TURNS_MAX
 
 
 async def test_a_full_queue_rejects_only_the_clients_that_fill_it(pages, autojump_clock):
