@@ -20,7 +20,7 @@ slow down the build. After `BUILD_WAIT_S` it replies with an empty page, and the
 If a partition has no usable index for another reason, all of its records are read. That is slow,
 but gives the same results. It happens if the build is stuck, if replicas are down or run an older
 release, or if there are more oversized records than the replicas will search
-(`dynamo_py.replica.index.index`).
+(`dynamo_py.replica.index.index`). A node that is only late is awaited, and not asked for records.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ from dynamo_py.config import BY_FIELD
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.page_work import current_work
 from dynamo_py.coordinator.raw_records import public_records
+from dynamo_py.coordinator.replicas.hedging import FOLLOW_FACTOR
 from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.coordinator.replicas.quorum import needs_of_get
+from dynamo_py.coordinator.replicas.quorum import needs_of_get, too_few_pages
 from dynamo_py.coordinator.strong_expiry import unexpired
 from dynamo_py.errors import DeadlineExceeded, DynamoError, InvalidRequest, QuorumNotMet
 from dynamo_py.observability.shell import command
@@ -54,8 +55,9 @@ from dynamo_py.replica.index.filters import FilteredSearch
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.environment import Phases
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import KeyRange
-from dynamo_py.wire.bitmaps import add_vote, bitmap_of, members_of
+from dynamo_py.wire.bitmaps import add_vote, bitmap_of, in_at_least, lowest_of, members_of
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import BY_CLIENT, Find, FoundPage
 from dynamo_py.wire.client.values import Fetched, Get, Scan, ScanPage
@@ -92,7 +94,7 @@ POLL_S = 0.01
 SPARE_S = 1.0
 """How long a node is treated as spare after a query has reached its quorum without it."""
 HEDGE_S = 0.02
-"""Time after which a query that has no quorum yet also asks the spare nodes."""
+"""Minimum time after which a query that has no quorum yet also asks the spare nodes."""
 EMPTY_PAGES_MAX = 16
 """Maximum number of additional pages read for one reply, as long as no record matches."""
 
@@ -133,6 +135,8 @@ class _Answers:
         self._required = required
         self.silent: set[bytes] = set()
         """The nodes that were asked, and have not answered yet."""
+        self.unneeded: frozenset[bytes] = frozenset()
+        """The nodes that were silent when the quorum became complete."""
         # -1 is the bitmap of all partitions, because every partition has at least 0 replies.
         self._votes = [-1] + [0] * required
         """For each number, a bitmap of the partitions with at least that many counted replies."""
@@ -146,6 +150,7 @@ class _Answers:
         self.building: dict[bytes, tuple[int, int]] = {}
         """The progress of each node that is still building the index."""
         self.decided = trio.Event()
+        self._changed = Signal()
 
     def ask(self, peers: Peers, nodes: Collection[bytes], *, wait_s: float) -> None:
         """Ask ``nodes``. `decided` is set when they have all answered, or a quorum has."""
@@ -165,7 +170,12 @@ class _Answers:
 
     def _on_reply(self, node: bytes, truncates: bool, reply: Message | DynamoError) -> None:
         """Add a node's entries, and count its reply for the partitions that its index covers."""
+        if isinstance(reply, DeadlineExceeded):
+            return
         self.silent.discard(node)
+        self._changed.set()
+        if self.without_quorum:
+            self.unneeded = frozenset(self.silent)
         if isinstance(reply, Entries) and not (truncates and self._has_long_term(reply)):
             # A node for which other nodes hold hints is missing those writes.
             is_hinted = node in self._hinted
@@ -181,6 +191,21 @@ class _Answers:
             self.without_quorum &= ~self._votes[self._required]
         if not self.silent or not self.without_quorum:
             self.decided.set()
+
+    async def wait_for_needed(self, wait_s: float) -> None:
+        """Wait for the silent nodes that a scan would need too. Raises `QuorumNotMet`."""
+        view, until_s = self._view, trio.current_time() + wait_s
+        while self.silent and self.without_quorum:
+            others = view.up - self.silent
+            readable = in_at_least(self._required, map(view.placement.bitmap, others))
+            if not (blocked := self.without_quorum & ~readable):
+                return
+            if trio.current_time() >= until_s:
+                partition = lowest_of(blocked, 0)
+                answered = [node for node in view.route(partition).primaries if node in others]
+                raise too_few_pages(view, partition, answered, self._required)
+            with trio.move_on_at(until_s):
+                await self._changed.wait()
 
     def _has_long_term(self, reply: Entries) -> bool:
         """Return whether the page involves a term that release 0.3 truncates, and so misorders."""
@@ -233,15 +258,19 @@ class _SpareNodes:
     def __init__(self) -> None:
         self._nodes: frozenset[bytes] = frozenset()
         self._until_s = -math.inf
+        self.quorum_s = 0.0
+        """How long that query has waited for its quorum."""
 
-    def record(self, nodes: Collection[bytes]) -> None:
+    def record(self, nodes: Collection[bytes], quorum_s: float) -> None:
         """Record the nodes that had not answered when a query to all nodes had its quorum."""
+        self.quorum_s = quorum_s
         self._nodes, self._until_s = frozenset(nodes), trio.current_time() + SPARE_S
 
     def among(self, view: ClusterView, nodes: Sequence[bytes]) -> list[bytes]:
         """Return the ``nodes`` that a query asks only if the other nodes are not enough."""
         # A node with pending hints is missing writes, so no node is left out while there is one.
         if view.hinted or trio.current_time() >= self._until_s:
+            self._until_s = trio.current_time() + SPARE_S  # One query is enough to compare them.
             return []
         return [node for node in nodes if node in self._nodes]
 
@@ -353,6 +382,8 @@ class FindCoordinator:
 
         Return False if that takes too long, and the client should keep waiting for the build.
         """
+        if not answers.building:
+            await answers.wait_for_needed(match.left_s())
         building = dict(answers.building)
         # During a build, keep a third of the time for telling the client to ask again.
         until = deadline - match.left_s() / 3 if building else deadline
@@ -397,12 +428,14 @@ class FindCoordinator:
         batch_size = min(READ_FIRST, READ_TOGETHER)
         while done < len(candidates):
             is_full = len(found) >= asked.limit or size_bytes >= PAGE_BYTES_MAX
-            # Even if time is short, check at least one batch, so that the query makes progress.
-            if is_full or (done and match.is_spent):
+            keys = candidates[done : done + batch_size]
+            unread = [key for key in keys if key not in agreed]
+            # Even if time is short, check one batch, so that the query makes progress. Also check
+            # the small records that have arrived, which the next page would have to fetch again.
+            if is_full or (done and unread and match.is_spent):
                 end = first_entries[candidates[done - 1]]
                 break
-            keys = candidates[done : done + batch_size]
-            read = await self._read(asked, [key for key in keys if key not in agreed], deadline)
+            read = await self._read(asked, unread, deadline)
             is_degraded |= any(fetched.degraded for fetched in read.values())
             for key in keys:
                 if record := agreed.get(key) or read[key].record:
@@ -477,7 +510,7 @@ class FindCoordinator:
         """Ask the nodes for a page of entries, and wait for a quorum of every partition.
 
         The nodes that were too slow for a recent query (`_SpareNodes`) are asked only if the other
-        nodes have not formed a quorum after `HEDGE_S`.
+        nodes take much longer than they did for that query.
         """
         # The first condition's range is also sent on its own, because release 0.3 does not read
         # `conditions`.
@@ -497,9 +530,7 @@ class FindCoordinator:
         )
         required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
         answers = _Answers(view, message, required, self._phases())
-        # The other half of the time is for reading the records.
-        wait_s = self._coordinator.left_s(deadline) / 2
-        until_s = trio.current_time() + wait_s
+        began_s, wait_s = trio.current_time(), self._coordinator.left_s(deadline)
         nodes = [
             node
             for node, seen in view.local_nodes.items()
@@ -507,14 +538,16 @@ class FindCoordinator:
         ]
         if spare := self._spare.among(view, nodes):
             answers.ask(self._peers, [n for n in nodes if n not in spare], wait_s=wait_s)
-            with trio.move_on_after(min(HEDGE_S, wait_s / 2)):
+            hedge_s = max(min(HEDGE_S, wait_s / 4), FOLLOW_FACTOR * self._spare.quorum_s)
+            with trio.move_on_after(min(hedge_s, wait_s)):
                 await answers.decided.wait()
             if not answers.without_quorum:
                 return answers
         answers.ask(self._peers, spare or nodes, wait_s=wait_s)
-        with trio.move_on_at(until_s):
+        with trio.move_on_at(began_s + wait_s / 2):  # The rest is for reading the records.
             await answers.decided.wait()
-        self._spare.record(() if answers.without_quorum else answers.silent)
+        if not answers.without_quorum:
+            self._spare.record(answers.unneeded, trio.current_time() - began_s)
         return answers
 
     async def _read_all(

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Sequence
 
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.coordinator.replicas.backlogs import Backlogs
-from dynamo_py.net.links.latencies import Latencies
+from dynamo_py.net.links.latencies import LATENCY_S_MAX, SLOW_FACTOR, Latencies
 
 READS_PER_HEDGE = 10
 """Number of gets that earn one hedge, so that hedging adds at most 10 % extra requests."""
@@ -108,6 +108,16 @@ class Hedging:
             return self.hedge_s, self.hedge_s
         follow_s = max(self.hedge_s, p95_s * FOLLOW_FACTOR)
         return max(HEDGE_S_MIN, p95_s), follow_s
+
+    def page_wait_s(self, view: ClusterView, partition: int, now: float) -> float:
+        """Return how long a scan waits before it asks all primaries.
+
+        If even the fastest other primary is slow, asking more of them sooner would only add work.
+        """
+        others = (node for node in view.route(partition).primaries if node != view.me)
+        known = [node for node in others if self.latencies.is_known(node, now)]
+        fastest_s = min((self.latencies.expected_s(node, now) for node in known), default=0.0)
+        return max(self.hedge_s, SLOW_FACTOR * min(fastest_s, LATENCY_S_MAX))
 
     def may_hedge(
         self, view: ClusterView, primaries: Iterable[bytes], node: bytes, now: float

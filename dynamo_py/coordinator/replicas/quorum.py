@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import InvalidRequest, QuorumNotMet
 from dynamo_py.wire.client.values import ALL, EVERYWHERE, MAJORITY, Quorum
 
 
@@ -99,6 +99,21 @@ def missing_nodes(view: ClusterView, partition: int, needs: Needs) -> tuple[str,
 def because_of(down: Sequence[str]) -> str:
     """Return the clause of an error message that names the ``down`` nodes, or "" if none."""
     return f", since {', '.join(down)} {'is' if len(down) == 1 else 'are'} down" if down else ""
+
+
+def too_few_pages(
+    view: ClusterView, partition: int, answered: Sequence[bytes], required: int
+) -> QuorumNotMet:
+    """Return the error of a scan or a find to which only some primaries have ``answered``."""
+    down = missing_nodes(view, partition, Needs(required, required))
+    return QuorumNotMet(
+        f"{len(answered)} of the {required} replicas needed have answered{because_of(down)};"
+        " try again",
+        required=required,
+        acked=tuple(map(view.name_of, answered)),
+        down=down,
+        outcome="not_applied",
+    )
 
 
 def shortfall(needs: Needs, answers: int, primaries: int) -> str:
