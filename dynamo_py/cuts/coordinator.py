@@ -18,6 +18,7 @@ from itertools import chain
 from random import Random
 from typing import NamedTuple
 
+import trio
 from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView
@@ -48,6 +49,7 @@ from dynamo_py.feed.rounds import ROUND_SHARE, Rounds
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Clock
+from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, lowest_of
 from dynamo_py.wire.client.buckets import STRONG_KEYS, is_strong
 from dynamo_py.wire.client.cuts import (
@@ -71,6 +73,10 @@ from dynamo_py.wire.peer.snapshots import (
 
 ROUND_S = 0.45
 """Timeout for a round. It is below `PAUSE_S_MAX`, so that a confirmation still arrives in time."""
+BUSY_S = 0.1
+"""The round trip above which lagging nodes count as busy. No gap would repay a longer pause."""
+LAG_PROBE_S = 0.005
+"""Duration of a sleep whose late end shows that other tasks keep this node busy."""
 SETTLING_ROUND_S = 2.0
 """Timeout for a round after the pause."""
 OPENING_SHARE = 0.9
@@ -111,12 +117,14 @@ class CutCoordinator:
         gate: ReplyGate,
         *,
         get_all: GetAll,
+        lag_s: Callable[[], float],
         clock: Clock,
         random: Random,
     ) -> None:
         self._peers = peers
         self._view = view
         self._get_all = get_all
+        self._lag_s = lag_s
         self._clock = clock
         self._random = random
         self._queue = SnapshotQueue(self, gate)
@@ -178,12 +186,16 @@ class CutCoordinator:
             primaries = [node for node in primaries if node in prompt]
         return next(iter(primaries), view.me)
 
-    async def round_trip_s(self) -> float:
-        """See `SharedCuts.round_trip_s`."""
+    async def are_nodes_busy(self) -> bool:
+        """See `SharedCuts.are_nodes_busy`."""
+        due_s = self._clock.monotonic() + LAG_PROBE_S
+        await trio.sleep(LAG_PROBE_S)
+        if max(self._clock.monotonic() - due_s, self._lag_s()) <= LAG_S:
+            return False  # A long round trip would be distance, which no wait shortens.
         view, began_s = self._view(), self._clock.monotonic()
         with suppress(DynamoError):  # The cut's own probe reports the error to all sharers.
             await self._ask(view, view.local_nodes, ProbeSnapshot(""), view.units.is_majority)
-        return self._clock.monotonic() - began_s
+        return self._clock.monotonic() - began_s > BUSY_S
 
     async def take_shared(self, user: str, holders: Sequence[tuple[bytes, ...]]) -> list[TakenCut]:
         """See `SharedCuts.take_shared`."""

@@ -26,14 +26,14 @@ from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cuts import PREFIXES_MAX, TakenCut
 
 HOLDERS_MIN, HOLDERS_STEP, HOLDERS_MAX = 96, 16, 256
-"""The limit on the sharers of a cut, which all read at once. It grows by a step after each full
-cut, and returns to its minimum if the nodes are busy."""
+"""The limit on the sharers of a cut, which all read at once. It falls to its minimum if the nodes
+are busy, and grows by a step after each full cut."""
+BUSY_WAITING_MAX = 128
+"""Maximum number of one group's requests that wait for busy nodes. More would only expire."""
 GAP_S_MAX = 2.0
 """The gap when the whole burst is used. A request with the default timeout can wait this long."""
 BUSY_BURST_SHARE = 0.25
 """The part of the burst that cuts may use without waiting for busy nodes."""
-BUSY_S = 0.1
-"""The round trip above which nodes count as busy. No gap would repay a longer pause."""
 CUT_S = 0.5
 """Maximum time that a request must have left for its cut after waiting for quota."""
 
@@ -45,8 +45,8 @@ Hints can prevent a cut of ordinary keys."""
 class SharedCuts(Protocol):
     """The part of `dynamo_py.cuts.coordinator.CutCoordinator` that serves snapshots."""
 
-    async def round_trip_s(self) -> float:
-        """Measure a round trip to the nodes, which predicts the pause of a cut."""
+    async def are_nodes_busy(self) -> bool:
+        """Measure whether load would prolong the pause of a cut."""
 
     async def take_shared(self, user: str, holders: Sequence[tuple[bytes, ...]]) -> list[TakenCut]:
         """Take one cut, and return a reply for each holder's prefixes."""
@@ -69,6 +69,10 @@ class _Opening:
         self.waiting = trio.CancelScope(deadline=self.deadline)
         """Is also cancelled when the request has its outcome."""
 
+    def end(self, outcome: TakenCut | DynamoError) -> None:
+        self.outcome = outcome
+        self.waiting.cancel()
+
 
 class SnapshotQueue:
     """The requests for snapshots at one node. The limit on client requests bounds their number."""
@@ -76,7 +80,7 @@ class SnapshotQueue:
     def __init__(self, cuts: SharedCuts, gate: ReplyGate) -> None:
         self._cuts = cuts
         self._gate = gate
-        self._holders_max = HOLDERS_MIN
+        self._holders_max = HOLDERS_MAX
         self._lock = trio.StrictFIFOLock()
         self._waiting: dict[_Opening, None] = {}
         self._leaders: dict[_Group, _Opening] = {}
@@ -103,8 +107,7 @@ class SnapshotQueue:
         wait_s = self._wait_s(opening)
         # After a timeout, the client would turn to another node, whose cuts compete with these.
         if is_delayed or wait_s or opening.group in self._leaders:
-            text = "too many snapshots have been taken recently; try again later"
-            raise Overloaded(text, retry_after=max(wait_s, RETRY_AFTER_S), outcome="not_applied")
+            raise _too_many(wait_s)
         raise DeadlineExceeded("timed out while the snapshot was taken", outcome="not_applied")
 
     async def _take_in_turn(self, opening: _Opening) -> None:
@@ -131,12 +134,14 @@ class SnapshotQueue:
 
     async def _wait_for_busy_nodes(self, leader: _Opening) -> None:
         """Avoid a long pause if quota is in demand, but keep half of the time for the cut."""
-        is_crowded = len(self._waiting) > HOLDERS_MAX
+        is_crowded = len(self._waiting) > BUSY_WAITING_MAX
         with trio.move_on_at((trio.current_time() + leader.deadline) / 2):
             while is_crowded or self._gate.burst_used(leader.account) > BUSY_BURST_SHARE:
-                if await self._cuts.round_trip_s() <= BUSY_S:
+                if not await self._cuts.are_nodes_busy():
                     return
                 self._holders_max = HOLDERS_MIN
+                for each in self._others(leader)[BUSY_WAITING_MAX:]:
+                    each.end(_too_many(0.0))
 
     def _leave(self, opening: _Opening) -> None:
         del self._waiting[opening]
@@ -168,11 +173,17 @@ class SnapshotQueue:
         """Return whether no other caller is known, so that waiting would gain no sharers."""
         return not any(at is not leader and at.group == leader.group for at in self._waiting)
 
+    def _others(self, leader: _Opening) -> list[_Opening]:
+        """Return the group's other unserved requests. Those that may expire in a cut come last."""
+        ends_s = trio.current_time() + CUT_S
+        group = (at for at in self._waiting if at is not leader and at.group == leader.group)
+        unserved = (at for at in group if at.outcome is None)
+        return sorted(unserved, key=lambda each: each.deadline < ends_s)
+
     def _sharers_of(self, first: _Opening) -> list[_Opening]:
         sharers, room = [first], PREFIXES_MAX - len(first.prefixes)
-        for each in self._waiting:
-            is_eligible = each is not first and each.group == first.group and each.outcome is None
-            if is_eligible and len(each.prefixes) <= room and len(sharers) < self._holders_max:
+        for each in self._others(first):
+            if len(each.prefixes) <= room and len(sharers) < self._holders_max:
                 sharers.append(each)
                 room -= len(each.prefixes)
         return sharers
@@ -187,7 +198,11 @@ class SnapshotQueue:
         except DynamoError as error:
             outcomes = [without_frames(error)] * len(sharers)
         for each, outcome in zip(sharers, outcomes, strict=True):
-            each.outcome = outcome
-            each.waiting.cancel()
+            each.end(outcome)
             if each not in self._waiting and isinstance(outcome, TakenCut):
                 self._cuts.abandon(user, outcome)
+
+
+def _too_many(wait_s: float) -> Overloaded:
+    text = "too many snapshots have been taken recently; try again later"
+    return Overloaded(text, retry_after=max(wait_s, RETRY_AFTER_S), outcome="not_applied")

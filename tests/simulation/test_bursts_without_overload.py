@@ -31,6 +31,20 @@ def test_a_burst_to_distant_replicas_is_not_rejected():
     assert Simulation(1, 3).run(main) == 0
 
 
+def test_a_burst_of_snapshots_of_distant_nodes_succeeds():
+    async def main(sim):
+        async def take():
+            async with sim.store.snapshot("strong/b", timeout=2):
+                pass
+
+        move_apart(sim, 0.06)
+        async with trio.open_nursery() as nursery:
+            for _ in range(500):
+                nursery.start_soon(take)
+
+    Simulation(1, 3, partitions=8).run(main)
+
+
 @pytest.mark.parametrize("function_s", [0, 5], ids=["contended key", "slow function"])
 def test_waiting_transactions_do_not_block_the_other_transactions(monkeypatch, function_s):
     monkeypatch.setattr(pacing, "SLOTS_MAX", 16)

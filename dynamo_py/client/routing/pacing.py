@@ -41,8 +41,8 @@ SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 32, 64, 1024
 """The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
 KEY_SLOTS = 512
 """The limit of the extra gate for one key, so that a held key cannot take all slots of its node."""
-SNAPSHOT_SLOTS = 128
-"""The limit for snapshots that are being taken. They share a cut, and then all read at once."""
+SNAPSHOT_SLOTS_MIN = 128
+"""The lowest limit for snapshots that are being taken, because a cut needs many sharers."""
 BULK_KEYS_MIN, BULK_KEYS_MAX = 256, 4096
 """The bounds of a gate for bulk calls, in keys that are in flight."""
 LIGHT_CALLS_MAX = 8
@@ -277,7 +277,7 @@ class Pacing:
     def _open(self, name: Hashable, now_s: float) -> _Gate:
         slots = SLOTS_STRAINED if now_s < self._strained_until_s else SLOTS_MAX
         if name is OpenSnapshot:
-            gate = _Gate(SNAPSHOT_SLOTS, SLOTS_MIN, SNAPSHOT_SLOTS)
+            gate = _Gate(slots, SNAPSHOT_SLOTS_MIN, SLOTS_MAX)
         elif isinstance(name, bytes):
             gate = _Gate(KEY_SLOTS, SLOTS_MIN, KEY_SLOTS)
         elif isinstance(name, BulkKind):
@@ -315,10 +315,13 @@ class Pacing:
         """Slow down, because a busy node has rejected a request of the current call."""
         if self._wakeup is None:
             return
-        now_s = self._monotonic()
-        self._strained_until_s = now_s + STRAINED_S
+        self._strained_until_s = self._monotonic() + STRAINED_S
         self.unpaced_max = 0
-        slot = self._own_slot()
+        self.halve_limit()
+
+    def halve_limit(self) -> None:
+        """Slow down only the calls at the current call's gate."""
+        slot, now_s = self._own_slot(), self._monotonic()
         if slot is not None and now_s >= (gate := slot.gate).halved_s + HALVING_S:
             gate.halved_s = now_s
             gate.limit = max(gate.limit_min, min(gate.limit, gate.held) / 2)

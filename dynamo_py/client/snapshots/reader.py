@@ -56,6 +56,7 @@ class CutReader:
         """
         left = Countdown(self._requests, timeout_s)
         backoff = Backoff(RETRY_S, RETRY_S_MAX)
+        pacing = self._requests.writes.pacing
         cause: DynamoError | None = None
         while True:
             try:
@@ -63,13 +64,15 @@ class CutReader:
             except DynamoError as error:
                 # A timeout of the last, short attempt must not hide why the others have failed.
                 cause = more_informative(cause, error) if error.retryable else error
+                if isinstance(error, Overloaded):
+                    pacing.halve_limit()
             if not (may_retry and cause.retryable and left() > RETRY_S):
                 raise with_final_outcome(cause, is_write=False)
             # The pause is random, and on average half of its limit. It leaves time for a retry.
             advised_s = 2 * cause.retry_after if isinstance(cause, Overloaded) else 0.0
             await self._requests.pause(min(max(backoff.take_pause_s(), advised_s), left() / 2))
             # Fail only after the pause, because the next waiting call would be rejected too.
-            if advised_s > 2 * left():
+            if advised_s > 2 * left() or not await pacing.requeue():
                 raise with_final_outcome(cause, is_write=False)
 
     async def _attempt(self, timeout_s: float) -> None:

@@ -107,7 +107,9 @@ class Snapshot:
         self._was_entered = True
         pacing = self._requests.writes.pacing
         if pacing.needs_slot(self._timeout_s):
-            return await pacing.run(OpenSnapshot, self._take_in_turn, self._timeout_s)
+            return await pacing.run(
+                OpenSnapshot, self._take_in_turn, self._timeout_s, may_requeue=True
+            )
         return await self._take(self._timeout_s)
 
     async def _take_in_turn(self, timeout_s: float) -> Snapshot:
