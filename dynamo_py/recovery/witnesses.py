@@ -97,9 +97,12 @@ class WitnessedBootstrap:
 
     def _seems_failed(self, node: bytes) -> bool:
         view = self._view()
-        if not view.is_up(node) or self._context.peers.watch_process(view, node) is None:
-            return True
-        return is_doubted(view, node) and not self._is_overloaded()
+        if self._is_overloaded():  # Busy nodes also refuse TLS handshakes, and lose links.
+            return not view.is_up(node)
+        return is_doubted(view, node) or self._context.peers.watch_process(view, node) is None
+
+    def _are_only_slow(self, silent: Collection[bytes]) -> bool:
+        return self._is_overloaded() and all(map(self._view().is_up, silent))
 
     def _is_overloaded(self) -> bool:
         return self._context.slowdown() > OVERLOADED_SLOWDOWN
@@ -110,11 +113,13 @@ class WitnessedBootstrap:
         inquiry = HistoryInquiry(self._context, view)
         witnesses = inquiry.witnesses
         await inquiry.ask(needed)
-        if self._is_overloaded() and not any(map(self._seems_failed, sorted(inquiry.silent))):
+        if self._are_only_slow(inquiry.silent):
             return
         stalled = [p for p in needed if inquiry.silent and not inquiry.has_majority_in_sync(p)]
         while await inquiry.ask({p: _further_nodes(witnesses[p]) for p in stalled}):
             pass
+        if self._are_only_slow(inquiry.silent):  # Gossip may have noticed the overload meanwhile.
+            return
         provable = {p: witnesses[p] for p in stalled if rules.have_every_write(witnesses[p])}
         self._displaced.add({p: rules.passed_over(witnesses[p]) for p in provable})
         # A node that is passed over may have handed its replica to a successor that no witness has
