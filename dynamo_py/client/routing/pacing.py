@@ -30,6 +30,7 @@ from dynamo_py.runtime.fair_queue import URGENT, FairQueue
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.cuts import OpenSnapshot
 from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan
 from dynamo_py.wire.key_requests import completes_a_call, scope_of
 from dynamo_py.wire.keys import SEPARATOR
@@ -41,15 +42,16 @@ SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 32, 64, 1024
 """The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
 KEY_SLOTS = 512
 """The limit of the extra gate for one key, so that a held key cannot take all slots of its node."""
-SNAPSHOT_SLOTS_MIN = 128
-"""The lowest limit for snapshots that are being taken, because a cut needs many sharers."""
+OTHER_SLOTS_MIN: dict[Hashable, int] = {OpenSnapshot: 128, Commit: 24}
+"""Exceptions to `SLOTS_MIN`. A cut needs many sharers, and a commit makes several writes."""
 BULK_KEYS_MIN, BULK_KEYS_MAX = 256, 4096
 """The bounds of a gate for bulk calls, in keys that are in flight."""
 LIGHT_CALLS_MAX = 8
 """A bucket with fewer calls uses separate gates. A lock's renewal must not wait for the slots of a
 busy bucket, whose calls may hold them for long."""
-STRAINED_S = 3.0
-"""How long after a rejection a store or a gate counts as *strained*."""
+STRAINED_S, GATE_STRAINED_S = 3.0, 15.0
+"""How long after a rejection a store and a gate count as *strained*. A gate that grew quickly in a
+spike would overshoot, because rejections come only after a wait."""
 HALVING_S = 0.5
 """Minimum time between two halvings, because one overload rejects many requests."""
 GROWTH, DECLINE = 0.1, 0.5
@@ -57,6 +59,8 @@ GROWTH, DECLINE = 0.1, 0.5
 SLOW_S = 1.0
 """A call is slow if it holds its slot for longer than this."""
 LATE_SHARE = 0.3
+TURN_LATE_SHARE = 0.15
+"""Replaces `LATE_SHARE` for the turn of a call whose later steps have to wait too."""
 WAIT_SHARE_MAX = 0.75
 """The share of its timeout after which a waiting call fails. A write that started later would
 probably end with an unknown outcome."""
@@ -99,6 +103,7 @@ class _Slot(msgspec.Struct, eq=False):
     arrived_s: float
     timeout_s: float
     may_requeue: bool
+    late_share: float
     is_held: bool = False
     wake: Callable[[], None] = ignore
 
@@ -134,14 +139,14 @@ class _Gate:
     def _next(self, now_s: float) -> _Slot | None:
         while self.waiting.paths:
             slot = self.waiting.pop()
-            if now_s < slot.arrived_s + LATE_SHARE * slot.timeout_s:
+            if now_s < slot.arrived_s + slot.late_share * slot.timeout_s:
                 return slot
             self.late[slot] = None
         return self.late.popitem()[0] if self.late else None  # The newest has the most time left.
 
     def adapt(self, now_s: float, *, is_slow: bool) -> None:
         """Adjust the limit at the end of a call. Without a rejection, slowness may be distance."""
-        is_strained = now_s < self.halved_s + STRAINED_S
+        is_strained = now_s < self.halved_s + GATE_STRAINED_S
         if is_slow and is_strained:
             self.limit = max(self.limit_min, self.limit - DECLINE)
         elif self.held >= self.limit:
@@ -183,6 +188,10 @@ class Pacing:
     def is_strained(self) -> bool:
         """Whether a busy node has recently rejected a request."""
         return self._monotonic() < self._strained_until_s
+
+    def is_overloading(self, key: bytes) -> bool:
+        """Return whether this store's own calls may be the reason why ``key`` is slow."""
+        return self._keys.get(key, 0) > SLOTS_MIN or self.is_strained
 
     def is_taking_many_snapshots(self) -> bool:
         """Return whether at least `SLOTS_MIN` snapshots are being taken."""
@@ -247,7 +256,8 @@ class Pacing:
         bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
         self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
         path = bucket, priority, others > 0, key if others else None
-        slot = _Slot(self, gate, path, began_s, timeout_s, may_requeue)
+        late_share = TURN_LATE_SHARE if call is _time_left else LATE_SHARE
+        slot = _Slot(self, gate, path, began_s, timeout_s, may_requeue, late_share)
         outer, left_s = _current.get(), timeout_s
         try:
             if gate.held < gate.limit:
@@ -276,15 +286,13 @@ class Pacing:
 
     def _open(self, name: Hashable, now_s: float) -> _Gate:
         slots = SLOTS_STRAINED if now_s < self._strained_until_s else SLOTS_MAX
-        if name is OpenSnapshot:
-            gate = _Gate(slots, SNAPSHOT_SLOTS_MIN, SLOTS_MAX)
-        elif isinstance(name, bytes):
+        if isinstance(name, bytes):
             gate = _Gate(KEY_SLOTS, SLOTS_MIN, KEY_SLOTS)
         elif isinstance(name, BulkKind):
             limits = 2 * slots, BULK_KEYS_MIN, BULK_KEYS_MAX
             gate = _Gate(*(math.ceil(keys / name.keys_in_flight) for keys in limits))
         else:
-            gate = _Gate(slots, SLOTS_MIN, SLOTS_MAX)
+            gate = _Gate(slots, OTHER_SLOTS_MIN.get(name, SLOTS_MIN), SLOTS_MAX)
         self._gates[name] = gate
         return gate
 
