@@ -41,6 +41,9 @@ TASK_WEIGHT = 4
 """The room that a get or a put takes once it has left its batch, for example as a retry."""
 COMMIT_KEY_WEIGHT = 4
 """The room that each key of a commit takes in a window, because it needs several writes."""
+SHARED_WEIGHT = 0.25
+"""The room of a write that shares its round with another write of the same key. A busy key's record
+is large, so small rounds would cost much more for each write."""
 PAGE_WEIGHT = 2
 BULK_KEYS_PER_WEIGHT = 2
 """A bulk write weighs 1, and 1 more for each group of this many keys."""
@@ -108,13 +111,13 @@ class RequestWindow:
 
     def __init__(self) -> None:
         self.size: float = WINDOW_AT_REST
-        self.running = 0
-        self.started = 0
+        self.running = 0.0
+        self.started = 0.0
         self.on_room: Callable[[], None] | None = None
         """Set while requests wait. The caller calls it after running requests have ended."""
         self._rate = 0.0
         """The weight that has recently finished per second."""
-        self._finished = 0
+        self._finished = 0.0
         self._began_s = self._adjusted_s = 0.0
         self._lagged_s = -math.inf
 

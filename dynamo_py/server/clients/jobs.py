@@ -78,7 +78,7 @@ class ClientJob(msgspec.Struct, gc=False):
     """See `StandIn.unanswered`. Empty for any other request."""
     is_loaded: bool = False
     """Whether the request has already waited for its record to be read from disk."""
-    weight: int = 1
+    weight: float = 1
     """The room that the request takes in a window."""
     window: RequestWindow | None = None
     """The window in which the request is running, if any."""

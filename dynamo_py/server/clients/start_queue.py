@@ -25,6 +25,7 @@ from dynamo_py.runtime.fair_queue import URGENT, FairQueue
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.tasks import ClientTasks
+from dynamo_py.wire.client.values import Put
 from dynamo_py.wire.key_requests import completes_a_call, scope_of
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
@@ -85,7 +86,7 @@ class StartQueue:
         """Return the jobs that the caller must start now, and queue or reject the others."""
         window = self._window
         room = 0 if self.backlogs else window.size - window.running
-        count = weight = 0
+        count, weight = 0, 0.0
         for job in jobs:
             if weight >= room:
                 break
@@ -153,6 +154,7 @@ class StartQueue:
         window, now_s = self._window, self._monotonic()
         groups: defaultdict[tuple[type, float | None], list[ClientJob]] = defaultdict(list)
         expired = []
+        in_rounds: set[bytes] = set()
         while self._queue.paths and window.running < window.size and self._workers.is_running:
             waiter = self._queue.pop()
             job = waiter.job
@@ -162,6 +164,9 @@ class StartQueue:
                 expired.append(job)
                 continue
             backlog.record_start(now_s)
+            if type(put := job.message) is Put and (put.data_type or put.is_decided):
+                job.weight = admission.SHARED_WEIGHT if put.key in in_rounds else job.weight
+                in_rounds.add(put.key)
             job.window = window
             window.running += job.weight
             window.started += job.weight

@@ -35,11 +35,11 @@ def finish(batch, count=None):
     batch.answer(numbers, [Done()] * len(numbers))
 
 
-async def flood(door, lag_s=0.1):
+async def flood(door, lag_s=0.1, message=None):
     door.requests.set_requests_max(1000)
     door.coordinator.takes_batches = True
     door.phases.lag_s = lag_s
-    door.send_together([get()] * COUNT)
+    door.send_together([message or get()] * COUNT)
     await trio.sleep(0.25)
 
 
@@ -70,7 +70,7 @@ async def test_other_requests_do_not_wait_behind_a_flood(door, other):
     first, second = door.coordinator.batches
     finish(first)
     window = door.requests._main_queue._window
-    finish(second, window.running - math.ceil(window.size) + 2)
+    finish(second, int(window.running) - math.ceil(window.size) + 2)
     await trio.sleep(0.01)
     assert len(started(door)) == WINDOW_AT_REST + 2
     assert message in started(door)
@@ -92,6 +92,15 @@ async def test_local_callers_share_no_error_whose_traceback_would_grow(door):
     door.requests.start_gets([(get(), errors.append)] * 2, timeout_s=0.1)
     await trio.sleep(0.2)
     assert len({id(each) for each in errors if each.outcome == "not_applied"}) == 2
+
+
+async def test_changes_of_one_key_share_their_room_like_their_round(door):
+    await flood(door, message=put(data_type="counter"))
+    for batch in list(door.coordinator.batches):
+        finish(batch)
+    await trio.sleep(0.01)
+    size = door.requests._main_queue._window.size
+    assert len(started(door)) - WINDOW_AT_REST > 2 * size
 
 
 async def test_the_steps_that_finish_a_commit_never_wait(door):
