@@ -417,9 +417,7 @@ class FindCoordinator:
 
         ``agreed`` has the records that do not have to be read.
         """
-        first_entries: dict[bytes, bytes] = {}  # A key has one entry for each matching term.
-        for entry in sorted(entries, reverse=asked.reverse):
-            first_entries.setdefault(key_of_entry(entry), entry)
+        first_entries = _first_entries(entries, reverse=asked.reverse)
         candidates = list(first_entries)
         found: list[_Result] = []
         now_ms = self._wall_ms()
@@ -658,6 +656,14 @@ def _records_per_node(view: ClusterView, asked: Find) -> int:
     if is_strong(asked.bucket) or may_be_misplaced:
         return 0
     return math.ceil(asked.limit * view.ring.replicas_in_force / len(view.local_nodes))
+
+
+def _first_entries(entries: Collection[bytes], *, reverse: bool) -> dict[bytes, bytes]:
+    """Return each key's first entry, in order. A key has one entry for each matching term."""
+    first: dict[bytes, bytes] = {}
+    for entry in sorted(entries, reverse=reverse):
+        first.setdefault(key_of_entry(entry), entry)
+    return first
 
 
 def _fitting(found: Sequence[_Result]) -> int:
