@@ -39,7 +39,7 @@ WINDOW_AT_REST = 128
 """The size of a window when a burst begins."""
 TASK_WEIGHT = 4
 """The room that a get or a put takes once it has left its batch, for example as a retry."""
-COMMIT_KEY_WEIGHT = 4
+COMMIT_KEY_WEIGHT = 2
 """The room that each key of a commit takes in a window, because it needs several writes."""
 SHARED_WEIGHT = 0.25
 """The room of a write that shares its round with another write of the same key. A busy key's record
