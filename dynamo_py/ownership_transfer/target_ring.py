@@ -9,6 +9,8 @@ move twice. The target is recomputed only in these cases:
   staged change does not count, and neither does the end of a leave.
 - The last member has been upgraded to a release with a different claim.
 - A token has moved to a node other than its target owner, unless a `Schedule` relays it.
+- A token's target owner has given it back. That node has another target, and the two nodes would
+  otherwise pass the token back and forth for ever.
 - No token has moved for a while, and this node has no tokens to give away. The other nodes may then
   be working towards a different target, because a node that restarts computes its target from the
   ring as it is at that moment.
@@ -68,6 +70,11 @@ class _Target(NamedTuple):
         schedule = self.schedule
         is_relayed = schedule is not None and owner == schedule.relay and token in schedule.relayed
         return is_relayed or owner == self.start[token]
+
+    def is_undone(self, before: tuple[bytes, ...], present: tuple[bytes, ...]) -> bool:
+        """Return whether a token has gone back from its target owner to its first owner."""
+        moved = compress(range(len(present)), map(ne, before, present))
+        return any((before[at], present[at]) == (self.owners[at], self.start[at]) for at in moved)
 
 
 class TargetRing:
@@ -143,6 +150,8 @@ class TargetRing:
             self._rules = rules
             self._target = None
         if present != self._current_owners:
+            if self._target is not None and self._target.is_undone(self._current_owners, present):
+                self._target = None
             self._current_owners = present
             self._unchanged_since_s = self._monotonic()
         if self._target is not None and present == self._target.owners:

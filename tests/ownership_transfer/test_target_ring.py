@@ -81,6 +81,16 @@ async def test_a_token_that_moves_elsewhere_has_the_target_computed_again(start,
     assert found.claims == 2
 
 
+async def test_a_token_that_is_given_back_has_the_target_computed_again(start, member, node_id):
+    found = start()
+    found.state.merge([], [member(1)])
+    token = (await found.target_ring.owners()).index(node_id(1))
+    for version, owner, claims in [(2, 1, 1), (3, 0, 2)]:
+        found.state.merge_entries([TableEntry(token, 0, version, node_id(owner))])
+        await found.target_ring.owners()
+        assert found.claims == claims
+
+
 async def test_a_target_that_other_nodes_do_not_work_towards_is_computed_again_after_a_while(
     start, member, node_id
 ):
