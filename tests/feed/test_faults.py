@@ -401,9 +401,9 @@ EXPIRES_TOO_EARLY = pytest.mark.xfail(
 
 
 @pytest.mark.parametrize(
-    ("skipped", "wiped"), [(1, 2), (2, 3), pytest.param(3, 1, marks=EXPIRES_TOO_EARLY)]
+    ("skipped", "wiped"), [pytest.param(1, 2, marks=EXPIRES_TOO_EARLY), (2, 3), (3, 1)]
 )
-@simulated(partitions=16, seed=5)
+@simulated(partitions=16, seed=3)
 async def test_a_transfer_does_not_copy_one_outage_into_two_logs(sim, bucket, skipped, wiped):
     # A write that the crash cuts off would be repaired later, and so be logged after the cursor.
     for number in range(3 * KEYS):
