@@ -11,8 +11,8 @@ be left without a majority in sync. Each new primary of such a partition then ta
 5. Record that the replica is in sync.
 
 These steps are safe even if the silent nodes are running. But they would add to the load of nodes
-that are merely slow, so they wait for a suspicion or a lost link. They have their own loop, because
-`Bootstrap` may be waiting for a silent node's reply.
+that are merely slow, so they wait for a suspicion or a lost link, or under overload until a node is
+down. They have their own loop, because `Bootstrap` may be waiting for a silent node's reply.
 """
 
 from __future__ import annotations

@@ -180,7 +180,7 @@ class Pacing:
         self._keys: dict[bytes, int] = {}
         """The number of slots that are held or awaited for each key."""
         self._buckets: dict[bytes, int] = {}
-        """The same number for each bucket."""
+        """The number of slots that are held or awaited for each bucket."""
         self._gates: dict[Hashable, _Gate] = {}
         """The gates at which a slot is held."""
 
