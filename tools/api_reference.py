@@ -22,8 +22,8 @@ import griffe
 
 from dynamo_py.analysis.tasks import PARTS
 from dynamo_py.client.admin import PLAN_S
-from dynamo_py.client.parts.part import SAMPLE_KEYS
-from dynamo_py.client.routing.requests import TIMEOUT_S
+from dynamo_py.client.parts.part import PART_S, SAMPLE_KEYS
+from dynamo_py.client.timeouts import DEFAULT_S
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "docs/reference/python-api.md"
@@ -103,7 +103,13 @@ MODULES = ("resolve", "carts", "sync", "aio", "analysis.dask", "analysis.ray")
 the same name."""
 WITHOUT_MEMBERS = {"NodeConfig", "Deletion", "Unchanged", "Never"}
 """Classes whose members are documented elsewhere."""
-CONSTANTS = {"TIMEOUT_S": TIMEOUT_S, "PLAN_S": PLAN_S, "PARTS": PARTS, "SAMPLE_KEYS": SAMPLE_KEYS}
+CONSTANTS = {
+    "DEFAULT_S": DEFAULT_S,
+    "PART_S": PART_S,
+    "PLAN_S": PLAN_S,
+    "PARTS": PARTS,
+    "SAMPLE_KEYS": SAMPLE_KEYS,
+}
 """Constants that are replaced by their values in signatures."""
 
 HEAD = """

@@ -35,6 +35,7 @@ with postponing_collections():
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
     from dynamo_py.client.scans.scanned import Scanned
     from dynamo_py.client.snapshots.views import Snapshot, SnapshotBucket
+    from dynamo_py.client.timeouts import checked_timeout
     from dynamo_py.client.transactions import Transaction
     from dynamo_py.client.urls import ClusterUrl, chosen_store
     from dynamo_py.client.values.codecs import ValueCodec
@@ -234,6 +235,7 @@ def connect(
     codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
+    timeout: float | None = None,
 ) -> Opening[Store]:
     """Connect to a cluster. Await the result, or use it with ``async with``, to get a `Store`.
 
@@ -250,6 +252,8 @@ def connect(
     - ``credential``: ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` for a file with your
       certificate and its key, or ``"file:FILE"`` for a file that contains any of these strings. A
       credential implies ``tls=True`` unless you pass ``tls``.
+    - ``timeout``: the timeout in seconds for connecting, and for every call that has none of its
+      own. A call that handles many keys allows this time for each key or page.
 
     If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
     variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, ``DYN_TLS`` and
@@ -260,29 +264,32 @@ def connect(
     """
     addresses, access = checked_access(addresses, credential, tls)
     required = required_region(region)
+    timeout_s = checked_timeout(timeout)
 
     async def open_it() -> Store:
         requests = AsyncioRequests(clock_and_random(), addresses, cluster=cluster, access=access)
         requests.require_region(required)
+        requests.default_timeout.set(timeout_s)
         return await connected(requests, codec)
 
     return Opening(open_it)
 
 
 def open_store(
-    url: str | None = None,
+    url: str | os.PathLike[str] | None = None,
     *,
     cluster: str | None = None,
     region: str | None = None,
     codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
+    timeout: float | None = None,
 ) -> Opening[Store]:
     """Open the `Store` that ``url`` names. Await the result, or use it with ``async with``.
 
     - ``memory:`` is a new, empty store that keeps its data until it is closed.
     - ``file:data`` or ``file:///var/lib/app`` is a directory, which any number of processes on this
-      machine can share.
+      machine can share. ``Path("data")`` is the same as ``"file:data"``.
     - ``dynamo://host:7700,host:7700?region=eu`` is a cluster. ``dynamos://`` requires TLS. To log
       in, put ``user:password@`` or ``token:TOKEN@`` before the hosts.
 
@@ -290,20 +297,29 @@ def open_store(
     it connects to the addresses in ``DYN_NODES``.
 
     The keywords are the same as for `connect`, and override the URL's options of the same names.
-    ``memory:`` and ``file:`` ignore all keywords except ``codec``, so that one call suits any URL.
+    ``memory:`` and ``file:`` ignore all except ``codec`` and ``timeout``, so that one call suits
+    any URL.
 
     Raises `InvalidRequest` for an invalid URL, and otherwise the errors of `connect` or
     `open_node`. No error contains the URL's password.
     """
     chosen = chosen_store(
-        url, os.environ, cluster=cluster, region=region, codec=codec, credential=credential, tls=tls
+        url,
+        os.environ,
+        cluster=cluster,
+        region=region,
+        codec=codec,
+        credential=credential,
+        tls=tls,
+        timeout=timeout,
     )
     if isinstance(chosen, ClusterUrl):
         return Opening(lambda: connect(*chosen.addresses, **chosen.options), "open_store")
     from dynamo_py.aio.node import StoreWithNode, open_node
 
     async def open_it() -> Store:
-        node = await open_node(chosen.directory, **chosen.options)
+        node = await open_node(chosen.directory, **chosen.node_options)
+        node.store.low_level.requests.default_timeout.set(chosen.options.get("timeout"))
         return StoreWithNode(node, chosen.options.get("codec"))
 
     return Opening(open_it, "open_store")

@@ -94,6 +94,7 @@ class _Handle:
     # Every get or put reads these, and `__getattr__` is slow.
     ring_digest = property(attrgetter("_requests.ring_digest"))
     writes = property(attrgetter("_requests.writes"))
+    default_timeout = property(attrgetter("_requests.default_timeout"))
 
     def __init__(self, requests: AsyncioRequests) -> None:
         self._requests = requests

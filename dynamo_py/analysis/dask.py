@@ -16,7 +16,7 @@ except ImportError as error:
 
 from dynamo_py.analysis.tasks import PARTS, AnyBucket, TableWriter, checked_bucket, read_table
 from dynamo_py.client.bucket import Key
-from dynamo_py.client.parts.part import SAMPLE_KEYS, BucketPart, schema_of
+from dynamo_py.client.parts.part import PART_S, SAMPLE_KEYS, BucketPart, schema_of
 from dynamo_py.client.parts.tables import VALUE
 from dynamo_py.client.properties import TtlLike
 from dynamo_py.errors import InvalidRequest
@@ -37,7 +37,7 @@ def read_bucket(
     types: dict[str, Any] | None = None,
     key: str = "key",
     sample: int | None = SAMPLE_KEYS,
-    timeout: float = 30.0,
+    timeout: float = PART_S,
 ) -> Any:
     """Return a lazy ``dask.dataframe.DataFrame`` with one row for each key of ``bucket``.
 

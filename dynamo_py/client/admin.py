@@ -17,10 +17,11 @@ from dynamo_py.client.properties import (
     check_inherits_no_ttl,
     properties_from,
 )
-from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
+from dynamo_py.client.routing.requests import Countdown, M, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_bucket
+from dynamo_py.client.timeouts import DEFAULT_S, Omitted
 from dynamo_py.client.users import WHOLE_BUCKET, User, has_wildcard, scope_of, user_from
 from dynamo_py.client.values.markers import NEVER
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
@@ -65,9 +66,10 @@ from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
 from dynamo_py.wire.client.users import ADD, CHANGE, ChangeGrant, ChangeUser, GetUsers
 from dynamo_py.wire.client.users import REMOVE as REMOVE_USER
 from dynamo_py.wire.keys import bucket_prefix, routing_key
+from dynamo_py.wire.messages import Request
 from dynamo_py.wire.rights import ROLE
 
-PLAN_S = 20.0
+PLAN_S = Omitted(20.0)
 """Default timeout of calls for which the node must first query all other nodes."""
 COMPARE_AGE_S_MAX = 86400
 """A greater ``compare_age`` is lowered to this, which only makes the comparison stricter."""
@@ -141,16 +143,22 @@ class Admin:
     def __repr__(self) -> str:
         return f"<Admin {self._requests.description}>"
 
-    async def status(self, *, timeout: float = TIMEOUT_S) -> wire.Status:
+    def _seconds(self, timeout: float) -> float:
+        return self._requests.default_timeout.unless_given(timeout)
+
+    async def _ask(self, message: Request[M], timeout: float) -> M:
+        return await ask_for(self._requests, message, timeout_s=self._seconds(timeout))
+
+    async def status(self, *, timeout: float = DEFAULT_S) -> wire.Status:
         """Return the cluster's status.
 
         The status lists the members with their stats, whether they agree on the state of the
         cluster, and any work that the cluster is still waiting for.
         """
-        return await ask_for(self._requests, wire.GetStatus(), timeout_s=timeout)
+        return await self._ask(wire.GetStatus(), timeout)
 
     async def sync(
-        self, *, compare: bool = False, hurry: bool = False, timeout: float = TIMEOUT_S
+        self, *, compare: bool = False, hurry: bool = False, timeout: float = DEFAULT_S
     ) -> Sync:
         """Report, for each pair of nodes, whether the replicas that they share hold the same data.
 
@@ -158,31 +166,31 @@ class Admin:
 
         ``hurry`` is an earlier name of ``compare``.
         """
-        return await ask_for(self._requests, GetSync(compare or hurry), timeout_s=timeout)
+        return await self._ask(GetSync(compare or hurry), timeout)
 
-    async def ring(self, *, timeout: float = TIMEOUT_S) -> wire.Ring:
+    async def ring(self, *, timeout: float = DEFAULT_S) -> wire.Ring:
         """Return the hash ring that clients use to route requests. It maps each token to a node."""
-        return await ask_for(self._requests, wire.GetRing(), timeout_s=timeout)
+        return await self._ask(wire.GetRing(), timeout)
 
-    async def hints(self, *, timeout: float = TIMEOUT_S) -> HintFigures:
+    async def hints(self, *, timeout: float = DEFAULT_S) -> HintFigures:
         """Return stats on hinted handoff: the writes that each node holds for other nodes, and the
         progress of their delivery."""
-        return await ask_for(self._requests, GetHints(), timeout_s=timeout)
+        return await self._ask(GetHints(), timeout)
 
-    async def activity(self, *, timeout: float = TIMEOUT_S) -> Activity:
+    async def activity(self, *, timeout: float = DEFAULT_S) -> Activity:
         """Return each node's request stats: rates, latencies, errors, hot keys and large keys.
 
         Nodes start to measure latencies and hot keys at the first call, and stop half a minute
         after the last call. The result names only keys that your user may read.
         """
-        return await ask_for(self._requests, GetActivity(), timeout_s=timeout)
+        return await self._ask(GetActivity(), timeout)
 
     async def join(self, node: str, *, staged: bool = False, timeout: float = PLAN_S) -> Changed:
         """Admit a node that was started with the ``stage`` setting and is waiting to join.
 
         If the node is a member that is currently leaving, this cancels its departure.
         """
-        return await self._change(ChangeMember(JOIN, _node_name(node), is_staged=staged), timeout)
+        return await self._ask(ChangeMember(JOIN, _node_name(node), is_staged=staged), timeout)
 
     async def leave(
         self, node: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
@@ -190,7 +198,7 @@ class Admin:
         """Decommission a node: it transfers all of its partitions to other nodes, and then
         exits."""
         message = ChangeMember(LEAVE, _node_name(node), "", force, staged)
-        return await self._change(message, timeout)
+        return await self._ask(message, timeout)
 
     async def remove(
         self, node: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
@@ -198,7 +206,7 @@ class Admin:
         """Permanently remove a dead node. The other nodes rebuild its data from their own
         replicas."""
         message = ChangeMember(REMOVE, _node_name(node), "", force, staged)
-        return await self._change(message, timeout)
+        return await self._ask(message, timeout)
 
     async def replace(
         self,
@@ -212,7 +220,7 @@ class Admin:
         """Permanently remove a dead node, and give its tokens on the ring to the node
         ``successor``."""
         message = ChangeMember(REPLACE, _node_name(node), _node_name(successor), force, staged)
-        return await self._change(message, timeout)
+        return await self._ask(message, timeout)
 
     async def drain(
         self,
@@ -234,6 +242,7 @@ class Admin:
         """
         message = DrainNode(_node_name(node), force)
         # If a poll fails, its error must say that the drain may have started.
+        timeout = self._seconds(timeout)
         with as_one_call(self._requests) as requests:
             return await draining.drain_node(requests, message, on_progress or ignore, timeout)
 
@@ -242,14 +251,14 @@ class Admin:
     ) -> Changed:
         """Decommission all nodes of a machine in one change. See `leave`."""
         message = ChangeMachine(LEAVE, _machine_name(machine), "", force, staged)
-        return await self._change(message, timeout)
+        return await self._ask(message, timeout)
 
     async def remove_machine(
         self, machine: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
     ) -> Changed:
         """Permanently remove all nodes of a dead machine in one change. See `remove`."""
         message = ChangeMachine(REMOVE, _machine_name(machine), "", force, staged)
-        return await self._change(message, timeout)
+        return await self._ask(message, timeout)
 
     async def replace_machine(
         self,
@@ -266,7 +275,7 @@ class Admin:
         The call raises `WrongState` until all its ``processes`` are waiting to join.
         """
         old, new = _machine_name(machine), _machine_name(successor)
-        return await self._change(ChangeMachine(REPLACE, old, new, force, staged), timeout)
+        return await self._ask(ChangeMachine(REPLACE, old, new, force, staged), timeout)
 
     async def drain_machine(
         self,
@@ -284,6 +293,7 @@ class Admin:
         unless ``force`` is set. If a node fails during the call, the machine may be partly drained,
         and the error's outcome is ``unknown``.
         """
+        timeout = self._seconds(timeout)
         with as_one_call(self._requests) as requests:
             return await draining.drain_machine(
                 requests, _machine_name(machine), on_progress or ignore, timeout, is_forced=force
@@ -291,16 +301,11 @@ class Admin:
 
     async def commit(self, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
         """Commit all staged membership changes. Raises `WrongState` if there are none."""
-        return await self._change(CommitChanges(force), timeout)
+        return await self._ask(CommitChanges(force), timeout)
 
     async def clear(self, *, timeout: float = PLAN_S) -> Changed:
         """Discard all staged membership changes. Any node that is waiting to join is removed."""
-        return await self._change(ClearChanges(), timeout)
-
-    async def _change(
-        self, message: ChangeMember | ChangeMachine | CommitChanges | ClearChanges, timeout_s: float
-    ) -> Changed:
-        return await ask_for(self._requests, message, timeout_s=timeout_s)
+        return await self._ask(ClearChanges(), timeout)
 
     async def regions(
         self, *, compare_age: float | None = None, timeout: float = PLAN_S
@@ -316,7 +321,7 @@ class Admin:
             if type(compare_age) not in (int, float) or not compare_age >= 0:
                 raise InvalidRequest(f"compare_age: 0 or more seconds, not {excerpt(compare_age)}")
             asked = GetRegions(int(min(compare_age, COMPARE_AGE_S_MAX) * 1000))
-        return (await ask_for(self._requests, asked, timeout_s=timeout)).regions
+        return (await self._ask(asked, timeout)).regions
 
     async def add_region(
         self, name: str, *, replicas: int | None = None, timeout: float = PLAN_S
@@ -328,7 +333,7 @@ class Admin:
         `WrongState` if fewer nodes than replicas are waiting, or a member runs an older release.
         """
         asked = AddRegion(_region_name(name), 0 if replicas is None else _replica_count(replicas))
-        return await ask_for(self._requests, asked, timeout_s=timeout)
+        return await self._ask(asked, timeout)
 
     async def remove_region(
         self, name: str, *, force: bool = False, timeout: float = PLAN_S
@@ -340,14 +345,14 @@ class Admin:
         ``force``.
         """
         asked = RemoveRegion(_region_name(name), bool(force))
-        return await ask_for(self._requests, asked, timeout_s=timeout)
+        return await self._ask(asked, timeout)
 
     async def set_home(self, name: str, *, timeout: float = PLAN_S) -> Changed:
         """Start handing the strong buckets over to another region, without losing any write.
 
         The handover is complete when `regions` shows ``is_home`` for that region.
         """
-        return await ask_for(self._requests, SetHome(_region_name(name)), timeout_s=timeout)
+        return await self._ask(SetHome(_region_name(name)), timeout)
 
     async def set_replicas(
         self,
@@ -370,7 +375,7 @@ class Admin:
         """
         name = "" if region is None else _region_name(region)
         asked = SetReplicas(_replica_count(replicas), name, bool(force), bool(dry_run))
-        return await ask_for(self._requests, asked, timeout_s=timeout)
+        return await self._ask(asked, timeout)
 
     async def plan(self, *, sized: bool = True, timeout: float = PLAN_S) -> Plan:
         """Return the data transfers that the staged membership changes would cause.
@@ -378,26 +383,26 @@ class Admin:
         If nothing is staged, return the transfers that a committed change has yet to complete. With
         ``sized=False``, the node does not query the other nodes, so the sizes are unknown.
         """
-        return await ask_for(self._requests, GetPlan(sized), timeout_s=timeout)
+        return await self._ask(GetPlan(sized), timeout)
 
-    async def loss(self, *nodes: str, timeout: float = TIMEOUT_S) -> Loss:
+    async def loss(self, *nodes: str, timeout: float = DEFAULT_S) -> Loss:
         """Estimate how much data may be lost if the given nodes are removed.
 
         Without arguments, the estimate is for the nodes that are staged for removal.
         """
         message = GetLoss([_node_name(node) for node in nodes])
-        return await ask_for(self._requests, message, timeout_s=timeout)
+        return await self._ask(message, timeout)
 
-    async def transfers(self, *, timeout: float = TIMEOUT_S) -> Transfers:
+    async def transfers(self, *, timeout: float = DEFAULT_S) -> Transfers:
         """Return the partitions that are currently being transferred between nodes."""
-        return await ask_for(self._requests, GetTransfers(), timeout_s=timeout)
+        return await self._ask(GetTransfers(), timeout)
 
     async def fencing_token_bound(self, *, timeout: float = PLAN_S) -> int:
         """Return an upper bound of all fencing tokens that the cluster has issued so far.
 
         Raises `QuorumNotMet` unless a majority of every partition's primaries answers.
         """
-        return (await ask_for(self._requests, GetTokenBound(), timeout_s=timeout)).bound
+        return (await self._ask(GetTokenBound(), timeout)).bound
 
     async def raise_fencing_tokens(
         self, above: int, *, force: bool = False, timeout: float = PLAN_S
@@ -414,23 +419,23 @@ class Admin:
         # This only ensures that the number can be sent. The node checks the lower limits.
         if not 0 <= above < 1 << 63:
             raise InvalidRequest(f"above: a fencing token, not {excerpt(above)}")
-        await ask_for(self._requests, RaiseTokens(above, force), timeout_s=timeout)
+        await self._ask(RaiseTokens(above, force), timeout)
 
     async def explain(
-        self, bucket: str, key: str | bytes, *, timeout: float = TIMEOUT_S
+        self, bucket: str, key: str | bytes, *, timeout: float = DEFAULT_S
     ) -> wire.Explanation:
         """Return the nodes that are responsible for a key, and the data that each holds for it."""
         message = wire.Explain(routing_key(bucket, key))
-        return await ask_for(self._requests, message, timeout_s=timeout)
+        return await self._ask(message, timeout)
 
-    async def config(self, node: str = "", *, timeout: float = TIMEOUT_S) -> Config:
+    async def config(self, node: str = "", *, timeout: float = DEFAULT_S) -> Config:
         """Return the settings of a running node, by default of the node that serves this
         request."""
         node = "" if node == "" else _node_name(node)
-        return await ask_for(self._requests, GetConfig(node), timeout_s=timeout)
+        return await self._ask(GetConfig(node), timeout)
 
     async def set_config(
-        self, node: str, changes: Mapping[str, object], *, timeout: float = TIMEOUT_S
+        self, node: str, changes: Mapping[str, object], *, timeout: float = DEFAULT_S
     ) -> Config:
         """Change settings of a running node. The changes last until the node restarts.
 
@@ -441,17 +446,17 @@ class Admin:
         if not _is_by_name(changes):
             raise InvalidRequest(f"changes: values by setting name, not {excerpt(changes)}")
         texts = [(n, v if isinstance(v, str) else written(v)) for n, v in changes.items()]
-        return await ask_for(self._requests, SetConfig(_node_name(node), texts), timeout_s=timeout)
+        return await self._ask(SetConfig(_node_name(node), texts), timeout)
 
-    async def buckets(self, *, timeout: float = TIMEOUT_S) -> dict[str, BucketProperties]:
+    async def buckets(self, *, timeout: float = DEFAULT_S) -> dict[str, BucketProperties]:
         """Return the properties of all buckets that have any, by bucket name.
 
         The result may also include buckets whose properties have all been unset again.
         """
-        found = await ask_for(self._requests, GetBuckets(), timeout_s=timeout)
+        found = await self._ask(GetBuckets(), timeout)
         return {entry.bucket: properties_from(entry.properties) for entry in found.entries}
 
-    async def bucket(self, bucket: str, *, timeout: float = TIMEOUT_S) -> BucketProperties:
+    async def bucket(self, bucket: str, *, timeout: float = DEFAULT_S) -> BucketProperties:
         """Return the properties of one bucket. A property that is not set is None."""
         bucket_prefix(bucket)  # Validates the name.
         return (await self.buckets(timeout=timeout)).get(bucket, BucketProperties())
@@ -469,7 +474,7 @@ class Admin:
         codec: str | Keep | None = KEEP,
         ttl: TtlLike | Keep = KEEP,
         index: str | Keep | None = KEEP,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> BucketProperties:
         """Change properties of a bucket, and return all of its properties after the change.
 
@@ -501,14 +506,14 @@ class Admin:
             left = Countdown(self._requests, timeout)
             check_inherits_no_ttl(bucket, await self.buckets(timeout=timeout))
             timeout = left()
-        done = await ask_for(self._requests, message, timeout_s=timeout)
+        done = await self._ask(message, timeout)
         # Use the new properties in this store now, without waiting for its next fetch of the ring.
         (entry,) = done.entries
         self._requests.bucket_set(entry)
         return properties_from(entry.properties)
 
     async def bucket_sizes(
-        self, *, on_progress: OnProgress | None = None, timeout: float = TIMEOUT_S
+        self, *, on_progress: OnProgress | None = None, timeout: float = DEFAULT_S
     ) -> BucketSizes:
         """Count the keys and bytes in every bucket that has keys.
 
@@ -520,21 +525,24 @@ class Admin:
         the whole call.
         """
         return await count_buckets(
-            self._requests, timeout_s=timeout, names_only=False, on_progress=on_progress
+            self._requests,
+            timeout_s=self._seconds(timeout),
+            names_only=False,
+            on_progress=on_progress,
         )
 
-    async def bucket_names(self, *, timeout: float = TIMEOUT_S) -> list[str]:
+    async def bucket_names(self, *, timeout: float = DEFAULT_S) -> list[str]:
         """Return the sorted names of all buckets that have keys.
 
         This is much cheaper than `bucket_sizes`, because the nodes skip nearly all keys.
         """
         found = await count_buckets(
-            self._requests, timeout_s=timeout, names_only=True, on_progress=None
+            self._requests, timeout_s=self._seconds(timeout), names_only=True, on_progress=None
         )
         return sorted(found.by_bucket)
 
     async def drop_bucket(
-        self, bucket: str, *, on_progress: OnProgress | None = None, timeout: float = TIMEOUT_S
+        self, bucket: str, *, on_progress: OnProgress | None = None, timeout: float = DEFAULT_S
     ) -> int:
         """Delete all keys of a bucket and then its properties. Return the number of deleted keys.
 
@@ -545,19 +553,19 @@ class Admin:
         the whole call.
         """
         return await delete_bucket(
-            self._requests, bucket, timeout_s=timeout, on_progress=on_progress
+            self._requests, bucket, timeout_s=self._seconds(timeout), on_progress=on_progress
         )
 
-    async def users(self, *, timeout: float = TIMEOUT_S) -> dict[str, User]:
+    async def users(self, *, timeout: float = DEFAULT_S) -> dict[str, User]:
         """Return users and roles by name.
 
         If you have the admin right for everything, you get all of them. Otherwise, you get only
         your own user.
         """
-        found = await ask_for(self._requests, GetUsers(), timeout_s=timeout)
+        found = await self._ask(GetUsers(), timeout)
         return {each.name: user_from(each) for each in found.users}
 
-    async def add_user(self, user: str, *, password: str = "", timeout: float = TIMEOUT_S) -> None:
+    async def add_user(self, user: str, *, password: str = "", timeout: float = DEFAULT_S) -> None:
         """Create a user. The new user has no rights until you `grant` some.
 
         Omit ``password`` for a user who logs in with a certificate or an access token, or to create
@@ -565,17 +573,17 @@ class Admin:
         """
         await self._change_user(ChangeUser(ADD, user, password), timeout)
 
-    async def remove_user(self, user: str, *, timeout: float = TIMEOUT_S) -> None:
+    async def remove_user(self, user: str, *, timeout: float = DEFAULT_S) -> None:
         """Remove a user with all credentials and rights, and close the user's connections."""
         await self._change_user(ChangeUser(REMOVE_USER, user), timeout)
 
-    async def set_password(self, user: str, password: str, *, timeout: float = TIMEOUT_S) -> None:
+    async def set_password(self, user: str, password: str, *, timeout: float = DEFAULT_S) -> None:
         """Set a user's password, replacing any previous password."""
         if not password:
             raise InvalidRequest("password: it is empty")
         await self._change_user(ChangeUser(CHANGE, user, password), timeout)
 
-    async def add_token(self, user: str, *, timeout: float = TIMEOUT_S) -> str:
+    async def add_token(self, user: str, *, timeout: float = DEFAULT_S) -> str:
         """Create an additional access token for a user, and return it.
 
         You cannot retrieve the token later, because the cluster stores only its hash. To log in
@@ -586,7 +594,7 @@ class Admin:
         await self._change_user(ChangeUser(CHANGE, user, token=digest), timeout)
         return token
 
-    async def remove_token(self, user: str, token: str, *, timeout: float = TIMEOUT_S) -> None:
+    async def remove_token(self, user: str, token: str, *, timeout: float = DEFAULT_S) -> None:
         """Revoke an access token. ``token`` is its id, or a prefix of that id. `users` lists the
         ids in the ``tokens`` of each user."""
         # Without a token, the message would remove the user.
@@ -604,7 +612,7 @@ class Admin:
             raise InvalidRequest(f"right: read, write or admin, not {excerpt(message.right)}")
         if isinstance(message, ChangeGrant) and message.right == ROLE and not message.scope:
             raise InvalidRequest("role: it is empty")
-        await ask_for(self._requests, message, timeout_s=timeout_s)
+        await self._ask(message, timeout_s)
 
     async def grant(
         self,
@@ -614,7 +622,7 @@ class Admin:
         bucket: str | None = None,
         prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> None:
         """Give a user the right ``"read"``, ``"write"`` or ``"admin"``.
 
@@ -642,17 +650,17 @@ class Admin:
         bucket: str | None = None,
         prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> None:
         """Revoke a right. Pass the same arguments that you passed to `grant`."""
         scope = scope_of(bucket, prefix, everything=everything)
         await self._change_user(ChangeGrant(user, right, scope, is_withdrawn=True), timeout)
 
-    async def give_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
+    async def give_role(self, user: str, role: str, *, timeout: float = DEFAULT_S) -> None:
         """Give a user all rights of ``role``. A role is itself a user."""
         await self._change_user(ChangeGrant(user, ROLE, _role_name(role)), timeout)
 
-    async def take_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
+    async def take_role(self, user: str, role: str, *, timeout: float = DEFAULT_S) -> None:
         """Take away a role that `give_role` gave to a user."""
         message = ChangeGrant(user, ROLE, _role_name(role), is_withdrawn=True)
         await self._change_user(message, timeout)

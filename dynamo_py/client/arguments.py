@@ -77,6 +77,7 @@ class ClusterContact(NamedTuple):
     cluster_id: str
     options: ConnectOptions
     region: str = ""
+    timeout_s: float | None = None
 
     def __repr__(self) -> str:
         """Omit the options, because they may contain a secret."""

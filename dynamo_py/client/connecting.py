@@ -11,6 +11,7 @@ from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
 from dynamo_py.client.routing.node_stats import NodeStats, of_this_event_loop
+from dynamo_py.client.timeouts import checked_timeout
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Environment
@@ -30,6 +31,7 @@ async def connect(
     codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
+    timeout: float | None = None,
 ) -> AsyncIterator[Store]:
     """Connect to a cluster, and provide a `Store` for the duration of an ``async with`` block.
 
@@ -46,6 +48,8 @@ async def connect(
     - ``credential``: ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` for a file with your
       certificate and its key, or ``"file:FILE"`` for a file that contains any of these strings. A
       credential implies ``tls=True`` unless you pass ``tls``.
+    - ``timeout``: the timeout in seconds for connecting, and for every call that has none of its
+      own. A call that handles many keys allows this time for each key or page.
 
     If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
     variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, ``DYN_TLS`` and
@@ -64,6 +68,7 @@ async def connect(
         region=required_region(region),
         codec=codec,
         access=access,
+        timeout_s=checked_timeout(timeout),
         stats=of_this_event_loop(environment.random),
     ) as store:
         yield store  # noqa: ASYNC119 - `for_trio`
@@ -78,11 +83,13 @@ async def connect_in(
     region: str = "",
     codec: str | ValueCodec | None = None,
     access: ClientSecurity = OPEN,
+    timeout_s: float | None = None,
     stats: NodeStats | None = None,
 ) -> AsyncIterator[Store]:
     """Connect like `connect`, but use the clock and network of ``environment``."""
     requests = TrioRequests(environment, addresses, cluster=cluster, access=access, stats=stats)
     requests.require_region(region)
+    requests.default_timeout.set(timeout_s)
     store = Store(requests, codec=codec, process_name=environment.process_name)
     try:
         async with background() as nursery:

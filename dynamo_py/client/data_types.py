@@ -24,7 +24,8 @@ from dynamo_py.client import strong
 from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.properties import TtlLike
 from dynamo_py.client.results import Fetched, fetched
-from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
+from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.timeouts import DEFAULT_S
 from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.errors import ConditionFailed, DynamoError, InvalidRequest, WrongState
@@ -61,6 +62,8 @@ class TypedKey:
         bounds: wire.CounterBounds | None = None,
     ) -> wire.Stored:
         """Send the operation ``change`` to a node, which applies it."""
+        if timeout_s is DEFAULT_S:
+            timeout_s = self._requests.default_timeout.call_s
         lifetime = lifetime_of(ttl)
         message = wire.Put(
             self._key,
@@ -114,7 +117,7 @@ class Counter:
         minimum: int | None = None,
         maximum: int | None = None,
         ttl: TtlLike = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> int:
         """Add ``amount``, which may be negative, and return the new value.
 
@@ -136,7 +139,7 @@ class Counter:
         change = addition(amount)
         return (await self._key.change(change, ttl, timeout, _bounds(minimum, maximum))).amount
 
-    async def value(self, *, timeout: float = TIMEOUT_S) -> int:
+    async def value(self, *, timeout: float = DEFAULT_S) -> int:
         """Return the current value, or 0 if the counter does not exist.
 
         Raises `WrongState` if the key holds another type.
@@ -158,7 +161,7 @@ class SetOf:
     def __repr__(self) -> str:
         return f"<SetOf {self._key}>"
 
-    async def add(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
+    async def add(self, *members: Member, ttl: TtlLike = None, timeout: float = DEFAULT_S) -> None:
         """Add members to the set.
 
         With ``ttl``, the whole set expires that many seconds from now, or never with `NEVER`.
@@ -166,7 +169,7 @@ class SetOf:
         await self._key.change(Operation(added={"": _members(members)}), ttl, timeout)
 
     async def remove(
-        self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S
+        self, *members: Member, ttl: TtlLike = None, timeout: float = DEFAULT_S
     ) -> None:
         """Remove members from the set, ignoring any that it does not contain.
 
@@ -174,7 +177,7 @@ class SetOf:
         """
         await self._key.change(Operation(removed={"": _members(members)}), ttl, timeout)
 
-    async def value(self, *, timeout: float = TIMEOUT_S) -> frozenset[Member]:
+    async def value(self, *, timeout: float = DEFAULT_S) -> frozenset[Member]:
         """Return the members, or an empty set if the key does not exist."""
         found: frozenset[Member] = await self._key.value(frozenset(), timeout)
         return found
@@ -193,7 +196,7 @@ class MapOf:
     def __repr__(self) -> str:
         return f"<MapOf {self._key}>"
 
-    def change(self, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> MapChange:
+    def change(self, *, ttl: TtlLike = None, timeout: float = DEFAULT_S) -> MapChange:
         """Return a context manager that sends several changes to fields as one operation.
 
         Use it as ``async with bucket.map(key).change() as fields:``. The changes are sent at the
@@ -202,7 +205,7 @@ class MapOf:
         """
         return MapChange(self._key, ttl, timeout)
 
-    async def value(self, *, timeout: float = TIMEOUT_S) -> dict[str, Any]:
+    async def value(self, *, timeout: float = DEFAULT_S) -> dict[str, Any]:
         """Return the fields as a dict, which is empty if the key does not exist.
 
         A counter is returned as an `int`, a set as a `frozenset`, a flag as a `bool`, a nested map

@@ -35,6 +35,7 @@ from dynamo_py.client.routing.requests import (
     Requests,
     Task,
 )
+from dynamo_py.client.timeouts import DEFAULT_S
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -234,7 +235,7 @@ class Lease:
         return max(0.0, self._ends_s - self._requests.monotonic())
 
     @reported("lock", _report)
-    async def renew(self, *, timeout: float = TIMEOUT_S) -> None:
+    async def renew(self, *, timeout: float = DEFAULT_S) -> None:
         """Extend the lease so that it lasts for ``ttl`` seconds from now.
 
         Raises `LockLost` if another program has taken the lock. After any other error, you still
@@ -256,7 +257,7 @@ class Lease:
                 raise DeadlineExceeded(f"the lock {self._name!r} was not renewed in time: retry")
 
     @reported("lock", _report)
-    async def release(self, *, timeout: float = TIMEOUT_S) -> None:
+    async def release(self, *, timeout: float = DEFAULT_S) -> None:
         """Release the lock early, before the block ends.
 
         Raises `LockLost` if another program has taken the lock. After any other error, the lock
@@ -347,7 +348,7 @@ class Lease:
             will_retry = time_left() > 0
             waited_s = None if is_stored else round(monotonic() - started_s, 3)
             try:
-                if token := await self._store(self._claim(waited_s, will_retry), TIMEOUT_S):
+                if token := await self._store(self._claim(waited_s, will_retry), DEFAULT_S):
                     self.token = token
                     if waited_s and pace.has_queued(started_s + waited_s):
                         self._requests.report_queued(self._reported_key(), waited_s)
@@ -401,7 +402,8 @@ class Lease:
         This needs another put, because a get might overtake the interrupted attempt. That put may
         itself acquire the lock, with no time left to release it, so it uses the shortest ttl.
         """
-        time_left = Countdown(self._requests, WITHDRAW_S)
+        timeout_s = min(WITHDRAW_S, self._requests.default_timeout.call_s)
+        time_left = Countdown(self._requests, timeout_s)
         try:
             # A claim without ``will_retry`` tells the node that this client is no longer waiting.
             await self._store(Claim(self._id, TTL_S_MIN, self._holder, waited_s=0.0), time_left())

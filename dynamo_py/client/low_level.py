@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from dynamo_py.client.results import plain_context
-from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
+from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans import whole_buckets
 from dynamo_py.client.updates.expiry import Lifetime
@@ -33,6 +33,7 @@ class LowLevelClient:
 
     def __init__(self, requests: Requests) -> None:
         self.requests = requests
+        self._default = requests.default_timeout
 
     def __repr__(self) -> str:
         return f"<LowLevelClient {self.requests.description}>"
@@ -40,7 +41,7 @@ class LowLevelClient:
     async def get(self, key: bytes) -> messages.Fetched:
         """Return the encoded record of a routing key, read with the bucket's quorum."""
         message = messages.Get(key, messages.Quorum(), self.requests.ring_digest)
-        return await ask_for(self.requests, message, timeout_s=TIMEOUT_S)
+        return await ask_for(self.requests, message, timeout_s=self._default.call_s)
 
     async def put(
         self,
@@ -76,7 +77,7 @@ class LowLevelClient:
             expires_ms=expires_ms,
             expiry_seen=expiry_seen,
         )
-        return await requests.writes.put(requests.ask, message, TIMEOUT_S)
+        return await requests.writes.put(requests.ask, message, self._default.call_s)
 
     async def set_cached(
         self, bucket: str, key: str, value: bytes, *, ttl_ms: int = 0, expires_ms: int | None = None
@@ -88,7 +89,7 @@ class LowLevelClient:
         if len(value) > VALUE_BYTES_MAX:
             raise too_large(value)
         requests, routing = self.requests, routing_key(bucket, key)
-        properties, left = requests.properties_of(bucket), Countdown(requests, TIMEOUT_S)
+        properties, left = requests.properties_of(bucket), Countdown(requests, self._default.call_s)
         return await overwrite_unread(
             requests, properties, routing, value, Lifetime(ttl_ms, expires_ms), left, is_cache=True
         )
@@ -99,7 +100,7 @@ class LowLevelClient:
         Returns the number of deleted keys that had a value.
         """
         with as_one_call(self.requests) as requests:
-            return await whole_buckets.delete_keys(requests, prefix, timeout_s=TIMEOUT_S)
+            return await whole_buckets.delete_keys(requests, prefix, timeout_s=self._default.call_s)
 
     async def pause(self, seconds_max: float) -> None:
         """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""

@@ -11,12 +11,15 @@ and because it rejects a list of IPv6 addresses.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from dynamo_py.client.arguments import options_from, separated, tls_of
+from dynamo_py.client.timeouts import checked_timeout
 from dynamo_py.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -27,7 +30,7 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 7700
 
 _FORMS = '"memory:", "file:DIRECTORY", "dynamo://HOST:PORT" or, for TLS, "dynamos://HOST:PORT"'
-_CLUSTER_OPTIONS = ("cluster", "codec", "credential", "region", "tls")
+_CLUSTER_OPTIONS = ("cluster", "codec", "credential", "region", "timeout", "tls")
 _ADDRESS = re.compile(
     r"(?P<host>[\w.-]+|\[[0-9A-Fa-f.]*:[0-9A-Fa-f:.]+(%[\w.-]+)?\])(:(?P<port>[0-9]{1,5}))?"
 )
@@ -52,6 +55,11 @@ class EmbeddedUrl(NamedTuple):
     directory: str | None
     """None for a store in memory."""
     options: Mapping[str, Any]
+
+    @property
+    def node_options(self) -> dict[str, Any]:
+        """The keywords for `open_node`. The timeout belongs to the store, not to its node."""
+        return {name: value for name, value in self.options.items() if name != "timeout"}
 
 
 def is_url(text: str) -> bool:
@@ -79,10 +87,11 @@ def chosen_store(
     codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
+    timeout: float | None = None,
 ) -> ClusterUrl | EmbeddedUrl:
     """Combine the arguments of `open_store`. A keyword overrides the same option in the URL."""
     found = _named_store(url, environment)
-    keywords: dict[str, object] = {"codec": codec}
+    keywords: dict[str, object] = {"codec": codec, "timeout": checked_timeout(timeout)}
     if isinstance(found, ClusterUrl):
         keywords |= {"cluster": cluster, "region": region, "credential": credential, "tls": tls}
     given = {name: value for name, value in keywords.items() if value is not None}
@@ -107,13 +116,24 @@ def _named_store(url: object, environment: Mapping[str, str]) -> ClusterUrl | Em
     """Parse ``url``. If it is None, use ``DYN_URL``, and then the cluster in ``DYN_NODES``."""
     if isinstance(url, str):
         return parse_url(url)
+    if isinstance(url, os.PathLike):  # A path is literal, so "?" and "%" have no special meaning.
+        return EmbeddedUrl(_path(os.fsdecode(url)), {"shared": True})
     if url is not None:
-        raise InvalidRequest(f"url: expected a string, not {type(url).__name__}: write {_FORMS}")
+        raise InvalidRequest(
+            f"url: expected a string or a Path, not {type(url).__name__}: write {_FORMS}"
+        )
     if environment.get("DYN_URL", "").strip():
         return parse_url(environment["DYN_URL"], "DYN_URL")
     if separated(environment.get("DYN_NODES", "")):
         return ClusterUrl((), {})  # `connect` reads the variable.
     raise InvalidRequest(f"pass a URL, or set DYN_URL: {_FORMS}")
+
+
+def _path(path: str) -> str:
+    """Return the text of a path object, unless it is a URL that was mistaken for a path."""
+    if re.match(r"(:?memory|file|dynamos?):", path, re.IGNORECASE):
+        raise InvalidRequest("url: pass a URL as a string, because a Path names a directory")
+    return path
 
 
 def _parse(url: str) -> ClusterUrl | EmbeddedUrl:
@@ -180,7 +200,7 @@ def _cluster(text: str, *, requires_tls: bool) -> ClusterUrl:
         raise InvalidRequest("the host is missing: write dynamo://HOST:PORT")
     if path:
         raise InvalidRequest("remove the path after the hosts: a URL names no database or bucket")
-    options: dict[str, Any] = _options(query, _CLUSTER_OPTIONS, ", ".join(_CLUSTER_OPTIONS))
+    options = _options(query, _CLUSTER_OPTIONS, ", ".join(_CLUSTER_OPTIONS))
     if "tls" in options:
         options["tls"] = tls_of(options["tls"])
     if at:
@@ -222,9 +242,9 @@ def _node_options(query: str) -> dict[str, Any]:
     from dynamo_py.config.values import parsed
 
     # The URL's path is the directory, and a standalone node has no seeds.
-    known = {"codec", *SETTINGS} - {"data_dir", "seeds"}
-    options: dict[str, Any] = _options(query, known, "codec and the settings of a standalone node")
-    for name in sorted(options.keys() - {"codec"}):
+    known = {"codec", "timeout", *SETTINGS} - {"data_dir", "seeds"}
+    options = _options(query, known, "codec, timeout and the settings of a standalone node")
+    for name in sorted(options.keys() - {"codec", "timeout"}):
         try:
             options[name] = parsed(options[name], SETTINGS[name].type)
         except InvalidRequest as error:
@@ -232,9 +252,9 @@ def _node_options(query: str) -> dict[str, Any]:
     return options
 
 
-def _options(query: str, known: Collection[str], summary: str) -> dict[str, str]:
+def _options(query: str, known: Collection[str], summary: str) -> dict[str, Any]:
     """Parse ``name=value&...``. A plus sign is not a space, because paths and tokens contain it."""
-    options: dict[str, str] = {}
+    options: dict[str, Any] = {}
     for position, pair in enumerate(filter(None, query.split("&")), 1):
         name, equals, value = pair.partition("=")
         if name not in known:
@@ -251,7 +271,15 @@ def _options(query: str, known: Collection[str], summary: str) -> dict[str, str]
         if "?" in value:
             raise InvalidRequest("separate options with '&', and write '?' in a value as %3F")
         options[name] = _decoded(value, f"the option {name}")
+    if "timeout" in options:
+        options["timeout"] = _seconds(options["timeout"])
     return options
+
+
+def _seconds(text: str) -> float | None:
+    with suppress(ValueError):  # Both errors would quote the text.
+        return checked_timeout(float(text))
+    raise InvalidRequest("timeout: write a number of seconds above 0, as in timeout=0.5")
 
 
 def _decoded(text: str, part: str) -> str:

@@ -21,6 +21,7 @@ from dynamo_py.client.routing.requests import (
     opened_before_fork,
     store_closed,
 )
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.embedded.inline.requests import (
     GETS_BETWEEN_YIELDS,
     InlineRequests,
@@ -64,6 +65,7 @@ class EmbeddedRequests:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.writes = node.writes
+        self.default_timeout = DefaultTimeout()
         self._random = node.environment.random
         self._process = process_id()
         self.is_closed = False

@@ -20,6 +20,7 @@ from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.scans.written_queries import written_range, written_where
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
 from dynamo_py.http.protocol.exchange import (
@@ -61,6 +62,7 @@ class _LocalRequester:
         self.partitions = view_of(node).ring.partitions
         # 0 tells the node that no ring was used to choose it.
         self.ring_digest = 0
+        self.default_timeout = DefaultTimeout()
         self.partition_of = view_of(node).partition_of
         self.monotonic = node.environment.clock.monotonic
 

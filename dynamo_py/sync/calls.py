@@ -41,10 +41,10 @@ from dynamo_py.client.foreign_names import (
 from dynamo_py.client.locks import Lease as AsyncLease
 from dynamo_py.client.low_level import NO_FIELDS
 from dynamo_py.client.low_level import LowLevelClient as AsyncLowLevelClient
-from dynamo_py.client.parts.part import BucketPart
+from dynamo_py.client.parts.part import PART_S, BucketPart
 from dynamo_py.client.properties import KEEP, BucketProperties, Keep, QuorumLike, TtlLike
 from dynamo_py.client.results import ContextLike, Fetched, Stored, Updated
-from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
+from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.scans.conditions import ANY
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.scanned import Scanned as AsyncScanned
@@ -52,6 +52,7 @@ from dynamo_py.client.scans.scanned import has_ready_item, ready_item
 from dynamo_py.client.scans.whole_buckets import BucketSizes
 from dynamo_py.client.snapshots.views import Snapshot as AsyncSnapshot
 from dynamo_py.client.snapshots.views import SnapshotBucket as AsyncSnapshotBucket
+from dynamo_py.client.timeouts import DEFAULT_S
 from dynamo_py.client.transactions import D, K
 from dynamo_py.client.transactions import Transaction as AsyncTransaction
 from dynamo_py.client.users import WHOLE_BUCKET, User
@@ -94,7 +95,7 @@ class Admin:
     def __repr__(self) -> str:
         return repr(self._calls)
 
-    def status(self, *, timeout: float = TIMEOUT_S) -> wire.Status:
+    def status(self, *, timeout: float = DEFAULT_S) -> wire.Status:
         """Return the cluster's status.
 
         The status lists the members with their stats, whether they agree on the state of the
@@ -103,7 +104,7 @@ class Admin:
         return self._runner.run(self._calls.status(timeout=timeout))
 
     def sync(
-        self, *, compare: bool = False, hurry: bool = False, timeout: float = TIMEOUT_S
+        self, *, compare: bool = False, hurry: bool = False, timeout: float = DEFAULT_S
     ) -> Sync:
         """Report, for each pair of nodes, whether the replicas that they share hold the same data.
 
@@ -113,17 +114,17 @@ class Admin:
         """
         return self._runner.run(self._calls.sync(compare=compare, hurry=hurry, timeout=timeout))
 
-    def ring(self, *, timeout: float = TIMEOUT_S) -> wire.Ring:
+    def ring(self, *, timeout: float = DEFAULT_S) -> wire.Ring:
         """Return the hash ring that clients use to route requests. It maps each token to a node."""
         return self._runner.run(self._calls.ring(timeout=timeout))
 
-    def hints(self, *, timeout: float = TIMEOUT_S) -> HintFigures:
+    def hints(self, *, timeout: float = DEFAULT_S) -> HintFigures:
         """Return stats on hinted handoff: the writes that each node holds for other nodes, and the
         progress of their delivery.
         """
         return self._runner.run(self._calls.hints(timeout=timeout))
 
-    def activity(self, *, timeout: float = TIMEOUT_S) -> Activity:
+    def activity(self, *, timeout: float = DEFAULT_S) -> Activity:
         """Return each node's request stats: rates, latencies, errors, hot keys and large keys.
 
         Nodes start to measure latencies and hot keys at the first call, and stop half a minute
@@ -331,14 +332,14 @@ class Admin:
         """
         return self._runner.run(self._calls.plan(sized=sized, timeout=timeout))
 
-    def loss(self, *nodes: str, timeout: float = TIMEOUT_S) -> Loss:
+    def loss(self, *nodes: str, timeout: float = DEFAULT_S) -> Loss:
         """Estimate how much data may be lost if the given nodes are removed.
 
         Without arguments, the estimate is for the nodes that are staged for removal.
         """
         return self._runner.run(self._calls.loss(*nodes, timeout=timeout))
 
-    def transfers(self, *, timeout: float = TIMEOUT_S) -> Transfers:
+    def transfers(self, *, timeout: float = DEFAULT_S) -> Transfers:
         """Return the partitions that are currently being transferred between nodes."""
         return self._runner.run(self._calls.transfers(timeout=timeout))
 
@@ -366,19 +367,19 @@ class Admin:
         )
 
     def explain(
-        self, bucket: str, key: str | bytes, *, timeout: float = TIMEOUT_S
+        self, bucket: str, key: str | bytes, *, timeout: float = DEFAULT_S
     ) -> wire.Explanation:
         """Return the nodes that are responsible for a key, and the data that each holds for it."""
         return self._runner.run(self._calls.explain(bucket, key, timeout=timeout))
 
-    def config(self, node: str = "", *, timeout: float = TIMEOUT_S) -> Config:
+    def config(self, node: str = "", *, timeout: float = DEFAULT_S) -> Config:
         """Return the settings of a running node, by default of the node that serves this
         request.
         """
         return self._runner.run(self._calls.config(node, timeout=timeout))
 
     def set_config(
-        self, node: str, changes: Mapping[str, object], *, timeout: float = TIMEOUT_S
+        self, node: str, changes: Mapping[str, object], *, timeout: float = DEFAULT_S
     ) -> Config:
         """Change settings of a running node. The changes last until the node restarts.
 
@@ -388,14 +389,14 @@ class Admin:
         """
         return self._runner.run(self._calls.set_config(node, changes, timeout=timeout))
 
-    def buckets(self, *, timeout: float = TIMEOUT_S) -> dict[str, BucketProperties]:
+    def buckets(self, *, timeout: float = DEFAULT_S) -> dict[str, BucketProperties]:
         """Return the properties of all buckets that have any, by bucket name.
 
         The result may also include buckets whose properties have all been unset again.
         """
         return self._runner.run(self._calls.buckets(timeout=timeout))
 
-    def bucket(self, bucket: str, *, timeout: float = TIMEOUT_S) -> BucketProperties:
+    def bucket(self, bucket: str, *, timeout: float = DEFAULT_S) -> BucketProperties:
         """Return the properties of one bucket. A property that is not set is None."""
         return self._runner.run(self._calls.bucket(bucket, timeout=timeout))
 
@@ -412,7 +413,7 @@ class Admin:
         codec: str | Keep | None = KEEP,
         ttl: TtlLike | Keep = KEEP,
         index: str | Keep | None = KEEP,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> BucketProperties:
         """Change properties of a bucket, and return all of its properties after the change.
 
@@ -450,7 +451,7 @@ class Admin:
         )
 
     def bucket_sizes(
-        self, *, on_progress: OnProgress | None = None, timeout: float = TIMEOUT_S
+        self, *, on_progress: OnProgress | None = None, timeout: float = DEFAULT_S
     ) -> BucketSizes:
         """Count the keys and bytes in every bucket that has keys.
 
@@ -463,7 +464,7 @@ class Admin:
         """
         return self._runner.run(self._calls.bucket_sizes(on_progress=on_progress, timeout=timeout))
 
-    def bucket_names(self, *, timeout: float = TIMEOUT_S) -> list[str]:
+    def bucket_names(self, *, timeout: float = DEFAULT_S) -> list[str]:
         """Return the sorted names of all buckets that have keys.
 
         This is much cheaper than `bucket_sizes`, because the nodes skip nearly all keys.
@@ -471,7 +472,7 @@ class Admin:
         return self._runner.run(self._calls.bucket_names(timeout=timeout))
 
     def drop_bucket(
-        self, bucket: str, *, on_progress: OnProgress | None = None, timeout: float = TIMEOUT_S
+        self, bucket: str, *, on_progress: OnProgress | None = None, timeout: float = DEFAULT_S
     ) -> int:
         """Delete all keys of a bucket and then its properties. Return the number of deleted keys.
 
@@ -485,7 +486,7 @@ class Admin:
             self._calls.drop_bucket(bucket, on_progress=on_progress, timeout=timeout)
         )
 
-    def users(self, *, timeout: float = TIMEOUT_S) -> dict[str, User]:
+    def users(self, *, timeout: float = DEFAULT_S) -> dict[str, User]:
         """Return users and roles by name.
 
         If you have the admin right for everything, you get all of them. Otherwise, you get only
@@ -493,7 +494,7 @@ class Admin:
         """
         return self._runner.run(self._calls.users(timeout=timeout))
 
-    def add_user(self, user: str, *, password: str = "", timeout: float = TIMEOUT_S) -> None:
+    def add_user(self, user: str, *, password: str = "", timeout: float = DEFAULT_S) -> None:
         """Create a user. The new user has no rights until you `grant` some.
 
         Omit ``password`` for a user who logs in with a certificate or an access token, or to create
@@ -501,15 +502,15 @@ class Admin:
         """
         return self._runner.run(self._calls.add_user(user, password=password, timeout=timeout))
 
-    def remove_user(self, user: str, *, timeout: float = TIMEOUT_S) -> None:
+    def remove_user(self, user: str, *, timeout: float = DEFAULT_S) -> None:
         """Remove a user with all credentials and rights, and close the user's connections."""
         return self._runner.run(self._calls.remove_user(user, timeout=timeout))
 
-    def set_password(self, user: str, password: str, *, timeout: float = TIMEOUT_S) -> None:
+    def set_password(self, user: str, password: str, *, timeout: float = DEFAULT_S) -> None:
         """Set a user's password, replacing any previous password."""
         return self._runner.run(self._calls.set_password(user, password, timeout=timeout))
 
-    def add_token(self, user: str, *, timeout: float = TIMEOUT_S) -> str:
+    def add_token(self, user: str, *, timeout: float = DEFAULT_S) -> str:
         """Create an additional access token for a user, and return it.
 
         You cannot retrieve the token later, because the cluster stores only its hash. To log in
@@ -517,7 +518,7 @@ class Admin:
         """
         return self._runner.run(self._calls.add_token(user, timeout=timeout))
 
-    def remove_token(self, user: str, token: str, *, timeout: float = TIMEOUT_S) -> None:
+    def remove_token(self, user: str, token: str, *, timeout: float = DEFAULT_S) -> None:
         """Revoke an access token. ``token`` is its id, or a prefix of that id. `users` lists the
         ids in the ``tokens`` of each user.
         """
@@ -531,7 +532,7 @@ class Admin:
         bucket: str | None = None,
         prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> None:
         """Give a user the right ``"read"``, ``"write"`` or ``"admin"``.
 
@@ -556,7 +557,7 @@ class Admin:
         bucket: str | None = None,
         prefix: str | bytes = WHOLE_BUCKET,
         everything: bool = False,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> None:
         """Revoke a right. Pass the same arguments that you passed to `grant`."""
         return self._runner.run(
@@ -565,11 +566,11 @@ class Admin:
             )
         )
 
-    def give_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
+    def give_role(self, user: str, role: str, *, timeout: float = DEFAULT_S) -> None:
         """Give a user all rights of ``role``. A role is itself a user."""
         return self._runner.run(self._calls.give_role(user, role, timeout=timeout))
 
-    def take_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
+    def take_role(self, user: str, role: str, *, timeout: float = DEFAULT_S) -> None:
         """Take away a role that `give_role` gave to a user."""
         return self._runner.run(self._calls.take_role(user, role, timeout=timeout))
 
@@ -700,7 +701,7 @@ class Lease:
         """
         return self._calls.left
 
-    def renew(self, *, timeout: float = TIMEOUT_S) -> None:
+    def renew(self, *, timeout: float = DEFAULT_S) -> None:
         """Extend the lease so that it lasts for ``ttl`` seconds from now.
 
         Raises `LockLost` if another program has taken the lock. After any other error, you still
@@ -708,7 +709,7 @@ class Lease:
         """
         return self._runner.run(self._calls.renew(timeout=timeout))
 
-    def release(self, *, timeout: float = TIMEOUT_S) -> None:
+    def release(self, *, timeout: float = DEFAULT_S) -> None:
         """Release the lock early, before the block ends.
 
         Raises `LockLost` if another program has taken the lock. After any other error, the lock
@@ -742,7 +743,7 @@ class Counter:
         minimum: int | None = None,
         maximum: int | None = None,
         ttl: TtlLike = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> int:
         """Add ``amount``, which may be negative, and return the new value.
 
@@ -765,7 +766,7 @@ class Counter:
             self._calls.add(amount, minimum=minimum, maximum=maximum, ttl=ttl, timeout=timeout)
         )
 
-    def value(self, *, timeout: float = TIMEOUT_S) -> int:
+    def value(self, *, timeout: float = DEFAULT_S) -> int:
         """Return the current value, or 0 if the counter does not exist.
 
         Raises `WrongState` if the key holds another type.
@@ -788,21 +789,21 @@ class SetOf:
     def __repr__(self) -> str:
         return repr(self._calls)
 
-    def add(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
+    def add(self, *members: Member, ttl: TtlLike = None, timeout: float = DEFAULT_S) -> None:
         """Add members to the set.
 
         With ``ttl``, the whole set expires that many seconds from now, or never with `NEVER`.
         """
         return self._runner.run(self._calls.add(*members, ttl=ttl, timeout=timeout))
 
-    def remove(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
+    def remove(self, *members: Member, ttl: TtlLike = None, timeout: float = DEFAULT_S) -> None:
         """Remove members from the set, ignoring any that it does not contain.
 
         With ``ttl``, the whole set expires that many seconds from now, or never with `NEVER`.
         """
         return self._runner.run(self._calls.remove(*members, ttl=ttl, timeout=timeout))
 
-    def value(self, *, timeout: float = TIMEOUT_S) -> frozenset[Member]:
+    def value(self, *, timeout: float = DEFAULT_S) -> frozenset[Member]:
         """Return the members, or an empty set if the key does not exist."""
         return self._runner.run(self._calls.value(timeout=timeout))
 
@@ -821,7 +822,7 @@ class MapOf:
     def __repr__(self) -> str:
         return repr(self._calls)
 
-    def change(self, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> MapChange:
+    def change(self, *, ttl: TtlLike = None, timeout: float = DEFAULT_S) -> MapChange:
         """Return a context manager that sends several changes to fields as one operation.
 
         Use it as ``with bucket.map(key).change() as fields:``. The changes are sent at the
@@ -830,7 +831,7 @@ class MapOf:
         """
         return MapChange(self._calls.change(ttl=ttl, timeout=timeout), self._runner)
 
-    def value(self, *, timeout: float = TIMEOUT_S) -> dict[str, Any]:
+    def value(self, *, timeout: float = DEFAULT_S) -> dict[str, Any]:
         """Return the fields as a dict, which is empty if the key does not exist.
 
         A counter is returned as an `int`, a set as a `frozenset`, a flag as a `bool`, a nested map
@@ -1074,7 +1075,7 @@ class SnapshotBucket(Generic[V]):
         return self._calls.name
 
     @suggests_keywords(SNAPSHOT_READING)
-    def get(self, key: Key, *, timeout: float = TIMEOUT_S) -> Fetched[V]:
+    def get(self, key: Key, *, timeout: float = DEFAULT_S) -> Fetched[V]:
         """Read a key, like `Bucket.get`. You cannot choose a quorum or a node."""
         return self._runner.run(self._calls.get(key, timeout=timeout))
 
@@ -1266,7 +1267,7 @@ class Store:
         return Bucket(call(name, model=model, codec=codec, resolver=resolver), self._runner)
 
     @refuses_block
-    def transaction(self, function: Callable[[Transaction], R], *, timeout: float = TIMEOUT_S) -> R:
+    def transaction(self, function: Callable[[Transaction], R], *, timeout: float = DEFAULT_S) -> R:
         """Call ``function(tx)``, commit its writes atomically, and return its result.
 
         ``tx`` is a `Transaction`, which reads and writes keys of strong buckets. If another client
@@ -1287,7 +1288,7 @@ class Store:
             self._calls.transaction(as_async(function, Transaction, self._runner), timeout=timeout)
         )
 
-    def snapshot(self, *buckets: Bucket | str, timeout: float = TIMEOUT_S) -> Snapshot:
+    def snapshot(self, *buckets: Bucket | str, timeout: float = DEFAULT_S) -> Snapshot:
         """Read one consistent state: ``with store.snapshot(orders, seats) as snap:``.
 
         Pass the buckets that you will read, or their names, and read them with `Snapshot.bucket`.
@@ -1334,8 +1335,8 @@ class Bucket(Generic[V]):
     replicas decides each change, and a conflicting write raises `ConditionFailed`.
 
     Every ``timeout`` is in seconds, and limits the whole call, including all of its requests and
-    retries. Calls that handle many keys have no overall limit by default. Instead, they allow 5 s
-    for each key or page of keys, and 10 s for each page of a scan with values.
+    retries. The default is the store's timeout, or 5 s. Calls that handle many keys have no overall
+    limit by default. Instead, they allow that time for each key or page of keys.
 
     A failed call raises a `DynamoError`, for example `QuorumNotMet` if too few replicas reply. If
     the error's ``outcome`` is ``"unknown"``, the write may have been applied or may still be, so
@@ -1361,7 +1362,7 @@ class Bucket(Generic[V]):
         r: QuorumLike = None,
         pr: QuorumLike = None,
         node: str | None = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> Fetched[V]:
         """Read a key, and return a `Fetched` with its values and its context.
 
@@ -1392,7 +1393,7 @@ class Bucket(Generic[V]):
         w: QuorumLike = None,
         dw: QuorumLike = None,
         pw: QuorumLike = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> Stored:
         """Store ``value`` under ``key``, replacing only the values that ``context`` covers.
 
@@ -1435,7 +1436,7 @@ class Bucket(Generic[V]):
         w: QuorumLike = None,
         dw: QuorumLike = None,
         pw: QuorumLike = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> Stored:
         """Delete the values of ``key`` that ``context`` covers.
 
@@ -1455,7 +1456,7 @@ class Bucket(Generic[V]):
 
     @suggests_keywords(WRITING)
     def overwrite(
-        self, key: Key, value: V, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
+        self, key: Key, value: V, *, ttl: TtlLike = None, timeout: float = DEFAULT_S
     ) -> Stored:
         """Replace all current values of ``key`` with ``value``, like SET in Redis.
 
@@ -1477,7 +1478,7 @@ class Bucket(Generic[V]):
         resolve: str | Resolver | None = None,
         *,
         ttl: TtlLike = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> Updated | Any: ...
     @overload
     def update(
@@ -1487,7 +1488,7 @@ class Bucket(Generic[V]):
         resolve: str | Resolver[V] | None = None,
         *,
         ttl: TtlLike = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> Updated[V | Nothing]: ...
     @suggests_keywords(WRITING)
     def update(
@@ -1497,7 +1498,7 @@ class Bucket(Generic[V]):
         resolve: str | Resolver | None = None,
         *,
         ttl: TtlLike = None,
-        timeout: float = TIMEOUT_S,
+        timeout: float = DEFAULT_S,
     ) -> Updated:
         """Replace the value of ``key`` with ``change(value)``, without losing concurrent updates.
 
@@ -1527,7 +1528,7 @@ class Bucket(Generic[V]):
         call: Callable[..., Any] = self._calls.update
         return self._runner.run(call(key, change, resolve, ttl=ttl, timeout=timeout))
 
-    def expire(self, key: Key, ttl: TtlLike, *, timeout: float = TIMEOUT_S) -> bool:
+    def expire(self, key: Key, ttl: TtlLike, *, timeout: float = DEFAULT_S) -> bool:
         """Make ``key`` expire ``ttl`` seconds from now, or never if ``ttl`` is `NEVER` or None.
 
         Returns False if the key is missing or has already expired. The new time may be earlier or
@@ -1539,7 +1540,7 @@ class Bucket(Generic[V]):
         """
         return self._runner.run(self._calls.expire(key, ttl, timeout=timeout))
 
-    def ttl(self, key: Key, *, timeout: float = TIMEOUT_S) -> float | None:
+    def ttl(self, key: Key, *, timeout: float = DEFAULT_S) -> float | None:
         """Return the seconds until ``key`` expires, or None if it is missing or never expires.
 
         If the key has siblings, the result is the time until the last of them expires.
@@ -1740,7 +1741,7 @@ class Bucket(Generic[V]):
             self._runner,
         )
 
-    def ensure_index(self, field: str, *, timeout: float = TIMEOUT_S) -> None:
+    def ensure_index(self, field: str, *, timeout: float = DEFAULT_S) -> None:
         """Add the secondary index ``field`` for `find`, unless it exists. Other indexes stay.
 
         Every process can call this when it starts. You can use `find` as soon as the call returns,
@@ -1752,7 +1753,7 @@ class Bucket(Generic[V]):
         """
         return self._runner.run(self._calls.ensure_index(field, timeout=timeout))
 
-    def drop_index(self, field: str, *, timeout: float = TIMEOUT_S) -> None:
+    def drop_index(self, field: str, *, timeout: float = DEFAULT_S) -> None:
         """Remove the secondary index ``field``, if it exists. Other indexes and all values stay.
 
         You must be an admin of the bucket. It is safe to retry the call.
@@ -1779,7 +1780,8 @@ class Bucket(Generic[V]):
         - ``prefix``: report only the keys that start with it.
         - ``follow``: wait for further changes. Otherwise, the iteration ends when it has caught up.
         - ``timeout``: how long the cluster or some of its keys may be unavailable before an error
-          is raised. The default is no limit with ``follow``, and otherwise 10 seconds.
+          is raised. The default is no limit with ``follow``, and otherwise the store's timeout or
+          10 seconds.
         """
         started = Changes(
             self._calls.changes(cursor, prefix, follow, timeout=timeout), self._runner
@@ -1787,7 +1789,7 @@ class Bucket(Generic[V]):
         started.start()
         return started
 
-    def parts(self, n: int, prefix: Key = "", *, timeout: float = 30.0) -> list[BucketPart[V]]:
+    def parts(self, n: int, prefix: Key = "", *, timeout: float = PART_S) -> list[BucketPart[V]]:
         """Split the keys with ``prefix`` into ``n`` picklable parts, for other processes to read.
 
         Each key belongs to exactly one `BucketPart`. A part consists of whole partitions, so some

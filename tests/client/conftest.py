@@ -33,6 +33,7 @@ from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.writes import Writes
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.errors import ConditionFailed, DynamoError, NodeUnavailable
 from dynamo_py.net.links.link import NoTimestamps, one_by_one
 from dynamo_py.net.links.listener import Listener
@@ -257,6 +258,7 @@ class MemoryRequests:
         self.partitions = PARTITIONS
         self.ring_digest = 1
         self.records: dict[bytes, Record] = {}
+        self.default_timeout = DefaultTimeout()
         self.properties: dict[str, BucketProperties] = {}
         self.asked: list[Message] = []
         self.before: Callable[[Message], None] = lambda message: None

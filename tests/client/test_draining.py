@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from dynamo_py.client.admin import Admin
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.cluster import GetStatus, NodeStatus, Status
 from dynamo_py.wire.client.members import CheckDrain, Drained
@@ -14,6 +15,8 @@ from dynamo_py.wire.messages import Done
 
 
 class SecondNodeDies:
+    default_timeout = DefaultTimeout()
+
     async def ask(self, message, *, timeout_s):
         if isinstance(message, GetStatus):
             nodes = [

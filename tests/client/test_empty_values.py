@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from dynamo_py.client.admin import Admin
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.client.users import Grant, scope_of, user_from
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.sync import open_node
@@ -42,6 +43,8 @@ def text_arguments() -> list[tuple[str, str]]:
 
 class NoRequests:
     """Fails the test if a call gets as far as sending a request."""
+
+    default_timeout = DefaultTimeout()
 
     def __getattr__(self, name: str):
         raise AssertionError(f"the call has used requests.{name}")

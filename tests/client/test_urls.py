@@ -51,7 +51,7 @@ def test_addresses_are_not_taken_for_a_url(text):
     ("url", "message"),
     [
         (None, "set DYN_URL"),
-        (Path("data"), "expected a string"),
+        (b"data", "expected a string"),
         ("", "scheme is missing"),
         ("localhost:7700", "scheme is missing"),
         ("redis://h", "unknown scheme 'redis'"),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
+from pathlib import Path
 
 import pytest
 import trio
@@ -46,6 +48,15 @@ def test_a_directory_is_shared_and_released(visit, tmp_path, monkeypatch):
     with sync.open_store():
         assert visit((tmp_path / "my data").as_uri()) == 2
     sync.open_node("my data").close()
+
+
+def test_a_path_is_taken_literally_and_shared(visit, tmp_path):
+    directory = tmp_path / "100% #1?"
+    with sync.open_store(f"{directory.as_uri()}?partitions=4"):
+        (in_bytes,) = os.scandir(bytes(tmp_path))
+        assert [visit(directory), visit(in_bytes)] == [1, 2]
+    with pytest.raises(sync.InvalidRequest, match="as a string"):
+        visit(Path("memory:"))
 
 
 def test_a_cluster_is_named_by_a_url_or_by_dyn_nodes(visit, monkeypatch):

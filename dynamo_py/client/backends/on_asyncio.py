@@ -35,6 +35,7 @@ from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import ClockAndRandom, LookUp
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 
 class _Answer:
@@ -136,7 +137,12 @@ class AsyncioRequests(RemoteRequests):
 
         Raises `NodeUnavailable` if no node replies.
         """
-        if reasons := await self._open_links.wait_first(self._given):
+        timeout_s = self.default_timeout.call_s
+        reasons = dict.fromkeys(self._given, no_answer_within(timeout_s))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.default_timeout.given_s):
+                reasons = await self._open_links.wait_first(self._given)
+        if reasons:
             raise self._why_no_node(reasons)
         await self._fetch_first_ring(self.monotonic())
         # Start the periodic fetches, which notice when the node is back.

@@ -188,6 +188,7 @@ class ThreadedRequests(RemoteRequests):
         for address, thread in zip(self._given, threads, strict=True):
             if thread is None:  # No thread could be started.
                 try_one(address)
+        timeout_s = min(timeout_s, self.default_timeout.instead_of(timeout_s))
         ends_s = self.monotonic() + timeout_s
         reasons = dict.fromkeys(self._given, no_answer_within(timeout_s))
         for _ in self._given:

@@ -32,6 +32,7 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.outside_trio import wrong_loop
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 
 class TrioRequests(RemoteRequests):
@@ -127,7 +128,11 @@ class TrioRequests(RemoteRequests):
 
         Raises `NodeUnavailable` if no node replies.
         """
-        if reasons := await self._open_links.wait_first(self._given):
+        timeout_s = self.default_timeout.instead_of(math.inf)
+        reasons = dict.fromkeys(self._given, no_answer_within(timeout_s))
+        with trio.move_on_after(timeout_s):
+            reasons = await self._open_links.wait_first(self._given)
+        if reasons:
             raise self._why_no_node(reasons)
         await self._fetch_first_ring(self.monotonic())
         if self._router.has_down:

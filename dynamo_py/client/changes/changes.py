@@ -14,6 +14,7 @@ from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.problems.reports import OnFailure
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, no_timeout
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.callbacks import ignore
@@ -123,10 +124,10 @@ def _is_number(given: object) -> bool:
     return isinstance(given, float) or (isinstance(given, int) and given <= sys.float_info.max)
 
 
-def feed_timeout_s(timeout: float | None, *, follow: bool) -> float:
+def feed_timeout_s(timeout: float | None, default: DefaultTimeout, *, follow: bool) -> float:
     """Validate the ``timeout`` of `Bucket.changes`, or return its default."""
     if timeout is None:
-        return math.inf if follow else 2 * TIMEOUT_S
+        return math.inf if follow else default.instead_of(2 * TIMEOUT_S)
     if not (_is_number(timeout) and timeout > 0):
         raise no_timeout(timeout)
     return timeout

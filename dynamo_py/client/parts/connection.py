@@ -34,7 +34,7 @@ class WorkerRequests(ThreadedRequests):
 
     async def _fetch_first_ring(self, connected_s: float) -> None:
         """Fetch the ring, and skip any addresses of other regions, as the part's store does."""
-        await self._fetch_ring()
+        await self._fetch_ring(self.default_timeout.call_s)
 
     def _why_no_node(self, reasons: dict[str, str]) -> DynamoError:
         """Report an outage even if a node of another region has answered, so that jobs retry."""
@@ -78,6 +78,7 @@ class WorkerRequests(ThreadedRequests):
 def connect_worker(contact: ClusterContact) -> WorkerRequests:
     """Connect to the cluster. The caller must close the result."""
     requests = WorkerRequests(contact)
+    requests.default_timeout.set(contact.timeout_s)
     try:
         requests.connect()
     except BaseException:

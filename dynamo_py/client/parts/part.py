@@ -26,6 +26,7 @@ from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import Requests, store_closed
 from dynamo_py.client.scans.scan_ranges import ScanRange
 from dynamo_py.client.scans.scanned import Found, key_of
+from dynamo_py.client.timeouts import Omitted
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.observability.printable import excerpt
@@ -37,6 +38,8 @@ from dynamo_py.wire.limits import PARTS_MAX
 if TYPE_CHECKING:
     from dynamo_py.client.parts.connection import WorkerRequests
 
+PART_S = Omitted(30.0)
+"""Default time for which a part retries a page."""
 SPARSE_KEYS_MAX = 4
 """Maximum number of keys in an arc, per partition of the part, for which arcs are still used."""
 SAMPLE_KEYS = 1000

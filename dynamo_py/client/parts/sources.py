@@ -52,10 +52,10 @@ class LocalSource:
         """Do nothing, because the store belongs to the caller."""
 
 
-def source_of(requests: Requests) -> ClusterContact | LocalSource:
-    """Return the source for the parts of a store."""
+def source_of(requests: Requests, timeout_s: float | None) -> ClusterContact | LocalSource:
+    """Return the source for the parts of a store. ``timeout_s`` is the workers' default."""
     try:
-        return requests.contact()
+        return requests.contact()._replace(timeout_s=timeout_s)
     except WrongState as error:
         return LocalSource(requests, str(error))
 

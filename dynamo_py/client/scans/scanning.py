@@ -212,7 +212,7 @@ class BucketScan(Scanned):
         )
         # Without a timeout from the user, a page of whole records gets more than the default.
         if self._left_s is None and message.with_records:
-            timeout_s = RECORDS_PAGE_S
+            timeout_s = self._requests.default_timeout.instead_of(RECORDS_PAGE_S)
         page = await ask_for(self._requests, message, timeout_s=timeout_s)
         # Size the next arcs for the next pages, which may hold more keys.
         if not start:

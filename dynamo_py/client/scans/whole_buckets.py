@@ -142,6 +142,9 @@ class RecordPages:
         self._is_background = is_background
         self._requests = requests
         self._wait_s = wait_s
+        # A short default of the store must not cut off a page for which the caller would wait.
+        default_s = requests.default_timeout.instead_of(RECORDS_PAGE_S)
+        self._page_s = max(default_s, min(wait_s, RECORDS_PAGE_S))
         self._waits_until_s = requests.monotonic() + wait_s
         self.is_degraded = False
         """Whether a page may have missed acknowledged writes. Once this is set, the reader no
@@ -173,7 +176,7 @@ class RecordPages:
                 further=further,
             )
             try:
-                page = await ask_for(requests, scan, timeout_s=RECORDS_PAGE_S)
+                page = await ask_for(requests, scan, timeout_s=self._page_s)
             except DynamoError as error:
                 if not error.retryable or self._is_over:
                     raise

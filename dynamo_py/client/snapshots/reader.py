@@ -41,6 +41,7 @@ class CutReader:
 
     def __init__(self, requests: Requests, prefixes: Iterable[bytes]) -> None:
         self._requests = requests
+        self.default_timeout = requests.default_timeout
         self._prefixes = tuple(prefixes)
         self._stop_renewing: Callable[[], None] | None = None
         self._process = process_id()
@@ -104,7 +105,8 @@ class CutReader:
             return
         if self._stop_renewing is not None:
             self._stop_renewing()
-        await self._requests.run_to_end(partial(self._send, ReleaseCut(self.id), RELEASE_S))
+        timeout_s = min(RELEASE_S, self.default_timeout.call_s)
+        await self._requests.run_to_end(partial(self._send, ReleaseCut(self.id), timeout_s))
 
     async def _send(self, message: RenewCut | ReleaseCut, timeout_s: float) -> None:
         with suppress(DynamoError):  # At worst the lease expires, which the next read reports.

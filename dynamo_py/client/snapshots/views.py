@@ -23,11 +23,12 @@ from dynamo_py.client.foreign_names import (
 )
 from dynamo_py.client.problems.reports import reported
 from dynamo_py.client.results import Fetched
-from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for
+from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, distinct_keys, key_of, with_reports
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.snapshots.reader import CONCURRENT_GETS_MAX, CutReader
+from dynamo_py.client.timeouts import DEFAULT_S
 from dynamo_py.errors import DynamoError, InvalidRequest, SnapshotLost, WrongState
 from dynamo_py.value_types import Untyped, V
 from dynamo_py.wire.client import values as wire
@@ -197,8 +198,9 @@ class SnapshotBucket(Generic[V]):
 
     @suggests_keywords(SNAPSHOT_READING)
     @reported("snapshot", _report)
-    async def get(self, key: Key, *, timeout: float = TIMEOUT_S) -> Fetched[V]:
+    async def get(self, key: Key, *, timeout: float = DEFAULT_S) -> Fetched[V]:
         """Read a key, like `Bucket.get`. You cannot choose a quorum or a node."""
+        timeout = self._reader.default_timeout.unless_given(timeout)
         reply = await self._reader.get(prefixed_key(self._prefix, key), timeout)
         return self._decoding.fetched(key, reply)
 

@@ -13,6 +13,7 @@ import dynamo_py
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.testing.workloads import Client, Workload
 from dynamo_py.wire import messages as wire
@@ -25,6 +26,7 @@ class Spoiled:
     def __init__(self, honest: EmbeddedRequests) -> None:
         self._honest = honest
         self.writes = honest.writes
+        self.default_timeout = DefaultTimeout()
         self.spoil: Callable[[wire.Message], wire.Message | None] = lambda message: None
         self.sent: Callable[[wire.Message], wire.Message] = lambda message: message
         """Returns what the node gets in place of a request."""

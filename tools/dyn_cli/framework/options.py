@@ -49,8 +49,8 @@ class Settings(NamedTuple):
         if self.url_problem:
             raise click.UsageError(self.url_problem, click.get_current_context(silent=True))
         options = self.url.options if self.url else {}
-        # Leave out the URL's codec, because each command chooses how it reads values.
-        return {name: value for name, value in options.items() if name != "codec"}
+        # Each command chooses how it reads values, and how long it waits.
+        return {name: value for name, value in options.items() if name not in ("codec", "timeout")}
 
 
 class Type(click.ParamType):  # type: ignore[type-arg]  # Takes none before click 8.4.

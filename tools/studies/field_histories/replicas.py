@@ -17,6 +17,7 @@ from dynamo_py.causality import (
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.routing.writes import Writes
+from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import QuorumNotMet
 from dynamo_py.replica.writes import RecordMaker, Write
@@ -37,6 +38,7 @@ class OneKey:
     def __init__(self, random: Random, wall_ms: Callable[[], int]) -> None:
         self.record: Record = EMPTY
         self.answers_gets = True
+        self.default_timeout = DefaultTimeout()
         self.timestamps: list[int] = []
         """The timestamp of each write that this replica has coordinated."""
         self.writes = Writes(lambda: random.randbytes(16), self.monotonic)
