@@ -189,7 +189,7 @@ class FrameDecoder:
 
     def __init__(self, *, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        self._partial = bytearray()
+        self.partial = bytearray()
         """The bytes received so far of the incomplete frame, excluding `_value`."""
         self._value: BytesIO | None = None
         """The bytes received so far of that frame's large value."""
@@ -212,7 +212,7 @@ class FrameDecoder:
         view = memoryview(data)
         completed: list[Frame] = []
         try:
-            while self._partial and view:
+            while self.partial and view:
                 # Buffer only the rest of this frame. Later frames are parsed directly from `data`.
                 missing = self.lacking_bytes
                 # A large value gets its own buffer, so that it need not be copied out of the frame.
@@ -220,9 +220,9 @@ class FrameDecoder:
                     self._split_off_value()
                 self._append(view[:missing])
                 if self._value is None:
-                    completed, parsed_bytes = self._parse(memoryview(self._partial), skipped)
+                    completed, parsed_bytes = self._parse(memoryview(self.partial), skipped)
                     if parsed_bytes:
-                        self._partial = bytearray()
+                        self.partial = bytearray()
                 # The frame has a separate large value, and its last byte has arrived.
                 elif len(view) >= missing:
                     completed = [self._take_with_value()]
@@ -232,12 +232,12 @@ class FrameDecoder:
             self._error_message = error.message
             raise
         if parsed_bytes < len(view):
-            self._partial += view[parsed_bytes:]
+            self.partial += view[parsed_bytes:]
         return completed + frames if completed else frames
 
     def _split_off_value(self) -> None:
         """If the incomplete frame has a large value, start collecting that value in `_value`."""
-        partial = self._partial
+        partial = self.partial
         if len(partial) <= HEAD_BYTES:
             return
         message_number = partial[_LENGTH_BYTES]
@@ -264,16 +264,16 @@ class FrameDecoder:
             missing = self._value_bytes - self._value.tell()
             self._value.write(data[:missing])
             data = data[missing:]
-        self._partial += data
+        self.partial += data
 
     def _take_with_value(self) -> Frame:
         """Return the buffered frame, which is now complete and has a large value, and reset."""
         assert self._value is not None
         # The envelope is the frame without its value. `offset` is the value's place in the body.
-        envelope = self._partial
+        envelope = self.partial
         value = self._value
         offset = self._value_offset - HEAD_BYTES
-        self._partial = bytearray()
+        self.partial = bytearray()
         self._value = None
         # Correct the length field, so that the frame can be parsed without its value.
         _LENGTH.pack_into(envelope, 0, len(envelope) - _LENGTH_BYTES)
@@ -297,7 +297,7 @@ class FrameDecoder:
         size_bytes = self.pending_bytes
         if size_bytes < _LENGTH_BYTES:
             return _LENGTH_BYTES - size_bytes
-        (length,) = _LENGTH.unpack_from(self._partial)
+        (length,) = _LENGTH.unpack_from(self.partial)
         return _LENGTH_BYTES + int(length) - size_bytes
 
     def _parse(self, data: memoryview, skipped: Skipped | None) -> tuple[list[Frame], int]:
@@ -355,7 +355,7 @@ class FrameDecoder:
     @property
     def pending_bytes(self) -> int:
         """The number of bytes that are buffered for an incomplete frame."""
-        return len(self._partial) + (0 if self._value is None else self._value.tell())
+        return len(self.partial) + (0 if self._value is None else self._value.tell())
 
 
 def _parse_other_ids(data: memoryview, offset: int, stop: int) -> tuple[tuple[int, ...], int]:

@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from dynamo_py.wire import codec as _codec  # noqa: F401  # Declares all requests of clients.
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Put, Scan
-from dynamo_py.wire.messages import DECLARED, NUMBERS, AboutKeys, Message
+from dynamo_py.wire.codec import decode_body  # This also declares all requests of clients.
+from dynamo_py.wire.messages import DECLARED, NUMBERS, AboutKeys, Message, Traced
 
 
 class OfOneKey(Protocol):
@@ -78,6 +79,13 @@ def completes_a_call(message: Message) -> bool:
     if isinstance(message, Find):
         return bool(message.start)
     return type(message) is Commit
+
+
+def is_repeatable(message: Message) -> bool:
+    """Return whether a retry can apply ``message`` if its first attempt was lost on the way."""
+    if isinstance(message, Traced):
+        message = decode_body(message.number, message.body)
+    return not (isinstance(message, Put) and message.data_type and not is_strong(message.key))
 
 
 def scope_of(message: Message) -> bytes:

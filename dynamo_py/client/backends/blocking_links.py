@@ -46,9 +46,10 @@ from dynamo_py.net.links.on_demand import (
     CLIENT_MESH_NODES_MAX,
     IDLE_CHECK_S,
     IDLE_S_MAX,
+    TEST_INTERVAL_S,
     DemandLimits,
 )
-from dynamo_py.net.links.outgoing_links import PROBE_GRACE_S, no_connection
+from dynamo_py.net.links.outgoing_links import GRACE_HANDSHAKES, PROBE_GRACE_S, no_connection
 from dynamo_py.net.tcp.sockets import CONNECT_S, LOOK_UP_S, Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.wire.client.cluster import GetRing
@@ -244,7 +245,15 @@ class Pool:
         """The sockets of all links, including links that are still in their handshake, each with
         the identity of its open file."""
 
-    def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
+    def request(
+        self,
+        address: str,
+        message: Message,
+        *,
+        wait_s: float,
+        on_reply: OnReply,
+        until_s: float = 0.0,
+    ) -> None:
         """Send a request like `Links.request`, on a link that the current call has borrowed."""
         call = current_call.get()
         link = self._borrowed(call, address)
@@ -252,7 +261,7 @@ class Pool:
             # Prefer a link that other threads already share. Otherwise, borrow one from the pool.
             is_shared = call.may_share(message) and self.monotonic() >= self._unshared_until_s
             shared = self._destination(address).shared if is_shared else None
-            if shared is not None and self._ask_shared(shared, message, wait_s, on_reply):
+            if shared is not None and self._ask_shared(shared, message, wait_s, until_s, on_reply):
                 return
             try:
                 link = self._take(address, wait_s, call.links)
@@ -262,17 +271,23 @@ class Pool:
             # A gevent ("green") socket is never shared: gevent often interrupts calls, and each
             # interruption would close the shared link.
             if is_shared and not link.connection.is_green:
-                self._share(address, link, message, wait_s, on_reply)
+                self._share(address, link, message, wait_s, until_s, on_reply)
                 return
             call.links[address] = link
         # A simple call first blocks for up to `RECEIVE_S` without checking any timeout. Other
         # calls, and shorter timeouts, need the check from the start.
         if not call.is_simple or wait_s <= RECEIVE_S:
             call.sweep_within(wait_s)
-        link.request(message, wait_s=wait_s, on_reply=on_reply)
+        link.request(message, wait_s=wait_s, on_reply=on_reply, until_s=until_s)
 
     def request_all(
-        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+        self,
+        address: str,
+        messages: Sequence[Message],
+        *,
+        wait_s: float,
+        on_reply: OnNthReply,
+        until_s: float = 0.0,
     ) -> None:
         """Send small requests together, on a link that the current call has borrowed."""
         call = current_call.get()
@@ -284,7 +299,7 @@ class Pool:
             return
         call.links[address] = link
         call.sweep_within(wait_s)
-        link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
+        link.request_all(messages, wait_s=wait_s, on_reply=on_reply, until_s=until_s)
 
     def offer(self, message: Message, *, if_suspect: bool) -> bool:
         """Send a one-way ``message`` on an open link that no other call uses, if there is one."""
@@ -293,7 +308,7 @@ class Pool:
                 link = destination.idle.pop()
             except IndexError:
                 continue
-            if link.connection.wait(0):  # The node has closed it.
+            if not link.catch_up():
                 self._close(link)
                 continue
             try:
@@ -318,20 +333,26 @@ class Pool:
         return None
 
     def _share(
-        self, address: str, link: BlockingLink, message: Message, wait_s: float, on_reply: OnReply
+        self,
+        address: str,
+        link: BlockingLink,
+        message: Message,
+        wait_s: float,
+        until_s: float,
+        on_reply: OnReply,
     ) -> None:
         """Send a request on a borrowed link, and let other threads use that link too."""
         shared = SharedLink(link, self.monotonic, partial(self.give_back, address, link))
         self._destination(address).shared = shared
-        if not self._ask_shared(shared, message, wait_s, on_reply):
+        if not self._ask_shared(shared, message, wait_s, until_s, on_reply):
             # Another thread has been faster, and has already given the link back.
-            self.request(address, message, wait_s=wait_s, on_reply=on_reply)
+            self.request(address, message, wait_s=wait_s, on_reply=on_reply, until_s=until_s)
 
     def _ask_shared(
-        self, shared: SharedLink, message: Message, wait_s: float, on_reply: OnReply
+        self, shared: SharedLink, message: Message, wait_s: float, until_s: float, on_reply: OnReply
     ) -> bool:
         """Complete a request on a shared link. Return False if it takes no more requests."""
-        reply = shared.ask(message, wait_s)
+        reply = shared.ask(message, wait_s, until_s)
         if reply is None:
             return False
         # A node sends this error instead of a reply if too many large replies are queued on a link.
@@ -454,8 +475,7 @@ class Pool:
             except IndexError:  # Another thread has taken the last one.
                 break
             is_fresh = self.monotonic() - link.unused_since_s < UNCHECKED_S
-            # An idle link becomes readable if the node has closed it.
-            if is_fresh or not link.connection.wait(0):
+            if is_fresh or link.catch_up():
                 return link
             self._close(link)
         return self._take_new(address, destination, wait_s, others)
@@ -490,7 +510,7 @@ class Pool:
         """Return whether any node could reply on a ``borrowed`` link or on an idle link."""
         if any(link.answers for link in borrowed.values()):
             return True
-        return any(destination.idle for destination in list(self._destinations.values()))
+        return any(link.answers for _, link in self._idle_links())
 
     def _await_dial(self, address: str, destination: _Destination, wait_s: float) -> BlockingLink:
         """Borrow a new link if it opens within ``wait_s``. If it opens later, the pool gets it."""
@@ -512,9 +532,11 @@ class Pool:
         raise no_connection(address, destination.reason or "connecting")
 
     def give_back(self, address: str, link: BlockingLink) -> None:
-        """Return ``link`` to the pool. Close it if it is lost or a reply is still outstanding."""
+        """Return ``link`` to the pool. Close it unless it is reusable."""
         destination = self._destinations.get(address) or self._destination(address)
         if link.is_reusable and len(destination.idle) < IDLE_MAX and not self.closing.is_set():
+            if link.is_probing:
+                link.forget_probe()
             link.unused_since_s = now = self.monotonic()
             destination.idle.append(link)
             # In a large cluster, also close the links that have been idle for too long.
@@ -669,14 +691,11 @@ class Pool:
             self._dials.discard(dial)
 
     def _on_silent(self, silent: BlockingLink) -> None:
-        """Handle an unresponsive link: close all idle links, and test that link in the background.
-
-        The cause, such as a firewall that drops connections, may have affected the idle links too.
-        In a large cluster, the usual cause is a failed node, so the idle links wait for the test.
-        """
-        if self._limits is None:
-            for destination in list(self._destinations.values()):
-                self._drop_idle(destination)
+        """Test an unresponsive link in the background."""
+        # A link that falls silent again has answered in between, so its node is only slow.
+        if self.monotonic() < silent.tested_s + TEST_INTERVAL_S:
+            return
+        silent.tested_s = self.monotonic()
         in_background(partial(self._check_silent, silent.connection.remote, weakref.ref(silent)))
 
     def _check_silent(self, address: str, silent: weakref.ref[BlockingLink]) -> None:
@@ -692,9 +711,9 @@ class Pool:
             self.give_back(address, self.dial(address, CONNECT_S))
             # The node answers a new connection. Give the old link a last chance to show progress.
             unacknowledged = link.connection.unacknowledged_bytes()
-            self.closing.wait(PROBE_GRACE_S)
-            if link.is_silent_since(received, unacknowledged):
-                # `_on_silent` has kept a large cluster's idle links until this result.
-                if self._limits is not None:
-                    self._close_unused_since(started_s)
+            self.closing.wait(max(PROBE_GRACE_S, GRACE_HANDSHAKES * (self.monotonic() - started_s)))
+            # If the call has ended meanwhile, no thread has read its late reply.
+            if not link.connection.has_unread and link.is_silent_since(received, unacknowledged):
+                # The cause, such as a firewall, has probably affected the idle links too.
+                self._close_unused_since(started_s)
                 shut_down(link.connection.socket)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _socket
+import math
 import select
 import socket
 import struct
@@ -150,6 +151,14 @@ class Socket:
         """Wait up to ``wait_s`` for the socket to become readable, and return whether it is."""
         return bool(self._poller.poll(wait_s * 1000))
 
+    @property
+    def has_unread(self) -> bool:
+        """Whether the socket is readable. Unlike `wait`, this is safe in any thread."""
+        poller = select.poll()
+        with suppress(ValueError):  # The socket is closed.
+            poller.register(self.socket, select.POLLIN)
+        return bool(poller.poll(0))
+
     def receive_raw(self) -> bytes | None:
         """Return the bytes that arrive within `RECEIVE_S`, still encrypted, or None if none do.
 
@@ -186,18 +195,35 @@ class BlockingLink(LinkCore):
     def __init__(self, connection: Socket, incoming: Incoming, owner: LinkOwner) -> None:
         super().__init__(connection, incoming, owner)
         self.has_timed_out = False
-        """Whether a request on this link has timed out."""
+        """Whether a request has timed out, and nothing has arrived since."""
+        self.tested_s = -math.inf
         self.unused_since_s = 0.0
 
     @property
     def answers(self) -> bool:
-        """Whether the link is still connected, and none of its requests has timed out."""
+        """Whether the link is still connected, and has not been silent since a timeout."""
         return self._lost is None and not self.has_timed_out
 
     @property
     def is_reusable(self) -> bool:
-        """Whether another call may use the link: it is connected, and no reply is outstanding."""
-        return self._lost is None and not (self._pending or self.has_timed_out)
+        """Whether another call may use the link. A late reply does no harm, as its id is unknown.
+
+        An interrupted call may have lost bytes, and an abandoned transfer would delay other calls.
+        """
+        if self._lost is not None or self._outbound or self._decoder.partial:
+            return False
+        return not self._pending or (self.is_probing and len(self._pending) == 1)
+
+    def forget_probe(self) -> None:
+        """Stop waiting for the probe of a reusable link, so that the next call does not wait."""
+        self._pending.clear()
+        self.is_probing = False
+
+    def catch_up(self) -> bool:
+        """Discard the late replies on an unused link, and return whether it is still reusable."""
+        while self._lost is None and self.connection.wait(0):
+            self.read()
+        return self.is_reusable
 
     def flush(self) -> bool:
         """Send as much queued data as the socket accepts. Return whether a reply is outstanding."""
@@ -223,6 +249,7 @@ class BlockingLink(LinkCore):
     def receive_raw(self, raw: bytes | None) -> None:
         """Handle the result of `Socket.receive_raw`. Close the link if this raises an error."""
         if raw is not None and (data := self.connection.decrypted(raw)) is not None:
+            self.has_timed_out = False
             self.receive(data)
 
     def sweep(self, now: float) -> float | None:

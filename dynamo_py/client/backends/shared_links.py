@@ -30,7 +30,7 @@ from copy import copy
 from functools import partial
 
 from dynamo_py.client.backends.blocking_sockets import RECEIVE_S, BlockingLink
-from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.link import SILENCE_STEP_S
 from dynamo_py.wire.messages import Message
 
@@ -71,8 +71,8 @@ class SharedLink:
         """Whether callers usually wait for the lock for over half of a switch interval."""
         return self._lock_wait_s > sys.getswitchinterval() / 2
 
-    def ask(self, message: Message, wait_s: float) -> Message | DynamoError | None:
-        """Send ``message``, block for at most ``wait_s``, and return the reply or the error.
+    def ask(self, message: Message, wait_s: float, until_s: float) -> Message | DynamoError | None:
+        """Send ``message``, block as in `LinkCore.request`, and return the reply or the error.
 
         Return None without sending anything if the link takes no more requests.
         """
@@ -83,11 +83,12 @@ class SharedLink:
             waited_s = self._monotonic() - started_s
             # Update the moving average that `is_congested` uses.
             self._lock_wait_s += (waited_s - self._lock_wait_s) / WAITS_AVERAGED
-            if self._is_given_back or not link.answers:
+            if self._is_given_back or link.lost is not None:
                 return None
             self._callers += 1
             try:
-                link.request(message, wait_s=wait_s, on_reply=partial(self._on_reply, caller))
+                on_reply = partial(self._on_reply, caller)
+                link.request(message, wait_s=wait_s - waited_s, on_reply=on_reply, until_s=until_s)
                 reply = self._wait(caller, started_s + wait_s)
                 # Send the requests that other threads have queued. If a woken thread is about to
                 # run, leave that to it, so that the requests go out together.
@@ -109,8 +110,9 @@ class SharedLink:
                 return self._link.lost
             now = self._monotonic()
             if now >= deadline:
-                self._link.has_timed_out = True
-                return DeadlineExceeded(f"{self._link.connection.remote} did not answer in time")
+                # The sweep fails this request, unless the link's progress has extended its time.
+                deadline = self._link.sweep(now) or now + RECEIVE_S
+                continue
             # Delay sending while woken threads are about to add their next requests.
             if not self._waking:
                 self._link.flush()

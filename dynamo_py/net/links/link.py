@@ -36,6 +36,13 @@ measuring how long nothing has arrived while requests are pending:
 A single slow request therefore does not close the link to a live node, because any other reply,
 including the reply to the probe, ends the silence.
 
+On a slow link, a reply can be late only because bytes are still on their way. The link makes
+*progress* when a read is large or ends within a frame, or when a *receipt* arrives: a reply with
+the id 0, which the other side sends while a request arrives slowly. See `due_s`.
+
+A NAT may have forgotten an idle connection. A request that cannot be repeated therefore waits
+unsent until such a link has answered a probe.
+
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
 request cannot be sent.
@@ -43,6 +50,7 @@ request cannot be sent.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -59,6 +67,7 @@ from dynamo_py.errors import (
     ProtocolError,
     WrongState,
     with_cause,
+    with_final_outcome,
     without_frames,
 )
 from dynamo_py.net import admission
@@ -80,6 +89,7 @@ from dynamo_py.wire.frames import (
     encode_replies,
     encode_requests,
 )
+from dynamo_py.wire.key_requests import is_repeatable
 from dynamo_py.wire.messages import DECLARED, Done, Failure, Message
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.released import has_cause
@@ -113,6 +123,12 @@ SILENT_S = 5.0
 take to answer a cheap request."""
 SILENCE_STEP_S = 0.5
 """Maximum time between two calls of `Link.sweep` while requests are pending."""
+RECEIPT_S = 0.25
+"""Interval between receipts. The sender cannot see its own progress if a proxy buffers for it."""
+STALL_S_MIN = 2 * RECEIPT_S
+"""Minimum time without progress after which a transfer counts as stalled."""
+IDLE_S = 5.0
+"""A link counts as idle if it has answered no request that was sent within this time."""
 TOO_LATE = "the request arrived too late"
 """The error message for a request whose timeout expired before the receiver could read it."""
 
@@ -259,6 +275,9 @@ class LinkCore:
     """The size of the most recent read from the connection."""
     _last_delay_ms = 0
     """The delay of the last delayed request in the most recent read."""
+    _progress_s = -math.inf
+    """The time of the last progress."""
+    _receipt_due_s = math.inf
 
     def __init__(self, connection: ByteSink, incoming: Incoming, owner: LinkOwner) -> None:
         """``incoming`` is the result of the connection's handshake."""
@@ -278,8 +297,12 @@ class LinkCore:
         self._loop = owner.loop
         self.remote_lag_ms = 0
         """The lag that the other side has reported in its last reply."""
-        self._pending: dict[int, tuple[float, OnReply]] = {}
-        """The deadline and the callback of each pending request, by request id."""
+        self._pending: dict[int, tuple[float, float, float, OnReply]] = {}
+        """The send time, ``wait_s``, ``until_s`` and callback of each pending request, by id."""
+        self._held: dict[int, bytes | memoryview | Segments] = {}
+        """The frames of the pending requests that wait for a probe's reply, by request id."""
+        self._answered_s = owner.monotonic()
+        """The send time of the request that was answered last."""
         self._next_id = 1
         self._outbound: list[bytes | memoryview] = []
         self._outbound_bytes = 0
@@ -291,7 +314,7 @@ class LinkCore:
         self.is_blocked = False
         """Whether sending is paused until the connection accepts more data. See `_write_rest`."""
         self._lost: DynamoError | None = None
-        self._is_probing = False
+        self.is_probing = False
         """Whether a probe is awaiting its reply."""
         self.received = 0
         """The number of reads from the connection so far."""
@@ -311,8 +334,12 @@ class LinkCore:
 
     # --- requests and replies (call these from the event loop's thread) ---------------------------
 
-    def request(self, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
+    def request(
+        self, message: Message, *, wait_s: float, on_reply: OnReply, until_s: float = 0.0
+    ) -> None:
         """Send ``message``, and call ``on_reply`` exactly once with the reply or an error.
+
+        Progress on the link extends ``wait_s``, at most until the time ``until_s``.
 
         If the request cannot be sent, ``on_reply`` is called before this method returns, with an
         error whose outcome is ``not_applied``. That happens if the link is lost or full, if the
@@ -338,18 +365,36 @@ class LinkCore:
         except (ProtocolError, MemoryError) as error:
             on_reply(refusal_of(error))
             return
+        if now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
+            self._held[request_id] = frame
+            on_reply = partial(self._on_held_reply, request_id, on_reply)
+            self._pending[request_id] = (now_s, wait_s, until_s, on_reply)
+            self.probe()
+            return
         # If requests go one at a time, there is nothing to batch this frame with, so it is sent
         # immediately. Any bytes that the connection does not accept are queued.
         is_alone = self._was_alone and not self._pending and not self._is_scheduled
-        self._pending[request_id] = (now_s + wait_s, on_reply)
+        self._pending[request_id] = (now_s, wait_s, until_s, on_reply)
         if is_alone and isinstance(frame, bytes) and len(frame) < FLUSH_BYTES:
             frame = frame[self.connection.send_now(frame) :]
             if not frame:
                 return
         self._send(frame)
 
+    def _on_held_reply(
+        self, request_id: int, on_reply: OnReply, reply: Message | DynamoError
+    ) -> None:
+        if self._held.pop(request_id, None) and isinstance(reply, DynamoError):
+            reply = with_final_outcome(reply, is_write=False)  # It has never been sent.
+        on_reply(reply)
+
     def request_all(
-        self, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+        self,
+        messages: Sequence[Message],
+        *,
+        wait_s: float,
+        on_reply: OnNthReply,
+        until_s: float = 0.0,
     ) -> None:
         """Send small ``messages`` like `request`, but encode their frames together."""
         ids = range(self._next_id, self._next_id + len(messages))
@@ -372,11 +417,11 @@ class LinkCore:
             # Something has prevented a joint encoding. Send each message separately, so that only
             # those that cannot be sent fail.
             for message, callback in zip(messages, callbacks, strict=True):
-                self.request(message, wait_s=wait_s, on_reply=callback)
+                self.request(message, wait_s=wait_s, on_reply=callback, until_s=until_s)
             return
         self._next_id = ids.stop
-        deadlines_and_callbacks = zip(repeat(now_s + wait_s), callbacks)
-        self._pending.update(zip(ids, deadlines_and_callbacks, strict=True))
+        entries = zip(repeat(now_s), repeat(wait_s), repeat(until_s), callbacks)
+        self._pending.update(zip(ids, entries, strict=True))
         self._send(frames)
 
     def tell(self, message: Message) -> None:
@@ -528,7 +573,7 @@ class LinkCore:
             self._lost = without_frames(reason)
             self._end()
             pending, self._pending = self._pending, {}
-            for _, on_reply in pending.values():
+            for *_, on_reply in pending.values():
                 on_reply(reason)
 
     def close_after(self, error: DynamoError) -> None:
@@ -544,13 +589,17 @@ class LinkCore:
 
         Return the time at which to call this method again, or None if no request is pending.
         """
-        overdue = [i for i, (deadline, _) in self._pending.items() if deadline <= now]
+        overdue = [
+            request_id
+            for request_id, (sent_s, wait_s, until_s, _) in self._pending.items()
+            if sent_s + wait_s <= now and self.due_s(sent_s, wait_s, until_s) <= now
+        ]
         for request_id in overdue:
             # The request is already gone if an earlier callback has closed this link.
             waiting = self._pending.pop(request_id, None)
             if waiting is not None:
                 error = DeadlineExceeded(f"{self.connection.remote} did not answer in time")
-                _, on_reply = waiting
+                *_, on_reply = waiting
                 on_reply(error)
         # Without a probe, a dead link looks like a slow request, so silence is not checked.
         if self._owner.probe is not None:
@@ -558,10 +607,23 @@ class LinkCore:
             # Requests that have just timed out count too, because their callers may retry
             # immediately.
             self._was_waiting = bool(self._pending or overdue)
-        next_s = min((deadline for deadline, _ in self._pending.values()), default=None)
+        due_times = (
+            sent_s + wait_s if now < sent_s + wait_s else self.due_s(sent_s, wait_s, until_s)
+            for sent_s, wait_s, until_s, _ in self._pending.values()
+        )
+        next_s = min(due_times, default=None)
         if next_s is None or self._owner.probe is None:
             return next_s
         return min(next_s, now + SILENCE_STEP_S)
+
+    def due_s(self, sent_s: float, wait_s: float, until_s: float) -> float:
+        """Return the time at which a request times out, unless the link makes further progress."""
+        deadline = sent_s + wait_s
+        # A node replies by the deadline, and bytes arrive in order. So if a request that was sent
+        # even later has its reply, the link is not what delays this request.
+        if self._progress_s <= sent_s or self._answered_s >= deadline:
+            return deadline
+        return max(deadline, min(until_s, self._progress_s + max(wait_s, STALL_S_MIN)))
 
     def _check_silence(self, now: float) -> None:
         """Update how long the link has been silent, and act as in the module docstring's table."""
@@ -601,12 +663,23 @@ class LinkCore:
 
     def probe(self) -> None:
         """Send a cheap request to check that the other side responds, unless a probe is pending."""
-        if self._owner.probe is not None and not self._is_probing:
-            self._is_probing = True
-            self.request(self._owner.probe, wait_s=SILENT_S, on_reply=self._on_probed)
+        if self._owner.probe is not None and not self.is_probing:
+            self.is_probing = True
+            self.request(
+                self._owner.probe, wait_s=SILENT_S, on_reply=self._on_probed, until_s=math.inf
+            )
 
     def _on_probed(self, reply: Message | DynamoError) -> None:
-        self._is_probing = False
+        self.is_probing = False
+        if isinstance(reply, DeadlineExceeded | NodeUnavailable):
+            for request_id in list(self._held):
+                if waiting := self._pending.pop(request_id, None):
+                    *_, on_reply = waiting
+                    on_reply(reply)
+        elif self._lost is None:
+            held, self._held = self._held, {}
+            for frame in held.values():
+                self._send(frame)
 
     @property
     def lost(self) -> DynamoError | None:
@@ -621,10 +694,28 @@ class LinkCore:
         Raises `ProtocolError` if they are invalid. The caller must then close the link.
         """
         self.received += 1
-        self._last_read_bytes, self._last_delay_ms = len(data), 0
-        if len(data) < admission.BACKLOG_BYTES or not self._owner.sheds_load:
+        self._last_read_bytes = size_bytes = len(data)
+        self._last_delay_ms = 0
+        if size_bytes < admission.BACKLOG_BYTES or not self._owner.sheds_load:
             self._receive_part(data)
-            return
+        else:
+            self._receive_backlog(data)
+        if not self._decoder.partial:
+            self._receipt_due_s = math.inf
+        if self._decoder.partial or size_bytes >= FLUSH_BYTES:
+            self._note_progress()
+
+    def _note_progress(self) -> None:
+        """Record that a transfer is under way, and send a receipt if a request arrives slowly."""
+        self._progress_s = now_s = self._monotonic()
+        is_serving = self._next_id == 1  # Only one side of a link sends requests.
+        if is_serving and self._decoder.partial and self._lost is None:
+            if now_s >= self._receipt_due_s:
+                self._receipt_due_s = math.inf
+                self._reply_to_all([0], Done())
+            self._receipt_due_s = min(self._receipt_due_s, now_s + RECEIPT_S)
+
+    def _receive_backlog(self, data: bytes | memoryview) -> None:
         # Handle a backlog in parts, so that the state after one part decides whether the next part
         # is rejected without decoding. Rejecting requests individually is so slow that a node that
         # has fallen behind would never catch up.
@@ -703,7 +794,9 @@ class LinkCore:
         if frame.flags != REPLY:
             self._owner.on_stale_ring()
         if not frame.other_ids and frame.request_id not in self._pending:
-            return  # The reply is late, and `sweep` has already failed the request.
+            if not frame.request_id:  # A receipt.
+                self._progress_s = self._monotonic()
+            return  # Any other such reply is late, and `sweep` has already failed its request.
         # Decode before removing the request, so that `close` still fails it if the reply is
         # invalid.
         answer: Message | DynamoError = decode_body(frame.number, frame.body)
@@ -731,7 +824,7 @@ class LinkCore:
         """Return whether a request was rejected as too late, although its deadline has not
         passed."""
         waiting = self._pending.get(frame.request_id)
-        is_in_time = waiting is not None and self._monotonic() < waiting[0]
+        is_in_time = waiting is not None and self._monotonic() < waiting[0] + waiting[1]
         return is_in_time and has_cause(error, Cause.TOO_LATE)
 
     def _close_to_resync_clocks(self, frame: Frame) -> None:
@@ -747,7 +840,7 @@ class LinkCore:
     def _answer(self, request_id: int, answer: Message | DynamoError) -> None:
         waiting = self._pending.pop(request_id, None)
         if waiting is not None:
-            _, on_reply = waiting
+            self._answered_s, _, _, on_reply = waiting
             on_reply(answer)
 
     def _take_outbound(self) -> bytes | memoryview:
@@ -836,7 +929,7 @@ class LinkCore:
     def is_suspect(self) -> bool:
         """Whether the other side has left requests or a probe unanswered, and is still silent."""
         has_received = self.received != self._received_before  # Since the last sweep.
-        return (self._is_probing or self._silent_s > 0) and not has_received
+        return (self.is_probing or self._silent_s > 0) and not has_received
 
     @property
     def _is_full(self) -> bool:

@@ -98,6 +98,8 @@ class Queued(NamedTuple):
     deadline: float = math.inf
     node: bytes | None = None
     """The id of the only node that may receive the message."""
+    until_s: float = 0.0
+    """See `LinkCore.request`."""
 
 
 class DialQueue(deque[Queued]):

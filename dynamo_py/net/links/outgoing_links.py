@@ -152,6 +152,7 @@ class OutgoingLinks(Generic[L]):
         wait_s: float,
         on_reply: OnReply,
         node: bytes | None = None,
+        until_s: float = 0.0,
     ) -> None:
         """Send a request on the link to ``address``. See `LinkCore.request`.
 
@@ -165,7 +166,8 @@ class OutgoingLinks(Generic[L]):
         destination = self._destinations.get(address) or self._destination(address)
         link = destination.link
         if link is None:
-            self._enqueue(destination, Queued(message, on_reply, self._monotonic() + wait_s, node))
+            deadline = self._monotonic() + wait_s
+            self._enqueue(destination, Queued(message, on_reply, deadline, node, until_s))
             return
         if node is not None and node != link.node:
             on_reply(no_connection(address, ANOTHER_NODE))
@@ -174,23 +176,35 @@ class OutgoingLinks(Generic[L]):
         self._has_sent = destination.usage.is_used = True
         if wait_s < self._next_sweep_s:
             self._sweep_sooner.set()
-        link.request(message, wait_s=wait_s, on_reply=on_reply)
+        link.request(message, wait_s=wait_s, on_reply=on_reply, until_s=until_s)
 
     def request_all(
-        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+        self,
+        address: str,
+        messages: Sequence[Message],
+        *,
+        wait_s: float,
+        on_reply: OnNthReply,
+        until_s: float = 0.0,
     ) -> None:
         """Send small requests to ``address`` together. See `request`."""
         destination = self._destination(address)
         link = destination.link
         if link is None:
             for index, message in enumerate(messages):
-                self.request(address, message, wait_s=wait_s, on_reply=partial(on_reply, index))
+                self.request(
+                    address,
+                    message,
+                    wait_s=wait_s,
+                    on_reply=partial(on_reply, index),
+                    until_s=until_s,
+                )
             return
         # Tell the sweep that a request may time out, and keep the link from being closed as idle.
         self._has_sent = destination.usage.is_used = True
         if wait_s < self._next_sweep_s:
             self._sweep_sooner.set()
-        link.request_all(messages, wait_s=wait_s, on_reply=on_reply)
+        link.request_all(messages, wait_s=wait_s, on_reply=on_reply, until_s=until_s)
 
     def offer(self, message: Message, *, if_suspect: bool) -> bool:
         """Offer a one-way ``message`` to the open links, and return whether one has taken it."""
@@ -226,7 +240,7 @@ class OutgoingLinks(Generic[L]):
         """Send the messages that have waited for ``link``, and fail those that cannot be sent."""
         queue, destination.queue = destination.queue or (), None
         failed, now = [], self._monotonic()
-        for message, on_reply, deadline, node in queue:
+        for message, on_reply, deadline, node, until_s in queue:
             if on_reply is None:  # A one-way message.
                 link.tell(message)
             elif node not in (None, link.node):
@@ -234,7 +248,13 @@ class OutgoingLinks(Generic[L]):
             elif deadline <= now:
                 failed.append((on_reply, "connected too late"))
             else:
-                self.request(destination.address, message, wait_s=deadline - now, on_reply=on_reply)
+                self.request(
+                    destination.address,
+                    message,
+                    wait_s=deadline - now,
+                    on_reply=on_reply,
+                    until_s=until_s,
+                )
         # Callbacks run last, so that a request which they send cannot overtake a waiting message.
         for on_reply, reason in failed:
             on_reply(no_connection(destination.address, reason))

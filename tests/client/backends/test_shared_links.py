@@ -110,7 +110,7 @@ def test_a_thread_keeps_its_own_deadline_while_another_thread_reads(world):
         world.in_thread(world.bucket.put, "k", b"v", timeout=0.2)
     assert not held.done()
     world.node.script = reply_to
-    assert not world.in_thread(world.shares), "a link with a late reply takes no more requests"
+    assert world.in_thread(world.shares), "a late reply does not retire the link"
 
 
 def test_the_other_threads_retry_if_the_reader_is_interrupted(world, monkeypatch):

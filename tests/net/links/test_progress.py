@@ -1,0 +1,123 @@
+"""A link extends timeouts while it makes progress, and checks itself after it was idle."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
+from dynamo_py.net.links.handshake import Incoming
+from dynamo_py.net.links.link import IDLE_S, LinkCore, LinkOwner
+from dynamo_py.net.links.transit_delay import TransitDelay
+from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.wire.client.values import Fetched, Put, Quorum
+from dynamo_py.wire.codec import encode_body
+from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
+from dynamo_py.wire.levels import LEVEL
+from dynamo_py.wire.messages import NUMBERS, Done, Traced
+
+LARGE = Fetched(bytes(100_000), 0, [], False, 0)
+ADD = Put(b"b\0k", b"1", b"", bytes(16), 0, Quorum(), 0, data_type="counter")
+
+
+class Buffer(bytearray):
+    """One direction of a proxy, which accepts any amount immediately."""
+
+    remote = "there"
+
+    def send_later(self, call):
+        return True
+
+    def send_now(self, data):
+        self.extend(data)
+        return len(data)
+
+    def unacknowledged_bytes(self):
+        return 0
+
+
+class Path:
+    """Both ends of a link that carries 10 kB/s."""
+
+    def __init__(self):
+        self.now, self.asked, self.replies, self.silences = 1.0, [], [], []
+        self.client = self._end(probe=GetRing(), on_silent=self.silences.append)
+        self.node = self._end(handle=lambda link, frames: self.asked.extend(frames))
+
+    def _end(self, **options):
+        incoming = Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL)
+        return LinkCore(Buffer(), incoming, LinkOwner(lambda: self.now, **options))
+
+    def ask(self, message, until_s=math.inf):
+        self.client.request(message, wait_s=2, on_reply=self.replies.append, until_s=until_s)
+        self.run(0.1)
+
+    def run(self, seconds):
+        for _ in range(round(seconds * 10)):
+            self.now += 0.1
+            for source, sink in (self.client, self.node), (self.node, self.client):
+                source._flush()
+                if piece := bytes(source.connection[:1000]):
+                    del source.connection[:1000]
+                    sink.receive(piece)
+            self.client.sweep(self.now)
+
+    def outcomes(self):
+        return list(map(type, self.replies))
+
+
+@pytest.mark.parametrize(("until_s", "outcome"), [(math.inf, Fetched), (8, DeadlineExceeded)])
+def test_a_reply_that_keeps_arriving_is_awaited_until_the_limit(until_s, outcome):
+    path = Path()
+    path.ask(GetRing(), until_s)
+    path.node.reply(path.asked[0], LARGE)
+    path.run(6.5)
+    assert not path.replies
+    path.run(4)
+    assert path.outcomes() == [outcome]
+
+
+def test_a_transfer_that_stops_times_out_after_the_usual_wait():
+    path = Path()
+    path.ask(GetRing())
+    path.node.reply(path.asked[0], LARGE)
+    path.run(5)
+    path.node.connection.clear()
+    path.run(2.1)
+    assert path.outcomes() == [DeadlineExceeded]
+
+
+def test_later_replies_do_not_keep_a_dropped_request_waiting():
+    path = Path()
+    path.ask(GetRing())
+    for _ in range(4):
+        path.ask(GetRing())
+        path.node.reply(path.asked[-1], Fetched(bytes(9000), 0, [], False, 0))
+        path.run(0.9)
+    assert DeadlineExceeded in path.outcomes()
+
+
+def test_an_upload_through_a_buffering_proxy_is_not_silent():
+    path = Path()
+    path.ask(Put(b"b\0k", bytes(100_000), b"", bytes(16), 0, Quorum(), 0))
+    path.run(9)
+    assert path.silences == path.replies == []
+
+
+@pytest.mark.parametrize("add", [ADD, Traced("", *encode_body(ADD))])
+@pytest.mark.parametrize("fate", ["alive", "reset", "late"])
+def test_an_idle_link_gets_an_increment_only_after_a_probe(add, fate):
+    path = Path()
+    path.run(IDLE_S + 1)
+    path.ask(add)
+    path.ask(add)
+    (probe,) = path.asked
+    if fate == "reset":
+        path.client.close(NodeUnavailable("reset"))
+    path.run(3 if fate == "late" else 0)
+    path.node.reply(probe, Done())
+    path.run(0.2)
+    sent = [frame for frame in path.asked if frame.number == NUMBERS[type(add)]]
+    outcomes = [error.outcome for error in path.replies]
+    assert (len(sent), outcomes) == ((2, []) if fate == "alive" else (0, ["not_applied"] * 2))
