@@ -22,6 +22,7 @@ from dynamo_py.net.tcp.real_environment import TcpConnection
 from dynamo_py.node.node import Node
 from dynamo_py.observability.deferred_log import flush_log
 from dynamo_py.runtime.application.exiting import after_exit_handlers, cancel_at_exit
+from dynamo_py.runtime.application.green_threads import check_node_thread
 from dynamo_py.runtime.application.node_threads import for_node, this_thread
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background
@@ -42,6 +43,7 @@ class NodeThread:
         self, *, data_dir: str | Path | None, seeds: Iterable[str] = (), **fields: Any
     ) -> None:
         """Start the thread without waiting for the node. The arguments are `open_node`'s."""
+        check_node_thread()
         self.addresses: dict[str, str] = {}
         """See `EmbeddedNode.addresses`."""
         self._config = embedded_config(data_dir, seeds, fields)

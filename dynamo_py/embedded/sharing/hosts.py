@@ -30,6 +30,7 @@ from dynamo_py.embedded.sharing.owner import own
 from dynamo_py.errors import DynamoError, StorageError, WrongState
 from dynamo_py.net.tcp.sockets import NO_SIGPIPE
 from dynamo_py.node.optional_modules import import_for_embedded_node, import_regions
+from dynamo_py.runtime.application.green_threads import check_node_thread
 from dynamo_py.runtime.application.node_threads import for_node
 
 _SERVING = b"+"
@@ -64,6 +65,7 @@ class OwnerThread:
 
     def __init__(self, config: NodeConfig, mark: object) -> None:
         """The caller starts `thread`. ``mark`` identifies the node (see `for_node`)."""
+        check_node_thread()
         self.has_served = False
         self._ended = InterruptibleEvent()
         """Before Python 3.13, a thread counts as ended once Ctrl-C has interrupted its `join`."""
