@@ -1,6 +1,6 @@
 """A Dynamo-style key-value store: leaderless, always writable, self-healing.
 
-    async with dynamo_py.connect("127.0.0.1:7700") as store:
+    async with dynamo_py.open_store("dynamo://127.0.0.1:7700") as store:
         carts = store.bucket("carts")
         done = await carts.put("alice", b"apples")
 

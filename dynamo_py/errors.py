@@ -338,7 +338,7 @@ class WrongState(DynamoError):
 
 
 class ConditionFailed(WrongState, Generic[V_co]):
-    """A compare-and-set failed because the key has changed since you read it.
+    """The condition of a write was false: the key has changed, or ``if_absent`` found a value.
 
     To tell a type checker the model of ``found``, write ``except ConditionFailed[User] as error:``.
     This catches the same errors as ``except ConditionFailed``.

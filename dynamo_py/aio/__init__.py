@@ -1,13 +1,13 @@
 """The client for asyncio programs.
 
-    from dynamo_py.aio import connect
+    from dynamo_py.aio import open_store
 
-    async with connect("127.0.0.1:7700") as store:
+    async with open_store("dynamo://127.0.0.1:7700") as store:
         carts = store.bucket("carts", codec="json")
         await carts.overwrite("alice", ["apples"])
         print((await carts.get("alice")).one())
 
-In a long-running program, open one store with ``store = await connect(...)``, and call ``await
+In a long-running program, open one store with ``store = await open_store()``, and call ``await
 store.aclose()`` at shutdown. All tasks of one event loop can share the store, and uvloop is
 supported. Buckets, results and errors are the same classes as in `dynamo_py`, and you can import
 them from either module.
@@ -37,7 +37,7 @@ with postponing_collections():
     from dynamo_py.client.snapshots.views import Snapshot, SnapshotBucket
     from dynamo_py.client.timeouts import checked_timeout
     from dynamo_py.client.transactions import Transaction
-    from dynamo_py.client.urls import ClusterUrl, chosen_store
+    from dynamo_py.client.urls import ClusterUrl, chosen_store, falls_back_to_dyn_url
     from dynamo_py.client.values.codecs import ValueCodec
     from dynamo_py.client.values.markers import DELETE, NEVER, UNCHANGED, Deletion, Never, Unchanged
 
@@ -228,6 +228,7 @@ def _check_loop() -> None:
 
 
 @suggests_keywords(OPENING)
+@falls_back_to_dyn_url
 def connect(
     *addresses: str,
     cluster: str | None = None,
@@ -257,7 +258,7 @@ def connect(
 
     If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
     variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, ``DYN_TLS`` and
-    ``DYN_CREDENTIAL`` are ignored.
+    ``DYN_CREDENTIAL`` are ignored. If ``DYN_NODES`` is not set either, ``DYN_URL`` applies.
 
     Raises `NodeUnavailable`, with the reason for each address, if no node replies, and
     `PermissionDenied` if a node rejects the credential.

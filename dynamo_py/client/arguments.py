@@ -156,7 +156,7 @@ def _checked_addresses(
         raise InvalidRequest(f"{where}write HOST:PORT, or use open_store and DYN_URL for a URL")
     addresses = tuple(address for each in given for address in separated(each))
     if not addresses:
-        raise InvalidRequest('name a node, as in connect("127.0.0.1:7700"), or set DYN_NODES')
+        raise InvalidRequest('name a node, as in connect("127.0.0.1:7700"), or set DYN_URL')
     for address in addresses:
         try:
             split_address(address)

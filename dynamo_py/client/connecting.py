@@ -12,6 +12,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
 from dynamo_py.client.routing.node_stats import NodeStats, of_this_event_loop
 from dynamo_py.client.timeouts import checked_timeout
+from dynamo_py.client.urls import falls_back_to_dyn_url
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Environment
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 
 @suggests_keywords(OPENING)
+@falls_back_to_dyn_url
 @for_trio
 async def connect(
     *addresses: str,
@@ -53,7 +55,7 @@ async def connect(
 
     If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
     variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, ``DYN_TLS`` and
-    ``DYN_CREDENTIAL`` are ignored.
+    ``DYN_CREDENTIAL`` are ignored. If ``DYN_NODES`` is not set either, ``DYN_URL`` applies.
 
     Raises `NodeUnavailable`, with the reason for each address, if no node replies, and
     `PermissionDenied` if a node rejects the credential. An exception from the block propagates

@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import wraps
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from urllib.parse import unquote
 
 from dynamo_py.client.arguments import options_from, separated, tls_of
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from dynamo_py.client.values.codecs import ValueCodec
 
 DEFAULT_PORT = 7700
+
+F = TypeVar("F", bound=Callable[..., object])
 
 _FORMS = '"memory:", "file:DIRECTORY", "dynamo://HOST:PORT" or, for TLS, "dynamos://HOST:PORT"'
 _CLUSTER_OPTIONS = ("cluster", "codec", "credential", "region", "timeout", "tls")
@@ -102,6 +105,23 @@ def chosen_store(
         if not options["tls"]:
             raise InvalidRequest("dynamos:// always uses TLS: remove tls=false, or write dynamo://")
     return found._replace(options=options)
+
+
+def falls_back_to_dyn_url(connect: F) -> F:
+    """Make ``connect`` use ``DYN_URL`` if neither its arguments nor ``DYN_NODES`` name a node."""
+
+    @wraps(connect)
+    def call(*addresses: str, **keywords: Any) -> object:
+        has_nodes = addresses or separated(os.environ.get("DYN_NODES", ""))
+        if has_nodes or not os.environ.get("DYN_URL", "").strip():
+            return connect(*addresses, **keywords)
+        known = {name: keywords.pop(name, None) for name in _CLUSTER_OPTIONS}
+        chosen = chosen_store(None, os.environ, **known)
+        if not isinstance(chosen, ClusterUrl):
+            raise InvalidRequest("DYN_URL names no cluster: call open_store() instead of connect()")
+        return connect(*chosen.addresses, **chosen.options, **keywords)
+
+    return cast(F, call)
 
 
 def without_secrets(url: str) -> str:

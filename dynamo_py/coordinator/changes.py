@@ -260,7 +260,9 @@ class ChangeCoordinator:
         for number, each in enumerate(rounds):
             partition, key, quorum = each.target[:3]
             try:
-                quorum = retry_read_quorum(quorum, len(view.route(partition).primaries))
+                quorum = retry_read_quorum(
+                    quorum, len(view.route(partition).primaries), view.standalone_replicas
+                )
             except DynamoError as error:
                 self._finish([(each, without_frames(error))])
             else:

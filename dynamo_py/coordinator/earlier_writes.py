@@ -33,7 +33,9 @@ class EarlierWrites:
         self, view: ClusterView, partition: int, put: Put, deadline: float
     ) -> bytes | None:
         """Read the record of the put's key from a quorum, in `READ_SHARE` of the time left."""
-        quorum = retry_read_quorum(put.quorum, len(view.route(partition).primaries))
+        quorum = retry_read_quorum(
+            put.quorum, len(view.route(partition).primaries), view.standalone_replicas
+        )
         wait_s = max(0.0, deadline - self._clock.monotonic()) * READ_SHARE
         reply = AwaitedReply()
         # The get is a batch of one, so it has the number 0.

@@ -198,7 +198,12 @@ class PutCoordinator:
                 answer([put.number], [PlacementChanged(outcome="not_applied")])
                 continue
             try:
-                needs = needs_of_put(put.quorum, len(primaries), is_durable=self._is_durable)
+                needs = needs_of_put(
+                    put.quorum,
+                    len(primaries),
+                    view.standalone_replicas,
+                    is_durable=self._is_durable,
+                )
             except DynamoError as error:
                 answer([put.number], [error])
             else:

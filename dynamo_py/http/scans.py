@@ -16,7 +16,7 @@ import msgspec
 from dynamo_py.client.routing.requests import Task
 from dynamo_py.client.scans.conditions import filters_of, find_message
 from dynamo_py.client.scans.finding import IndexQuery, IndexScan
-from dynamo_py.client.scans.scan_ranges import scan_range
+from dynamo_py.client.scans.scan_ranges import scan_range, why_unsorted
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.scans.written_queries import written_range, written_where
@@ -87,15 +87,16 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     properties = view_of(node).buckets.properties_of_key(bucket)
     show = partial(_item, properties) if has_values else None
     scan: Scanned
+    warning = ""
     if query.keys().isdisjoint(_FIND_PARAMETERS):
         prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
         within = scan_range(bucket, prefix, start, stop, reverse=reverse)
         requests = _LocalRequester(node, request)
-        cursor = query.get("cursor") or None
-        scan = BucketScan(requests, within, show=show, limit=limit, cursor=cursor)
+        warning = why_unsorted(within, limit)
+        scan = BucketScan(requests, within, show=show, limit=limit, cursor=query.get("cursor"))
     else:
         scan = finding_for(node, request, bucket, show=show, limit=limit)
-    chunks = _chunks(scan)
+    chunks = _chunks(scan, warning)
     first = await anext(chunks)  # An error in the first chunk can still set the HTTP status.
     # A body of one chunk is sent whole, and a longer body is streamed.
     second = await anext(chunks, None)
@@ -131,7 +132,7 @@ def finding_for(
         IndexQuery(message=msgspec.structs.replace(asked, where=where), codec=properties.codec),
         show=show,
         limit=limit,
-        cursor=query.get("cursor") or None,
+        cursor=query.get("cursor"),
         timeout_s=timeout_s_of(query, PAGE_S),  # This limits only the wait for a new index.
     )
 
@@ -170,7 +171,7 @@ async def _joined(first: bytes, second: bytes, rest: AsyncIterator[bytes]) -> As
         yield chunk
 
 
-async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
+async def _chunks(scan: Scanned, warning: str) -> AsyncIterator[bytes]:
     """Yield the JSON response body in chunks.
 
     An error is raised if no chunk has been yielded yet. A later error ends the body with an
@@ -195,8 +196,10 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
         if not is_started:
             raise
         end = {"error": error.message}
-    if isinstance(scan, IndexScan) and scan.warning:
-        end["warning"] = scan.warning
+    if isinstance(scan, IndexScan):
+        warning = scan.warning
+    if warning:
+        end["warning"] = warning
     # Without its opening brace, this object continues and closes the outer object.
     last_fields = msgspec.json.encode({"cursor": scan.cursor, **end}).removeprefix(b"{")
     yield text + b"]," + last_fields

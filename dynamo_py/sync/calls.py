@@ -1190,7 +1190,7 @@ class SnapshotBucket(Generic[V]):
 class Store:
     """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys.
 
-    You get a store from `connect` or `open_node`. Open one store and share it across your program.
+    You get a store from `open_store`. Open one store and share it across your program.
     """
 
     def __init__(self, calls: AsyncStore, runner: Runner) -> None:
@@ -1402,8 +1402,8 @@ class Bucket(Generic[V]):
         a strong bucket, a put is a compare-and-set: it raises `ConditionFailed` if the key has
         changed since ``context``.
 
-        - ``if_absent``: raise `WrongState` if the key already has a value. In an ordinary bucket,
-          two concurrent clients may both pass this check.
+        - ``if_absent``: raise `ConditionFailed` if the key already has a value. In an ordinary
+          bucket, two concurrent clients may both pass this check.
         - ``ttl``: the number of seconds after which the value expires, or `NEVER`. Without
           ``ttl``, the bucket's TTL applies.
         - ``w``: the number of replicas that must acknowledge the write. ``dw`` of them must have
@@ -1634,14 +1634,14 @@ class Bucket(Generic[V]):
           attribute. Otherwise, you get each key as a `str` if it is valid UTF-8, and as `bytes` if
           not.
         - ``cursor``: the ``cursor`` attribute of an earlier scan, to resume where that scan
-          stopped.
+          stopped. An empty string starts at the beginning, like None.
         - ``timeout``: the total time to wait for nodes. The time that your code spends between two
           keys does not count.
 
         Keys are returned in no particular order, except within one *group* of a bucket whose name
         starts with ``sorted/``. A group consists of the keys that have the same text before their
         first ``/``. Its keys are returned in ascending byte order, or in descending order with
-        ``reverse=True``.
+        ``reverse=True``. A scan with ``limit`` that spans groups gives a warning.
 
         The scan sees every write that was acknowledged before the call, unless its ``degraded``
         attribute is true. It may or may not see concurrent writes. To read one consistent state,

@@ -19,8 +19,8 @@ def test_addresses_that_are_not_given_come_from_the_environment():
 @pytest.mark.parametrize(
     ("addresses", "environment", "said"),
     [
-        ((), {}, "or set DYN_NODES"),
-        ((), {"DYN_NODES": " "}, "or set DYN_NODES"),
+        ((), {}, "or set DYN_URL"),
+        ((), {"DYN_NODES": " "}, "or set DYN_URL"),
         ((), {"DYN_NODES": "localhost"}, "DYN_NODES: 'localhost' is not an address"),
         ((["a:1"],), {}, "a text of its own"),
         (("localhost", 7700), {}, r'connect\("localhost:7700"\)'),

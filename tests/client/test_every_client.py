@@ -164,7 +164,8 @@ def test_a_group_is_read_page_by_page(run, address, name, kind):
         week = orders.scan(start="ann/05", stop="ann/09", timeout=PLENTY_S)
         assert [key async for key in week] == ["ann/05", "ann/06", "ann/07", "ann/08"]
         await orders.delete_many(orders.scan("ann/", values=True, timeout=PLENTY_S))
-        left = orders.scan(limit=100, timeout=PLENTY_S)
+        with pytest.warns(UserWarning, match="not sorted"):
+            left = orders.scan(limit=100, timeout=PLENTY_S)
         assert [key async for key in left] == [f"bob/{number:02}" for number in range(50)]
         assert left.cursor is None
 

@@ -135,8 +135,12 @@ def run_page(found: list[Block], directory: Path) -> list[str]:
     environment = {name: value for name, value in os.environ.items() if name != "DYN_DEBUG"}
     # Without cached bytecode, each command would compile the whole program again.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    # A variable stands in for the default address. DYN_NODES would contradict a page's own URL.
+    if any("export DYN_URL" in block.text for block in found):
+        environment["DYN_URL"] = f"dynamo://127.0.0.1:{base}"
+    else:
+        environment["DYN_NODES"] = f"127.0.0.1:{base}"
     environment |= {
-        "DYN_NODES": f"127.0.0.1:{base}",
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}",
         "PYTHONUNBUFFERED": "1",
     }

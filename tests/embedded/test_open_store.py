@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -67,3 +69,47 @@ def test_a_cluster_is_named_by_a_url_or_by_dyn_nodes(visit, monkeypatch):
         assert visit(None) == 2
         with pytest.raises(sync.WrongState, match="region"):
             visit(f"dynamo://{address}?region=eu")
+
+
+def test_connect_uses_dyn_url_only_if_nothing_else_names_a_node(monkeypatch):
+    async def timeout_of(module):
+        async with module.connect() as store:
+            return store.low_level.requests.default_timeout.call_s
+
+    monkeypatch.delenv("DYN_NODES", raising=False)
+    with sync.open_node(None, listen="127.0.0.1:0") as node:
+        address = node.addresses["client"]
+        monkeypatch.setenv("DYN_URL", f"dynamo://{address}?timeout=77")
+        assert asyncio.run(timeout_of(aio)) == trio.run(timeout_of, dynamo_py) == 77
+        with pytest.raises(sync.WrongState, match="region"):
+            sync.connect(region="eu")
+        monkeypatch.setenv("DYN_URL", "memory:")
+        with pytest.raises(sync.InvalidRequest, match="call open_store"):
+            sync.connect()
+        sync.connect(address).close()
+        monkeypatch.setenv("DYN_NODES", address)
+        sync.connect().close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("prelude", "expected"),
+    [
+        ("monkey.patch_all()", "gevent has patched"),
+        ("monkey.patch_all(select=False)", "gevent has patched"),
+        ("import trio; monkey.patch_all()", "gevent has patched"),
+        ("monkey.patch_socket()", "opened"),
+    ],
+)
+def test_an_error_names_gevent_if_its_patches_break_the_node(prelude, expected, tmp_path):
+    pytest.importorskip("gevent")  # It is not among the lowest versions that are tested.
+    program = f"""from gevent import monkey; {prelude}
+from dynamo_py.sync import WrongState, open_store
+for url in "memory:", "{tmp_path.as_uri()}":
+    try:
+        with open_store(url):
+            print("opened")
+    except WrongState as error:
+        print(error)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).count(expected) == 2

@@ -260,7 +260,7 @@ async def test_a_restore_expires_only_the_cursors_of_its_keys(sim, bucket):
 @simulated(1)
 async def test_cursors_that_do_not_belong_to_the_feed_are_rejected(sim, bucket):
     cursor = await cursor_now(bucket)
-    for wrong in ("", "yesterday", cursor[:-2], cursor[:20] + cursor[21:] + "A", 7, b"now"):
+    for wrong in ("yesterday", cursor[:-2], cursor[:20] + cursor[21:] + "A", 7, b"now"):
         with pytest.raises(InvalidRequest, match="is not a cursor"):
             bucket.changes(wrong)
     with pytest.raises(InvalidRequest, match="another feed"):

@@ -169,7 +169,7 @@ async def test_an_embedded_node_keeps_properties_of_buckets_over_a_restart(tmp_p
         lists = node.store.bucket("lists")
         for k in range(200):  # More than a key may have siblings.
             await lists.put("k", [k])
-        with pytest.raises(InvalidRequest, match="w=4: it can be 1 to 1"):
+        with pytest.raises(InvalidRequest, match="w=4: it can be 1 to 3"):
             await node.store.admin.set_bucket("lists", w=4)
     async with dynamo_py.open_node(data_dir=tmp_path / "n") as node:
         assert (await node.store.bucket("lists").get("k")).one() == [199]

@@ -109,7 +109,7 @@ def test_the_first_cluster_has_certificates_for_the_seeds_of_its_nodes():
     words = re.search(r"^dyn-cli security init (.*)$", page, re.M)[1].split()
     seeds = tomllib.loads((DEPLOY / "node.toml").read_text())["seeds"]
     assert words[2::2] == [seed.rpartition(":")[0] for seed in seeds]
-    nodes = re.search(r"^export DYN_NODES=(.*)$", page, re.M)[1].split(",")
+    nodes = re.search(r"^export DYN_URL=dynamo://(.*)$", page, re.M)[1].split(",")
     assert nodes == [seed.replace(":7701", ":7700") for seed in seeds]
 
 
@@ -133,7 +133,7 @@ def test_the_certificate_of_cert_manager_fits_the_manifest_and_the_commands():
     wanted, manifest = yaml.safe_load(block)["spec"], (DEPLOY / "kubernetes.yaml").read_text()
     page = (DOCS / "operate/deployment.md").read_text().partition("## Kubernetes")[2]
     pods = [variables for variables, _ in started_by_kubernetes()]
-    addresses = re.findall(r"DYN_NODES=([\w.:-]+)", page)
+    addresses = re.findall(r"DYN_URL=dynamo://([\w.:-]+)", page)
     addresses += [each["DYN_NODE_ADVERTISE"] for each in pods]
     assert {address.rpartition(":")[0] for address in addresses} == set(wanted["dnsNames"])
     assert f"secretName: {wanted['secretName']}," in manifest
@@ -143,7 +143,7 @@ def test_the_certificate_of_cert_manager_fits_the_manifest_and_the_commands():
     name, settings = re.search(r'admin="kubectl exec (\S+) -- env (.*) dyn-cli"', page).groups()
     pod = next(each for each in pods if each["DYN_NODE_NAME"] == name)
     assert dict(word.split("=") for word in settings.split()) == {
-        "DYN_NODES": pod["DYN_NODE_ADVERTISE"],
+        "DYN_URL": "dynamo://" + pod["DYN_NODE_ADVERTISE"],
         "DYN_TLS": f"{pod['DYN_NODE_SECURITY_DIRECTORY']}/ca.crt",
         "DYN_CREDENTIAL": f"file:{pod['DYN_NODE_DATA_DIR']}/admin.token",
     }

@@ -43,7 +43,7 @@ services:
     <<: *image
     profiles: [admin]
     environment:
-      DYN_NODES: n1:7700,n2:7700,n3:7700
+      DYN_URL: dynamo://n1:7700,n2:7700,n3:7700
       DYN_TLS: /authority/ca.crt
       DYN_CREDENTIAL: cert:/authority/admin.pem
     volumes: ["authority:/authority"]

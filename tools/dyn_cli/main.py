@@ -173,7 +173,8 @@ def error_document(error: BaseException, arguments: Sequence[str] = ()) -> dict[
     It contains the error's type and message. Errors from the store add their details, such as
     ``retryable`` and ``outcome``.
     """
-    from dynamo_py.errors import ConditionFailed, DynamoError
+    from dynamo_py.errors import ConditionFailed, DynamoError, stated_cause
+    from dynamo_py.wire.reasons.kinds import Cause
 
     message = _message(error, arguments)
     described: dict[str, object] = {"type": type(error).__name__, "message": message}
@@ -182,6 +183,9 @@ def error_document(error: BaseException, arguments: Sequence[str] = ()) -> dict[
             described["type"] = error.kind
         case click.ClickException():
             described["type"] = "UsageError"
+        case ConditionFailed() if stated_cause(error)[0] == Cause.KEY_EXISTS:
+            # Scripts rely on the type that the node has sent.
+            described |= {"type": "WrongState", "retryable": False, "outcome": error.outcome}
         case ConditionFailed(found=found) if found is not None:
             from dyn_cli.data.keys import found_document
 
@@ -215,14 +219,14 @@ def _no_node_text(error: BaseException) -> str:
     if any(not reason.startswith((_REFUSED, NO_ANSWER)) for reason in addresses_by_reason):
         return f"no node answered at {text}"
     if os.environ.get("DYN_URL", "").strip():
-        return f"no node answered at {text} ({_ADVICE.replace('DYN_NODES', 'DYN_URL')})"
+        return f"no node answered at {text} ({_ADVICE})"
     is_from_variable = set(error.reasons) <= set(separated(os.environ.get("DYN_NODES", "")))
     return f"no node answered at {text} ({_ADVICE_ON_VARIABLE if is_from_variable else _ADVICE})"
 
 
 _REFUSED = "connection refused"
 """The operating system's text for a port on which nothing listens."""
-_ADVICE = f"start nodes here with {PROGRAM} dev up, or name others with --node or DYN_NODES"
+_ADVICE = f"start nodes here with {PROGRAM} dev up, or name others with --node or DYN_URL"
 _ADVICE_ON_VARIABLE = (
     f"DYN_NODES names them: change or unset it, or start nodes with {PROGRAM} dev up"
 )

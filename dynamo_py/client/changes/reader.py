@@ -177,7 +177,7 @@ class FeedReader:
         self._decode = decode
         self._cursors = CursorCodec(requests.cluster_id, prefix)
         self._skips_existing = cursor == NOW
-        is_new = cursor is None or self._skips_existing
+        is_new = cursor in (None, "") or self._skips_existing
         self._position = FeedPosition() if is_new else self._cursors.decode(cursor)
         self.cursor = NOW if self._skips_existing else self._cursors.encode(self._position)
         """The cursor that resumes after the last change that `take` has returned."""

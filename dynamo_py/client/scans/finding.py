@@ -87,7 +87,7 @@ class IndexScan(Scanned):
         self._not_stored = query.not_stored
         self._is_building = False
         # A resumed query may have had matches before, so an empty page is no cause for a warning.
-        self._has_matches = cursor is not None
+        self._has_matches = bool(cursor)
         self.warning = ""
         """The reason why the query cannot match any value, once a node has reported it."""
         # One match beyond the limit shows whether the cursor leads to further matches.
@@ -97,7 +97,7 @@ class IndexScan(Scanned):
         self._resolved = query.resolved
         self._unread: list[bytes] = []
         """The postponed keys that the cursor names, until they have been read."""
-        if cursor is not None:
+        if cursor is not None and cursor != "":
             self._asked, self._last, self._unread = _read_cursor(asked, query.codec, cursor)
             self._start = self._last
 

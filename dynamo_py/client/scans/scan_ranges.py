@@ -8,6 +8,8 @@ returned in no particular order.
 from __future__ import annotations
 
 import base64
+import sys
+import warnings
 from binascii import crc32
 from typing import Annotated, NamedTuple
 
@@ -96,6 +98,26 @@ def scan_range(
     if reverse and not keys.is_in_group:
         raise _no_order(bucket, key_prefix)
     return keys
+
+
+def why_unsorted(asked: ScanRange, limit: int | None) -> str:
+    """Return a warning if a page of a sorted bucket could be mistaken for its first keys."""
+    if limit is None or not is_sorted(asked.prefix) or asked.is_in_group:
+        return ""
+    # Without the prefix in the text, Python shows the warning only once for each caller.
+    return (
+        "this page is not sorted, because only keys with the same text before their first '/' have"
+        " an order: name keys like 'ann/07', and scan the prefix 'ann/'"
+    )
+
+
+def warn_if_unsorted(asked: ScanRange, limit: int | None) -> None:
+    """Give the warning of `why_unsorted`, for the line of the application that has asked."""
+    if text := why_unsorted(asked, limit):
+        frame, level = sys._getframe(), 1
+        while frame.f_back and frame.f_globals.get("__name__", "").startswith("dynamo_py."):
+            frame, level = frame.f_back, level + 1
+        warnings.warn(text, stacklevel=level)
 
 
 def _common_prefix(one: bytes, other: bytes) -> bytes:

@@ -80,7 +80,7 @@ class BucketScan(Scanned):
         self._partition, self._start = 0, b""
         """The partition and key at which the next page starts."""
         self._partitions_end = requests.partitions
-        if cursor is not None:
+        if cursor is not None and cursor != "":
             self._partition, self._start = read_cursor(requests, asked, cursor, snapshot_id)
             self._last = self._start[len(asked.bucket) :]
         if asked.is_in_group:

@@ -24,7 +24,7 @@ from dynamo_py.client.foreign_names import (
 from dynamo_py.client.problems.reports import reported
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
-from dynamo_py.client.scans.scan_ranges import scan_range
+from dynamo_py.client.scans.scan_ranges import scan_range, warn_if_unsorted
 from dynamo_py.client.scans.scanned import Found, Scanned, distinct_keys, key_of, with_reports
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.snapshots.reader import CONCURRENT_GETS_MAX, CutReader
@@ -301,9 +301,11 @@ class SnapshotBucket(Generic[V]):
         that it came from.
         """
         self._reader.check_open()
+        asked = scan_range(self._prefix, prefix, start, stop, reverse=reverse)
+        warn_if_unsorted(asked, limit)
         scan = BucketScan(
             self._reader,
-            scan_range(self._prefix, prefix, start, stop, reverse=reverse),
+            asked,
             show=self._scanned if values else None,
             limit=limit,
             cursor=cursor,

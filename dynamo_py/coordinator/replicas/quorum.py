@@ -6,6 +6,10 @@ it, and ask whether the quorum is met.
 N is the effective number of replicas: the cluster's configured N, or the number of nodes that own
 tokens if that is smaller. It changes only with the membership, never because of a failure.
 (DeCandia et al. 2007, section 4.5)
+
+A standalone node counts as all N configured replicas, so that a program for a cluster also runs on
+an embedded store. The parameter ``stands_for`` is that N. It is 0 for the first node of a cluster,
+whose clients must not mistake one copy for two.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ def majority(n: int) -> int:
 
 
 @lru_cache
-def needs_of_put(quorum: Quorum, n: int, *, is_durable: bool) -> Needs:
+def needs_of_put(quorum: Quorum, n: int, stands_for: int = 0, *, is_durable: bool) -> Needs:
     """Compute the replies that a put needs from its W, DW and PW. Raises `InvalidRequest`.
 
     If ``is_durable`` is true, every acknowledgement follows an fsync, so DW matters only if it is
@@ -46,32 +50,33 @@ def needs_of_put(quorum: Quorum, n: int, *, is_durable: bool) -> Needs:
     rejected.
     """
     is_everywhere = quorum.answers == EVERYWHERE
-    answers = _count("w", MAJORITY if is_everywhere else quorum.answers, n, default=majority(n))
-    durable = _count("dw", quorum.durable, n, default=0)
+    asked = MAJORITY if is_everywhere else quorum.answers
+    answers = _count("w", asked, n, stands_for, default=majority(n))
+    durable = _count("dw", quorum.durable, n, stands_for, default=0)
     if durable and not is_durable:
         raise InvalidRequest("dw: this cluster's durability acknowledges before it is on disk")
-    primaries = _count("pw", quorum.primaries, n, default=0)
+    primaries = _count("pw", quorum.primaries, n, stands_for, default=0)
     return Needs(max(answers, durable), primaries, is_everywhere)
 
 
 @lru_cache
-def needs_of_get(quorum: Quorum, n: int) -> Needs:
+def needs_of_get(quorum: Quorum, n: int, stands_for: int = 0) -> Needs:
     """Compute the replies that a get needs from its R and PR. Raises `InvalidRequest`."""
-    answers = _count("r", quorum.answers, n, default=majority(n))
-    return Needs(answers, _count("pr", quorum.primaries, n, default=0))
+    answers = _count("r", quorum.answers, n, stands_for, default=majority(n))
+    return Needs(answers, _count("pr", quorum.primaries, n, stands_for, default=0))
 
 
-def retry_read_quorum(quorum: Quorum, n: int) -> Quorum:
+def retry_read_quorum(quorum: Quorum, n: int, stands_for: int = 0) -> Quorum:
     """Return the quorum for the read with which a retried put looks for its earlier attempts.
 
     It is a majority, so that the read reaches a replica that has stored or superseded an earlier
     attempt. But it is never larger than the put's own quorum, so that a client that could make the
     first attempt can also retry.
     """
-    return Quorum(min(majority(n), needs_of_put(quorum, n, is_durable=True).answers))
+    return Quorum(min(majority(n), needs_of_put(quorum, n, stands_for, is_durable=True).answers))
 
 
-def _count(name: str, asked: int, n: int, *, default: int) -> int:
+def _count(name: str, asked: int, n: int, stands_for: int, *, default: int) -> int:
     """Convert the quorum option ``name`` to a number of replicas. 0 means that it is not set."""
     if asked == 0:
         return default
@@ -81,9 +86,10 @@ def _count(name: str, asked: int, n: int, *, default: int) -> int:
         return majority(n)
     if asked == EVERYWHERE:
         raise InvalidRequest(f'{name}: only w can be "everywhere"')
-    if not 0 < asked <= n:
-        raise InvalidRequest(f"{name}={asked}: it can be 1 to {n}, the replicas in force")
-    return asked
+    limit = stands_for or n
+    if not 0 < asked <= limit:
+        raise InvalidRequest(f"{name}={asked}: it can be 1 to {limit}, the replicas in force")
+    return min(asked, n)
 
 
 def missing_nodes(view: ClusterView, partition: int, needs: Needs) -> tuple[str, ...]:

@@ -95,4 +95,5 @@ def _is_ordinary(node: Node) -> bool:
 
 def _needs_several_replicas(view: ClusterView) -> bool:
     """Return whether some bucket has a read quorum for which the node would reject a get."""
-    return any(max(each.r, each.pr) > 1 for each in view.buckets.all_properties())
+    replicas = view.standalone_replicas or 1
+    return any(max(each.r, each.pr) > replicas for each in view.buckets.all_properties())

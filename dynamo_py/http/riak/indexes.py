@@ -238,7 +238,7 @@ def _results_max(asked: Mapping[str, str]) -> int | None:
 def _after(asked: Mapping[str, str], field: str) -> Entry | None:
     """Decode the query's ``continuation`` into the last result of the previous page, if any."""
     text = asked.get("continuation")
-    if text is None:
+    if not text:
         return None
     try:
         packed = base64.urlsafe_b64decode(text)

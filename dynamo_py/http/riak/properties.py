@@ -265,7 +265,8 @@ class Properties(Resource):
             raise HttpError(409, "allow_mult: the bucket type has false, and so have its buckets")
         entry = buckets.get(bucket)
         held = BucketProperties() if entry is None else entry.properties
-        change = change_of(bucket, wanted, held, replicas=view.ring.replicas_in_force)
+        replicas = view.standalone_replicas or view.ring.replicas_in_force
+        change = change_of(bucket, wanted, held, replicas=replicas)
         await self.ask(request, change, Message)
         return HttpResponse(204)
 

@@ -84,7 +84,7 @@ class BucketRequests:
             is_compared = known is compared  # Otherwise `agreement` is about an older map.
             entry = known.changed(
                 change,
-                replicas=smallest_count(view),
+                replicas=view.standalone_replicas or smallest_count(view),
                 within=within,
                 now_ms=now_ms,
                 # The time serves as the version, so that after a split between regions the later

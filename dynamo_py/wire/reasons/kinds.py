@@ -41,6 +41,8 @@ class Cause(StrEnum):
     """The node has rejected the request because it has too much work."""
     ATTEMPT_NOT_FOUND = auto()
     """A quorum knows no earlier attempt of a retried change of a counter, set or map."""
+    KEY_EXISTS = auto()
+    """A put with ``if_absent`` has found a value in an ordinary bucket."""
     UNKNOWN_USER = auto()
     """A change names a user who does not exist."""
     TOO_FEW_NODES = auto()

@@ -38,6 +38,7 @@ _UNKNOWN_MESSAGE = re.compile(r"which has no ([A-Z]\w+)")
 _CAUSES = {
     Cause.TOO_LATE: re.compile(r"^the request arrived too late$"),
     Cause.BUSY: re.compile(r"this node has more than it can serve|requests are in flight here"),
+    Cause.KEY_EXISTS: re.compile(r"^the key exists already"),  # Release 0.6 too.
     Cause.UNKNOWN_USER: re.compile(r"^there is no user "),
     Cause.TOO_FEW_NODES: re.compile(r" needs at least \d+ nodes "),
     Cause.MEMBERS_CHANGING: re.compile(r"the members are changing"),

@@ -259,7 +259,6 @@ async def test_a_node_that_sends_no_records_is_named(memory):
 @pytest.mark.parametrize(
     "cursor",
     [
-        "",
         "not base64!",
         "é",
         5,

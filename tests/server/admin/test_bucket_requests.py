@@ -54,6 +54,7 @@ async def requests(state, autojump_clock) -> BucketRequests:
     view = SimpleNamespace(
         members_that_may_lack=lambda level: [],
         regions=ONE_REGION,
+        standalone_replicas=0,
         remote={},
         me=b"me",
         local_up={b"me"},

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import os
 import sys
+import warnings
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -354,13 +355,17 @@ def scan(
         raise click.UsageError("write PREFIX or --prefix, not both")
 
     def scanned(store: Store) -> Scanned:
-        return store.bucket(bucket, codec="raw").scan(
-            os.fsencode(start_of_keys or prefix),
-            start=None if start is None else os.fsencode(start),
-            stop=None if stop is None else os.fsencode(stop),
-            timeout=settings.timeout_s,
-            **options,
-        )
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
+            found = store.bucket(bucket, codec="raw").scan(
+                os.fsencode(start_of_keys or prefix),
+                start=None if start is None else os.fsencode(start),
+                stop=None if stop is None else os.fsencode(stop),
+                timeout=settings.timeout_s,
+                **options,
+            )
+        for warning in caught:
+            note(str(warning.message))
+        return found
 
     with_store(
         settings,

@@ -149,9 +149,9 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
         yield _table(cluster)
         yield ""
         yield "To use it from other commands and programs:"
-        if os.environ.get("DYN_URL"):  # `open_store` prefers it to DYN_NODES.
-            yield f"export DYN_URL={quoted('dynamo://' + ','.join(cluster.addresses))}"
-        yield f"export DYN_NODES={quoted(','.join(cluster.addresses))}"
+        yield f"export DYN_URL={quoted('dynamo://' + ','.join(cluster.addresses))}"
+        if os.environ.get("DYN_NODES"):  # It must not keep naming another store.
+            yield f"export DYN_NODES={quoted(','.join(cluster.addresses))}"
         yield from (f"export {name}={quoted(value)}" for name, value in cluster.variables.items())
         if is_foreground:
             yield "Ctrl-C stops the nodes."

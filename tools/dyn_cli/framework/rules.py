@@ -60,7 +60,8 @@ _NAMES = (
     (CONTENT._replace(is_program=True), "program"),
     (SELECTS._replace(pair_names="r|w|dw|pr|pw|resolver|codec|ttl|index"), "properties"),
     (SELECTS, "--key-base64 --file --context --if-absent --sibling --minimum --maximum --never"),
-    (SELECTS, "--cursor --cursor-file --where"),
+    (SELECTS, "--cursor-file --where"),
+    (OPTIONAL, "--cursor"),
     (TUNES, "--r --pr --w --dw --pw --ttl --wait --limit --reverse --values --parse --follow"),
     # Files and backups.
     (LITERAL, "--as --key --value"),

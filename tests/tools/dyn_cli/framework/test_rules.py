@@ -40,6 +40,7 @@ MAY_BE_EMPTY = {
 WARN_IF_EMPTY = {
     *("scan start_of_keys", "scan --prefix", "scan --start", "count prefix"),
     *("changes --prefix", "find --prefix", "scan --stop"),
+    *("scan --cursor", "find --cursor", "changes --cursor"),
     *("config get node", "doctor --ignore", "cluster wait --ignore", "dev add --region"),
 }
 """The filters of commands that only list keys, and values whose absence is harmless."""
