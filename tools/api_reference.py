@@ -22,6 +22,7 @@ import griffe
 
 from dynamo_py.analysis.tasks import PARTS
 from dynamo_py.client.admin import PLAN_S
+from dynamo_py.client.locks import WAIT_S
 from dynamo_py.client.parts.part import PART_S, SAMPLE_KEYS
 from dynamo_py.client.timeouts import DEFAULT_S
 
@@ -106,6 +107,7 @@ WITHOUT_MEMBERS = {"NodeConfig", "Deletion", "Unchanged", "Never"}
 CONSTANTS = {
     "DEFAULT_S": DEFAULT_S,
     "PART_S": PART_S,
+    "WAIT_S": WAIT_S,
     "PLAN_S": PLAN_S,
     "PARTS": PARTS,
     "SAMPLE_KEYS": SAMPLE_KEYS,

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from dynamo_py.causality import decode_context
@@ -35,7 +36,7 @@ from dynamo_py.client.routing.requests import (
     Requests,
     Task,
 )
-from dynamo_py.client.timeouts import DEFAULT_S
+from dynamo_py.client.timeouts import DEFAULT_S, Omitted
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -71,6 +72,8 @@ POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
 """A client that waits for a lock pauses for a random time between polls. `_PollingPace` chooses the
 maximum of that pause, which lies between `POLL_S_MIN` and `POLL_S_MAX`."""
+WAIT_S = Omitted(10)
+"""Default time to wait for a lock."""
 WITHDRAW_S = 1.0
 """Maximum time that a cancelled or failed waiter spends leaving the queue and releasing the
 lock."""
@@ -186,6 +189,8 @@ class Lease:
         self._name = name
         self._holder = holder
         self._renews = renew
+        self._outage_s = requests.default_timeout.instead_of(inf) if wait is WAIT_S else inf
+        """How long acquiring may go without an answer. A caller's own ``wait`` covers outages."""
         self._stop_renewing: Callable[[], None] = lambda: None
         self._id = ""
         """The id of this lease's claims. Empty until the ``with`` block is entered."""
@@ -341,6 +346,7 @@ class Lease:
         monotonic = self._requests.monotonic
         started_s = monotonic()
         time_left = Countdown(self._requests, self._wait_s)
+        outage_left = Countdown(self._requests, self._outage_s)
         pace = _PollingPace()
         is_stored = False  # Whether the key holds this lease's claim, which then need not queue.
         may_be_stored = False  # Whether an attempt with an unknown outcome may have stored it.
@@ -363,6 +369,7 @@ class Lease:
                 holder = _holder_in(found)
                 is_stored = holder is not None and holder.id == self._id
                 may_be_stored = False
+                outage_left = Countdown(self._requests, self._outage_s)
                 if is_stored or self._may_replace(holder, found, error):
                     self._context = found
                     continue
@@ -376,7 +383,7 @@ class Lease:
                 may_be_stored |= is_stored or error.outcome == "unknown"
                 # Under overload, another attempt would take as long as this one.
                 needed_s = self._write_s if has_cause(error, Cause.BUSY) else 0.0
-                if not error.retryable or time_left() <= needed_s:
+                if not error.retryable or min(time_left(), outage_left()) <= needed_s:
                     raise with_final_outcome(error, has_earlier_attempt=may_be_stored) from None
                 pause_s = POLL_S_MAX
             await self._requests.pause(max(POLL_S_MIN, min(pause_s, time_left())))

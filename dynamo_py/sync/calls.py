@@ -38,6 +38,7 @@ from dynamo_py.client.foreign_names import (
     refuses_calls,
     suggests_keywords,
 )
+from dynamo_py.client.locks import WAIT_S
 from dynamo_py.client.locks import Lease as AsyncLease
 from dynamo_py.client.low_level import NO_FIELDS
 from dynamo_py.client.low_level import LowLevelClient as AsyncLowLevelClient
@@ -1308,14 +1309,14 @@ class Store:
         name: str,
         *,
         ttl: float | timedelta = 30,
-        wait: float | timedelta = 10,
+        wait: float | timedelta = WAIT_S,
         renew: bool = False,
     ) -> Lease:
         """Return a distributed lock, for use as ``with store.lock("nightly") as lease:``.
 
         Entering the block acquires the lock, and leaving it releases the lock. Raises `Locked` if
         the lock does not become free within ``wait`` seconds. Waiters get the lock in the order of
-        their arrival.
+        their arrival. If you omit ``wait``, an outage ends the wait after the store's timeout.
 
         If you do not renew the lock for ``ttl`` seconds (at least 1), another program may take it.
         Call `Lease.renew` in time, or pass ``renew=True`` to renew it in the background. A lock

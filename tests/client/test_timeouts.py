@@ -97,6 +97,21 @@ async def test_a_lock_takes_the_default_for_each_request(autojump_clock, memory)
     assert await first_timeout(memory, 0.5, lambda store: store.lock("l").__aenter__()) == 0.5
 
 
+@pytest.mark.parametrize(("own", "expected_s"), [({}, 1), ({"wait": 10}, 11)])
+async def test_a_lock_outlasts_an_outage_only_by_its_own_wait(
+    autojump_clock, memory, own, expected_s
+):
+    async def ask(message, *, timeout_s):
+        await trio.sleep(timeout_s)
+        raise NodeUnavailable("down", outcome="not_applied")
+
+    memory.ask = ask
+    memory.default_timeout.set(0.5)
+    with pytest.raises(NodeUnavailable):
+        await Store(memory).lock("l", **own).__aenter__()
+    assert trio.current_time() == pytest.approx(expected_s, abs=0.5)
+
+
 async def test_none_still_lifts_the_limit_of_a_transaction(autojump_clock, memory):
     store = Store(memory)
 
