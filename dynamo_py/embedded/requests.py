@@ -14,13 +14,7 @@ import trio
 from dynamo_py.client.backends.on_trio import is_cancelled, repeat_in
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.routing.many_gets import GetWindow, ManyGets, WantedKey
-from dynamo_py.client.routing.pacing import PACED
-from dynamo_py.client.routing.requests import (
-    Step,
-    Task,
-    opened_before_fork,
-    store_closed,
-)
+from dynamo_py.client.routing.requests import Step, Task, opened_before_fork, store_closed
 from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.embedded.inline.requests import (
     GETS_BETWEEN_YIELDS,
@@ -45,7 +39,7 @@ from dynamo_py.storage.directory import IN_MEMORY
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get
-from dynamo_py.wire.messages import Message
+from dynamo_py.wire.messages import DECLARED, Message
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.released import has_cause
 
@@ -199,7 +193,11 @@ class EmbeddedRequests:
             raise opened_before_fork()
         pacing = self.writes.pacing
         is_crowded = pacing.in_flight >= pacing.unpaced_max
-        if is_crowded and type(message) in PACED and pacing.needs_slot(timeout_s):
+        if (
+            is_crowded
+            and DECLARED[type(message)].delivery.is_paced
+            and pacing.needs_slot(timeout_s)
+        ):
             return await pacing.send(message, partial(self.ask, message), timeout_s)
         # An earlier put to this key has an unknown outcome. Resolve that put first, so that it
         # cannot take effect after this request.

@@ -92,6 +92,32 @@ class AboutKeys(NamedTuple):
         ]
 
 
+class Delivery(NamedTuple):
+    """The traits by which a client routes and retries a request."""
+
+    by: str = ""
+    """The attribute that holds the routing key or the partition. Empty if any node will do."""
+    to: Literal["primary", "nearest", "in turn", "scanner", "arbiter", "fast arbiter"] = "primary"
+    """The primary that is tried first. See `dynamo_py.client.transport.ordering`."""
+    is_paced: bool = False
+    """Whether a crowded client takes a slot when it sends the request. Puts, bulk calls,
+    transactions and snapshots take theirs earlier. Long polls and operators' requests take none."""
+    has_rounds: bool = False
+    """Whether the arbiter runs several rounds for it, whichever node receives the request."""
+    shares_cuts: bool = False
+    """Whether concurrent requests share a cut, with which a second coordinator would compete."""
+    uses_quota: bool = False
+    """Whether each attempt counts towards a quota of the whole cluster."""
+    skips_old_nodes: bool = False
+    """Whether another node may serve the request after a node of an older release rejected it."""
+    if_unknown: str = ""
+    """The requirement that the user is told if the nodes do not know the request."""
+
+
+ANY_NODE = Delivery()
+RECENT_NODE = Delivery(skips_old_nodes=True)
+
+
 class FieldTest(NamedTuple):
     """Declares that a request changes state only for some values of one field."""
 
@@ -127,6 +153,7 @@ class Declaration(NamedTuple):
     changes_state: bool | FieldTest = False
     """Whether the request can change keys, the cluster state, or a node's settings or duties. Such
     a request may have been applied even if no reply arrives."""
+    delivery: Delivery = ANY_NODE
 
 
 DECLARED: dict[type[Message], Declaration] = {}
@@ -190,6 +217,7 @@ def request(
     changes_state: bool | FieldTest,
     needs: Need,
     about_keys: AboutKeys | None = None,
+    delivery: Delivery = ANY_NODE,
     shows: Shows | None = None,
     nodes_ask: bool = False,
     since: int = 0,
@@ -205,7 +233,14 @@ def request(
     ``about_keys`` is required for a request that reads or writes keys.
     """
     declaration = Declaration(
-        number, since, needs, shows, nodes_ask, about_keys, changes_state=changes_state
+        number,
+        since,
+        needs,
+        shows,
+        nodes_ask,
+        about_keys,
+        changes_state=changes_state,
+        delivery=delivery,
     )
     return _declared(declaration, fields_before)
 
@@ -248,6 +283,8 @@ def _check(kind: type, declaration: Declaration) -> None:
         for name in about.attributes():
             if not hasattr(kind, name):
                 raise TypeError(f"{kind.__name__} has no {name}, which its `about_keys` requires")
+    if (by := declaration.delivery.by) and not hasattr(kind, by):
+        raise TypeError(f"{kind.__name__} has no {by}, by which it is routed")
     changes = declaration.changes_state
     if isinstance(changes, FieldTest) and not hasattr(kind, changes.field):
         raise TypeError(f"{kind.__name__} has no {changes.field}, which `changes_state` names")

@@ -27,11 +27,9 @@ from dynamo_py.errors import Overloaded
 from dynamo_py.net.admission import busy
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.fair_queue import URGENT, FairQueue
-from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.cuts import OpenSnapshot
-from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.transactions import Commit
-from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Scan
+from dynamo_py.wire.client.values import Get, Put
 from dynamo_py.wire.key_requests import completes_a_call, scope_of
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
@@ -65,9 +63,6 @@ WAIT_SHARE_MAX = 0.75
 """The share of its timeout after which a waiting call fails. A write that started later would
 probably end with an unknown outcome."""
 
-PACED = frozenset({Get, Scan, Find, CountKeys, OverwriteMany})
-"""The requests that take a slot when they are sent. Puts, bulk calls, transactions and snapshots
-take theirs earlier. Long polls and the requests of operators take none."""
 
 T = TypeVar("T")
 Call = Callable[..., Awaitable[T]]

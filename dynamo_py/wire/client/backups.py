@@ -12,8 +12,10 @@ from typing import NamedTuple
 from dynamo_py.causality import Sibling
 from dynamo_py.causality.siblings import EXPIRY_FIELD, last_expire, stamp_in
 from dynamo_py.wire.messages import (
+    RECENT_NODE,
     AboutKeys,
     Counter,
+    Delivery,
     Failure,
     Message,
     Name,
@@ -73,7 +75,7 @@ class RestoreAccess(Request[Access], frozen=True):
     """The users, credentials and rights to restore, as returned by `GetAccess`."""
 
 
-@request(143, changes_state=unless("is_trial"), needs=ADMIN_ALL, since=3)
+@request(143, changes_state=unless("is_trial"), needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
 class RestoreUsers(Request[Access], frozen=True):
     """Restore users, credentials and rights from a backup.
 
@@ -174,6 +176,7 @@ class RestoredMany(Message, frozen=True):
     about_keys=AboutKeys("bulk", writes=True),
     since=2,
     fields_before=(4, 4, 4),
+    delivery=Delivery("first_key", "in turn"),
 )
 class RestoreMany(Request[RestoredMany], frozen=True):
     """Restore up to 128 keys from a backup.

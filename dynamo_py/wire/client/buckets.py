@@ -11,7 +11,17 @@ from msgspec import Meta, json
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.keys import SEPARATOR
-from dynamo_py.wire.messages import Counter, Message, Request, Span, message, part, request
+from dynamo_py.wire.messages import (
+    RECENT_NODE,
+    Counter,
+    Delivery,
+    Message,
+    Request,
+    Span,
+    message,
+    part,
+    request,
+)
 from dynamo_py.wire.rights import ANY_USER, EVERYTHING, Rights, admin_of
 
 
@@ -272,7 +282,13 @@ class IndexChange(NamedTuple):
             )
 
 
-@request(29, changes_state=True, needs=admin_of("whole_bucket"), fields_before=(9, 10, 11, 11))
+@request(
+    29,
+    changes_state=True,
+    needs=admin_of("whole_bucket"),
+    fields_before=(9, 10, 11, 11),
+    delivery=RECENT_NODE,
+)
 class SetBucket(Request[Buckets], frozen=True):
     """Change the properties of a bucket on all nodes.
 
@@ -356,6 +372,7 @@ class KeyCounts(Message, frozen=True):
     nodes_ask=True,
     since=1,
     fields_before=(4, 4, 4, 4),
+    delivery=Delivery(is_paced=True),
 )
 class CountKeys(Request[KeyCounts], frozen=True):
     """Count the keys of each bucket in one page of a partition.

@@ -21,8 +21,10 @@ from msgspec import Meta
 
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import (
+    RECENT_NODE,
     AboutKeys,
     Counter,
+    Delivery,
     Done,
     Message,
     NodeId,
@@ -151,7 +153,14 @@ class ChangePage(Message, frozen=True):
     page shows the current records instead."""
 
 
-@request(150, changes_state=False, needs=read_of("prefix"), about_keys=AboutKeys("range"), since=3)
+@request(
+    150,
+    changes_state=False,
+    needs=read_of("prefix"),
+    about_keys=AboutKeys("range"),
+    since=3,
+    delivery=RECENT_NODE,
+)
 class ReadChanges(Request[ChangePage], frozen=True):
     """Read the next page of changed keys, with their current records.
 
@@ -186,6 +195,7 @@ class ReadChanges(Request[ChangePage], frozen=True):
     needs=read_of("prefix"),
     about_keys=AboutKeys("range", is_routed=False),
     since=3,
+    delivery=RECENT_NODE,
 )
 class AwaitChanges(Request[Done], frozen=True):
     """Wait until a key may have changed, or until ``wait_ms`` has passed."""
@@ -198,7 +208,14 @@ class AwaitChanges(Request[Done], frozen=True):
     """The maximum time to wait, in milliseconds. A node limits it to 5,000."""
 
 
-@request(149, changes_state=False, needs=read_of("prefix"), about_keys=AboutKeys("range"), since=4)
+@request(
+    149,
+    changes_state=False,
+    needs=read_of("prefix"),
+    about_keys=AboutKeys("range"),
+    since=4,
+    delivery=Delivery("meeting_key", "arbiter"),
+)
 class FollowChanges(Request[ChangePage], frozen=True):
     """Wait for changes, and read their next page.
 
@@ -228,8 +245,15 @@ class FollowChanges(Request[ChangePage], frozen=True):
         """The name of the bucket, whose readers share their sweeps."""
         return self.prefix.partition(SEPARATOR)[0]
 
+    @property
+    def meeting_key(self) -> bytes:
+        """The routing key at whose arbiter the readers of a bucket meet."""
+        return self.bucket + SEPARATOR
 
-@request(153, changes_state=True, needs=write_of("prefix"), nodes_ask=True, since=3)
+
+@request(
+    153, changes_state=True, needs=write_of("prefix"), nodes_ask=True, since=3, delivery=RECENT_NODE
+)
 class ExpireCursors(Request[Done], frozen=True):
     """Invalidate the existing positions of all feeds that overlap a prefix, as a restore does."""
 

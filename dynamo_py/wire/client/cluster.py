@@ -7,7 +7,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dynamo_py.wire.client.buckets import BucketEntry, entries_for
-from dynamo_py.wire.messages import Counter, Message, NodeId, Request, Span, message, part, request
+from dynamo_py.wire.messages import (
+    Counter,
+    Delivery,
+    Message,
+    NodeId,
+    Request,
+    Span,
+    message,
+    part,
+    request,
+)
 from dynamo_py.wire.rights import ANY_USER, READ_ALL, Rights, read_of
 
 
@@ -316,7 +326,7 @@ class Explanation(Message, frozen=True):
     """Whether an unfinished transaction has locked the key, so that its gets and puts wait."""
 
 
-@request(20, changes_state=False, needs=read_of("key"))
+@request(20, changes_state=False, needs=read_of("key"), delivery=Delivery("key"))
 class Explain(Request[Explanation], frozen=True):
     """Ask which nodes are responsible for a key, and what each node stores for it."""
 

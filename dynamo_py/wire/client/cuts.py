@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dynamo_py.wire.messages import Counter, Done, Message, Request, message, request
+from dynamo_py.wire.messages import Counter, Delivery, Done, Message, Request, message, request
 from dynamo_py.wire.rights import ANY_USER, read_of
 
 LEASE_S: Final = 60.0
@@ -54,7 +54,21 @@ class TakeCut(Request[TakenCut], frozen=True):
     the request then fails with `WrongState`."""
 
 
-@request(254, changes_state=True, needs=read_of("prefixes"), nodes_ask=True, since=5)
+@request(
+    254,
+    changes_state=True,
+    needs=read_of("prefixes"),
+    nodes_ask=True,
+    since=5,
+    delivery=Delivery(
+        "meeting_partition",
+        "fast arbiter",
+        has_rounds=True,
+        shares_cuts=True,
+        uses_quota=True,
+        if_unknown="snapshots need release 0.6",
+    ),
+)
 class OpenSnapshot(Request[TakenCut], frozen=True):
     """Like `TakeCut`, but for a program that needs one exact state.
 
@@ -72,6 +86,11 @@ class OpenSnapshot(Request[TakenCut], frozen=True):
     """Whether the node should pass the request on to the first primary of partition 0 that is up.
     Clients ask that node directly, in order to share cuts. It has no effect after a login."""
 
+    @property
+    def meeting_partition(self) -> int:
+        """The partition at whose arbiter concurrent snapshots meet, to share a cut."""
+        return 0
+
 
 @request(167, changes_state=True, needs=ANY_USER, since=3)
 class RenewCut(Request[Done], frozen=True):
@@ -85,7 +104,7 @@ class RenewCut(Request[Done], frozen=True):
     """The id of the cut."""
 
 
-@request(168, changes_state=True, needs=ANY_USER, since=3)
+@request(168, changes_state=True, needs=ANY_USER, since=3, delivery=Delivery(shares_cuts=True))
 class ReleaseCut(Request[Done], frozen=True):
     """Discard a cut. The request has no effect if the cut belongs to another user, or is gone."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_py.wire.messages import Counter, Done, Message, Request, message, request
+from dynamo_py.wire.messages import RECENT_NODE, Counter, Done, Message, Request, message, request
 from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, Rights
 
 
@@ -19,7 +19,7 @@ def _unfiltered(user: str, rights: Rights, asked: Message, answer: TokenBound) -
     return answer
 
 
-@request(140, changes_state=False, needs=ANY_USER, shows=_unfiltered, since=3)
+@request(140, changes_state=False, needs=ANY_USER, shows=_unfiltered, since=3, delivery=RECENT_NODE)
 class GetTokenBound(Request[TokenBound], frozen=True):
     """Request an upper bound on all fencing tokens that the cluster has issued.
 
@@ -27,7 +27,7 @@ class GetTokenBound(Request[TokenBound], frozen=True):
     """
 
 
-@request(142, changes_state=True, needs=ADMIN_ALL, since=3)
+@request(142, changes_state=True, needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
 class RaiseTokens(Request[Done], frozen=True):
     """Ensure that all future fencing tokens are greater than a given value.
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.values import Quorum
-from dynamo_py.wire.messages import AboutKeys, Counter, Message, Request, message, request
+from dynamo_py.wire.messages import AboutKeys, Counter, Delivery, Message, Request, message, request
 from dynamo_py.wire.rights import read_of
 
 FILTERS_MAX = 16
@@ -88,6 +88,7 @@ class FoundPage(Message, frozen=True):
     nodes_ask=True,
     since=2,
     fields_before=(9, 9, 9, 10),
+    delivery=Delivery(is_paced=True, skips_old_nodes=True),
 )
 class Find(Request[FoundPage], frozen=True):
     """Query a secondary index for the keys whose ``field`` is in an inclusive range.

@@ -8,7 +8,17 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo_py.wire.client.cluster import Reason
-from dynamo_py.wire.messages import Counter, Done, Message, Name, Request, message, request, unless
+from dynamo_py.wire.messages import (
+    RECENT_NODE,
+    Counter,
+    Done,
+    Message,
+    Name,
+    Request,
+    message,
+    request,
+    unless,
+)
 from dynamo_py.wire.rights import ADMIN_ALL, READ_ALL
 
 JOIN = "join"
@@ -54,7 +64,7 @@ class ChangeMember(Request[Changed], frozen=True):
     attempt has already made the change."""
 
 
-@request(107, changes_state=True, needs=ADMIN_ALL, since=5)
+@request(107, changes_state=True, needs=ADMIN_ALL, since=5, delivery=RECENT_NODE)
 class ChangeMachine(Request[Changed], frozen=True):
     """Make all nodes of a machine leave, or remove or replace them, in one change.
 
@@ -248,7 +258,7 @@ class DrainNode(Request[Drained], frozen=True):
     """Whether to drain the node even if too few nodes would remain to form quorums."""
 
 
-@request(108, changes_state=False, needs=ADMIN_ALL, since=5)
+@request(108, changes_state=False, needs=ADMIN_ALL, since=5, delivery=RECENT_NODE)
 class CheckDrain(Request[Done], frozen=True):
     """Check that all nodes of a machine can be drained together, without draining any of them.
 
@@ -286,7 +296,7 @@ class ReplicasPlan(Message, frozen=True):
     """The reasons that the change cannot proceed now, as human-readable lines."""
 
 
-@request(191, changes_state=unless("is_dry_run"), needs=ADMIN_ALL, since=3)
+@request(191, changes_state=unless("is_dry_run"), needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
 class SetReplicas(Request[ReplicasPlan], frozen=True):
     """Start changing a region's number of replicas (N).
 

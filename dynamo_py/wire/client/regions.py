@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from dynamo_py.wire.client.members import Changed
 from dynamo_py.wire.messages import (
+    RECENT_NODE,
     AboutKeys,
     Counter,
     Done,
@@ -56,7 +57,7 @@ class Regions(Message, frozen=True):
     """The regions, oldest first."""
 
 
-@request(187, changes_state=False, needs=READ_ALL, since=3)
+@request(187, changes_state=False, needs=READ_ALL, since=3, delivery=RECENT_NODE)
 class GetRegions(Request[Regions], frozen=True):
     """Request the list of regions."""
 
@@ -98,12 +99,12 @@ def _unfiltered(user: str, rights: Rights, asked: Message, answer: RegionLags) -
     return answer
 
 
-@request(198, changes_state=False, needs=ANY_USER, shows=_unfiltered, since=4)
+@request(198, changes_state=False, needs=ANY_USER, shows=_unfiltered, since=4, delivery=RECENT_NODE)
 class GetOtherRegions(Request[RegionLags], frozen=True):
     """Request how far the replying node's region is behind each other region."""
 
 
-@request(189, changes_state=True, needs=ADMIN_ALL, since=3)
+@request(189, changes_state=True, needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
 class AddRegion(Request[Changed], frozen=True):
     """Create a region from the nodes that were started with its name, and are waiting to join.
 
@@ -116,7 +117,7 @@ class AddRegion(Request[Changed], frozen=True):
     """The region's number of replicas (N), or 0 for the N of the replying node's region."""
 
 
-@request(190, changes_state=True, needs=ADMIN_ALL, since=3)
+@request(190, changes_state=True, needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
 class RemoveRegion(Request[Changed], frozen=True):
     """Close a region to clients, and remove it once the other regions have all its data."""
 
@@ -126,7 +127,7 @@ class RemoveRegion(Request[Changed], frozen=True):
     """Whether to remove it immediately, and give up the writes that no other region has."""
 
 
-@request(193, changes_state=True, needs=ADMIN_ALL, since=3)
+@request(193, changes_state=True, needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
 class SetHome(Request[Changed], frozen=True):
     """Start handing the strong buckets over to another region.
 
@@ -144,6 +145,7 @@ class SetHome(Request[Changed], frozen=True):
     about_keys=AboutKeys("range", is_routed=False, is_aged=True),
     nodes_ask=True,
     since=4,
+    delivery=RECENT_NODE,
 )
 class ConfirmEverywhere(Request[Done], frozen=True):
     """Wait until a majority in every region has this region's records of some keys.

@@ -6,7 +6,16 @@ from typing import Final
 
 import msgspec
 
-from dynamo_py.wire.messages import AboutKeys, Counter, Done, NodeId, Request, Span, request
+from dynamo_py.wire.messages import (
+    AboutKeys,
+    Counter,
+    Delivery,
+    Done,
+    NodeId,
+    Request,
+    Span,
+    request,
+)
 from dynamo_py.wire.rights import WRITE, Need, Scopes
 
 KEYS_MAX: Final = 64
@@ -52,6 +61,13 @@ class CommitPart(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     about_keys=AboutKeys("bulk", writes=True, is_aged=True),
     nodes_ask=True,
     since=4,
+    delivery=Delivery(
+        "first_key",
+        "arbiter",
+        has_rounds=True,
+        skips_old_nodes=True,
+        if_unknown="transactions need release 0.5",
+    ),
 )
 class Commit(Request[Done], frozen=True):
     """Apply writes to several strong keys atomically, if all contexts match.

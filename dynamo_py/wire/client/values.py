@@ -11,6 +11,7 @@ from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.messages import (
     AboutKeys,
     Counter,
+    Delivery,
     Done,
     Failure,
     Message,
@@ -100,6 +101,7 @@ class Stored(Message, frozen=True):
     about_keys=AboutKeys("key", writes=True, is_aged=True),
     nodes_ask=True,
     fields_before=(10, 12, 14, 17),
+    delivery=Delivery("key", "nearest"),
 )
 class Put(Request[Stored], frozen=True):
     """Write a value to a key, or delete the key.
@@ -237,7 +239,14 @@ class Fetched(Message, frozen=True):
     """The number of nodes in ``replied`` that are primaries of the key."""
 
 
-@request(12, changes_state=False, needs=read_of("key"), about_keys=AboutKeys("key"), nodes_ask=True)
+@request(
+    12,
+    changes_state=False,
+    needs=read_of("key"),
+    about_keys=AboutKeys("key"),
+    nodes_ask=True,
+    delivery=Delivery("key", "nearest", is_paced=True),
+)
 class Get(Request[Fetched], frozen=True):
     """Read a key from a quorum of its replicas."""
 
@@ -362,6 +371,7 @@ class ScanPage(Message, frozen=True):
     about_keys=AboutKeys("range"),
     nodes_ask=True,
     fields_before=(6, 8, 15, 17),
+    delivery=Delivery("partition", "scanner", is_paced=True),
 )
 class Scan(Request[ScanPage], frozen=True):
     """List one page of the keys in a partition, in byte order.
@@ -468,6 +478,7 @@ class StoredMany(Message, frozen=True):
     needs=write_of("keys"),
     about_keys=AboutKeys("bulk", writes=True, is_aged=True),
     since=1,
+    delivery=Delivery("first_key", "in turn", is_paced=True),
 )
 class OverwriteMany(Request[StoredMany], frozen=True):
     """Write up to 128 values. Each replaces all existing values that the node finds for its key.

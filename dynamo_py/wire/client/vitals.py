@@ -7,7 +7,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dynamo_py.wire.client.activity import PAST_STEP_S
-from dynamo_py.wire.messages import Counter, Done, Message, Request, Span, message, part, request
+from dynamo_py.wire.messages import (
+    RECENT_NODE,
+    Counter,
+    Done,
+    Message,
+    Request,
+    Span,
+    message,
+    part,
+    request,
+)
 from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, EVERYTHING, READ_ALL, Rights
 
 RECENT_S = 180
@@ -326,7 +336,15 @@ def _visible_vitals(user: str, rights: Rights, asked: Message, answer: Vitals) -
     return replace(answer, nodes=nodes)
 
 
-@request(216, changes_state=False, needs=READ_ALL, shows=_visible_vitals, nodes_ask=True, since=4)
+@request(
+    216,
+    changes_state=False,
+    needs=READ_ALL,
+    shows=_visible_vitals,
+    nodes_ask=True,
+    since=4,
+    delivery=RECENT_NODE,
+)
 class GetVitals(Request[Vitals], frozen=True):
     """Request the vitals of all members that the receiving node can reach.
 
@@ -375,7 +393,7 @@ class ReportProblems(Request[Done], frozen=True):
     """A node reads only the first 16 entries."""
 
 
-@request(218, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=4)
+@request(218, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=4, delivery=RECENT_NODE)
 class RecordBackup(Request[Done], frozen=True):
     """Make all reachable members store the time of a complete backup that has just finished.
 
