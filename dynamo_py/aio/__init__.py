@@ -26,7 +26,7 @@ with postponing_collections():
     from dynamo_py.client import bucket
     from dynamo_py.client.admin import Admin
     from dynamo_py.client.arguments import checked_access, required_region
-    from dynamo_py.client.backends.on_asyncio import AsyncioRequests
+    from dynamo_py.client.backends.on_asyncio import AsyncioClient, AsyncioRuntime
     from dynamo_py.client.bucket import Bucket
     from dynamo_py.client.changes.changes import Change, Changes
     from dynamo_py.client.foreign_names import OPENING, answers, suggests_keywords
@@ -37,6 +37,8 @@ with postponing_collections():
     from dynamo_py.client.snapshots.views import Snapshot, SnapshotBucket
     from dynamo_py.client.timeouts import checked_timeout
     from dynamo_py.client.transactions import Transaction
+    from dynamo_py.client.transport.client import StoreClient
+    from dynamo_py.client.transport.connector import Connector
     from dynamo_py.client.urls import ClusterUrl, chosen_store, falls_back_to_dyn_url
     from dynamo_py.client.values.codecs import ValueCodec
     from dynamo_py.client.values.markers import DELETE, NEVER, UNCHANGED, Deletion, Never, Unchanged
@@ -146,10 +148,10 @@ def __getattr__(name: str) -> object:
 class Store(bucket.Store):
     """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys."""
 
-    def __init__(self, requests: AsyncioRequests, *, codec: str | ValueCodec | None = None) -> None:
+    def __init__(self, requests: AsyncioClient, *, codec: str | ValueCodec | None = None) -> None:
         """See `dynamo_py.Store`."""
         super().__init__(requests, codec=codec)
-        self._close = requests.aclose
+        self._close = requests.runtime.aclose
 
     async def aclose(self) -> None:
         """Close all connections. Later calls raise `WrongState`. Safe to call more than once."""
@@ -268,8 +270,8 @@ def connect(
     timeout_s = checked_timeout(timeout)
 
     async def open_it() -> Store:
-        requests = AsyncioRequests(clock_and_random(), addresses, cluster=cluster, access=access)
-        requests.require_region(required)
+        connector = Connector(addresses, access, cluster=cluster, region=required)
+        requests = StoreClient(AsyncioRuntime(clock_and_random()), connector)
         requests.default_timeout.set(timeout_s)
         return await connected(requests, codec)
 
@@ -326,12 +328,12 @@ def open_store(
     return Opening(open_it, "open_store")
 
 
-async def connected(requests: AsyncioRequests, codec: str | ValueCodec | None) -> Store:
+async def connected(requests: AsyncioClient, codec: str | ValueCodec | None) -> Store:
     """Connect ``requests`` and return a store that uses it. On failure, close ``requests``."""
     try:
         store = Store(requests, codec=codec)
-        await requests.connect()
+        await requests.runtime.connect()
     except BaseException:
-        await requests.aclose()
+        await requests.runtime.aclose()
         raise
     return store

@@ -8,33 +8,27 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NoReturn, Self, cast
 
 from dynamo_py.aio import Opening, Store, connected
-from dynamo_py.client.arguments import OPEN
-from dynamo_py.client.backends.asyncio_links import Connect
 from dynamo_py.client.backends.in_threads import in_background
-from dynamo_py.client.backends.on_asyncio import AsyncioRequests
+from dynamo_py.client.backends.on_asyncio import AsyncioClient, AsyncioRuntime
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
-from dynamo_py.client.routing.requests import PAUSE_S
+from dynamo_py.client.transport.client import StoreClient
 from dynamo_py.client.values.codecs import ValueCodec
+from dynamo_py.embedded.connectors import OwnNodeConnector
 from dynamo_py.embedded.dropping import stop_when_dropped
-from dynamo_py.embedded.inline.sources import RecordSource
+from dynamo_py.embedded.inline.requests import InlineReader
 from dynamo_py.embedded.memory import advance_clock, client_environment
-from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
+from dynamo_py.embedded.sharing.connector import DirectoryConnector
 from dynamo_py.embedded.sharing.directory import SharedDirectory
-from dynamo_py.embedded.sharing.owner import POLL_S
-from dynamo_py.embedded.sharing.requests import RequestsToOwner
 from dynamo_py.embedded.thread import NodeThread
-from dynamo_py.errors import DynamoError
-from dynamo_py.net.tcp.sockets import CONNECT_S
-from dynamo_py.node.node import Node
 from dynamo_py.runtime.application.exiting import when_dropped
 from dynamo_py.runtime.environment import as_given
-from dynamo_py.runtime.loop.real_clock import RealClock
 
 
 @answers(NODE_SUGGESTIONS)
@@ -81,7 +75,7 @@ class StoreWithNode(Store):
     """An embedded store from `open_store`, whose caller has no other way to close the node."""
 
     def __init__(self, node: EmbeddedNode, codec: str | ValueCodec | None) -> None:
-        super().__init__(cast(AsyncioRequests, node.store.low_level.requests), codec=codec)
+        super().__init__(cast(AsyncioClient, node.store.low_level.requests), codec=codec)
         self._close = node.aclose
 
 
@@ -96,9 +90,9 @@ class _Handle:
     writes = property(attrgetter("_requests.writes"))
     default_timeout = property(attrgetter("_requests.default_timeout"))
 
-    def __init__(self, requests: AsyncioRequests) -> None:
+    def __init__(self, requests: AsyncioClient) -> None:
         self._requests = requests
-        when_dropped(self, requests.close_soon)
+        when_dropped(self, requests.runtime.close_soon)
 
     def __getattr__(self, name: str) -> object:
         found = getattr(self._requests, name)
@@ -111,10 +105,10 @@ class _Handle:
 
 
 def _embedded(
-    node: NodeThread | SharedDirectory, requests: AsyncioRequests, codec: str | ValueCodec | None
+    node: NodeThread | SharedDirectory, requests: AsyncioClient, codec: str | ValueCodec | None
 ) -> EmbeddedNode:
     """Return ``node`` with a store. The node stops once nothing refers to that store's handle."""
-    handle = cast(AsyncioRequests, _Handle(requests))
+    handle = cast(AsyncioClient, _Handle(requests))
     stop_when_dropped(handle, node)
     return EmbeddedNode(node, Store(handle, codec=codec))
 
@@ -135,48 +129,6 @@ async def _in_thread(work: Callable[[], None]) -> None:
     if in_background(run) is None:
         run()
     await asyncio.wrap_future(done)
-
-
-class _OneNode(RequestsToOneNode, AsyncioRequests):
-    """Sends all requests to the embedded node, even if it is a member of a cluster."""
-
-    def __init__(
-        self, address: str, connect: Connect, node: Node | None, source: RecordSource | None
-    ) -> None:
-        """``connect`` opens a local socket to the node, so ``address`` is only a label.
-
-        That socket needs neither TLS nor a credential (`OPEN`). ``node`` supplies the clock if it
-        is an in-memory node, and is None for a shared directory.
-        """
-        self._source = source
-        AsyncioRequests.__init__(
-            self,
-            client_environment(node),
-            (address,),
-            cluster=None,
-            access=OPEN,
-            look_up=as_given,
-            connect=connect,
-        )
-
-
-class _OwnNode(_OneNode):
-    def __init__(self, host: NodeThread, connect: Connect) -> None:
-        self._data_dir = host.data_dir
-        super().__init__("this process", connect, host.node, host.source)
-
-
-class _SharedRequests(RequestsToOwner, _OneNode):
-    def __init__(self, directory: SharedDirectory) -> None:
-        self._directory = directory
-        _OneNode.__init__(self, directory.address, self._connect_to_owner, None, directory.source)
-
-    async def _connect_to_owner(self, address: str) -> socket.socket:
-        until_s = RealClock.monotonic() + CONNECT_S
-        while True:
-            if (to_node := self._directory.try_connect(until_s)) is not None:
-                return to_node
-            await asyncio.sleep(POLL_S)
 
 
 def open_node(
@@ -219,7 +171,9 @@ def open_node(
 
         try:
             await _in_thread(node.wait_started)
-            requests = _OwnNode(node, connect)
+            runtime = AsyncioRuntime(client_environment(node.node), as_given, connect)
+            connector = OwnNodeConnector(node.data_dir)
+            requests = StoreClient(runtime, connector, partial(InlineReader, node.source))
             await connected(requests, codec)
             return _embedded(node, requests, codec)
         except BaseException:
@@ -233,17 +187,12 @@ async def _open_shared(directory: SharedDirectory, codec: str | ValueCodec | Non
     """Connect to the node of ``directory``. Closing the result also closes ``directory``."""
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(_in_thread, directory.close)
-        requests = _SharedRequests(directory)
-        on_failure.push_async_callback(requests.aclose)
+        connector = DirectoryConnector(directory)
+        environment = client_environment(None)
+        runtime = AsyncioRuntime(environment, as_given, lambda _: connector.dial(asyncio.sleep))
+        requests = StoreClient(runtime, connector, partial(InlineReader, directory.source))
+        on_failure.push_async_callback(runtime.aclose)
         node = _embedded(directory, requests, codec)
-        while True:
-            try:
-                await requests.connect()
-                break
-            except DynamoError as error:
-                # This raises an error unless it is worth trying again.
-                directory.check_opening(error)
-            await asyncio.sleep(PAUSE_S)
-        directory.check_opened(requests.cluster)
+        await connector.open(requests.session, runtime.connect)
         on_failure.pop_all()
     return node

@@ -7,14 +7,16 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from dynamo_py.client.arguments import OPEN, ClientSecurity, checked_access, required_region
-from dynamo_py.client.backends.on_trio import TrioRequests
+from dynamo_py.client.backends.on_trio import TrioRuntime
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
 from dynamo_py.client.routing.node_stats import NodeStats, of_this_event_loop
 from dynamo_py.client.timeouts import checked_timeout
+from dynamo_py.client.transport.client import StoreClient
+from dynamo_py.client.transport.connector import Connector
 from dynamo_py.client.urls import falls_back_to_dyn_url
 from dynamo_py.client.values.codecs import ValueCodec
-from dynamo_py.net.tcp.real_environment import real_environment
+from dynamo_py.net.tcp.real_environment import TcpTransport, real_environment
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.outside_trio import for_trio
@@ -89,17 +91,21 @@ async def connect_in(
     stats: NodeStats | None = None,
 ) -> AsyncIterator[Store]:
     """Connect like `connect`, but use the clock and network of ``environment``."""
-    requests = TrioRequests(environment, addresses, cluster=cluster, access=access, stats=stats)
-    requests.require_region(region)
+    connector = Connector(addresses, access, cluster=cluster, region=region)
+    if not isinstance(environment.transport, TcpTransport):
+        connector.why_private = (
+            "other processes cannot connect to a simulated cluster: use scan(values=True)"
+        )
+    requests = StoreClient(TrioRuntime(environment, stats), connector)
     requests.default_timeout.set(timeout_s)
     store = Store(requests, codec=codec, process_name=environment.process_name)
     try:
         async with background() as nursery:
-            nursery.start_soon(requests.run)
-            await requests.wait_connected()
+            nursery.start_soon(requests.runtime.run)
+            await requests.runtime.connect()
             try:
                 yield store
             finally:
-                requests.send_last_report()
+                requests.session.send_last_report()
     finally:
-        requests.close()
+        requests.runtime.close()

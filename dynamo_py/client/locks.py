@@ -28,15 +28,9 @@ from dynamo_py.client.foreign_names import answers, needs_async
 from dynamo_py.client.problems.reports import reported
 from dynamo_py.client.properties import TTL_S_MAX, TtlLike, means_never, ttl_ms
 from dynamo_py.client.results import Fetched, Stored, context_bytes
-from dynamo_py.client.routing.requests import (
-    ATTEMPT_S_MIN,
-    ATTEMPT_SHARE,
-    TIMEOUT_S,
-    Countdown,
-    Requests,
-    Task,
-)
+from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, Task
 from dynamo_py.client.timeouts import DEFAULT_S, Omitted
+from dynamo_py.client.transport.retries import ATTEMPT_S_MIN, ATTEMPT_SHARE
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -302,7 +296,9 @@ class Lease:
         try:
             await self._acquire()
             if self._renews:
-                self._stop_renewing = self._requests.repeat(self._keep_alive, self._renew_in_s())
+                self._stop_renewing = self._requests.runtime.repeat(
+                    self._keep_alive, self._renew_in_s()
+                )
         except BaseException as error:
             if _needs_withdrawal(error):
                 # This waiter may still be queued, or may have got the lock without learning of it.
@@ -330,8 +326,8 @@ class Lease:
     async def _despite_cancellation(self, cleanup: Task) -> None:
         """Run ``cleanup`` even if the caller is cancelled, so that waiters need not wait for the
         ttl."""
-        with self._requests.shield():  # This does nothing in asyncio, hence `run_to_end`.
-            await self._requests.run_to_end(cleanup)
+        with self._requests.runtime.shield():  # This does nothing in asyncio, hence `run_to_end`.
+            await self._requests.runtime.run_to_end(cleanup)
 
     # --- acquiring the lock -----------------------------------------------------------------------
 

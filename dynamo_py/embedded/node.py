@@ -12,7 +12,6 @@ import msgspec
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
-from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.config import NodeConfig
 from dynamo_py.embedded.inline.publishing import own_source
@@ -23,7 +22,7 @@ from dynamo_py.embedded.memory import (
     client_environment,
     memory_storage,
 )
-from dynamo_py.embedded.requests import InlineEmbeddedRequests
+from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.embedded.running import open_directory, running_node
 from dynamo_py.embedded.settings import embedded_config, shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
@@ -76,20 +75,6 @@ class EmbeddedNode:
         advance_clock(self._node if isinstance(self._node, Node) else None, seconds)
 
 
-class _MemoryRequests(InlineEmbeddedRequests):
-    """The requests to an in-memory node, whose clock jumps with `EmbeddedNode.advance_clock`."""
-
-    def __init__(self, node: Node, source: RecordSource | None) -> None:
-        super().__init__(node, source)
-        self._clock = client_environment(node).clock
-        # Write ids contain the time, so they must follow the clock that jumps.
-        self.writes = Writes(self.write_id, self.monotonic, self.wakeup)
-        self.writes.lanes.observe_time(self._clock.wall_ms())
-
-    def monotonic(self) -> float:
-        return self._clock.monotonic()
-
-
 @for_trio
 async def open_node(
     data_dir: str | Path | None,
@@ -123,8 +108,9 @@ async def open_node(
         return
     config = embedded_config(data_dir, seeds, fields)
     async with unshared_node(config, has_own_thread=False) as (node, source):
-        kind = _MemoryRequests if config.data_dir == IN_MEMORY else InlineEmbeddedRequests
-        requests = kind(node, source)
+        requests = EmbeddedRequests(node, source)
+        if config.data_dir == IN_MEMORY:
+            requests.follow(client_environment(node).clock)
         try:
             yield EmbeddedNode(node, Store(requests, codec=codec))  # noqa: ASYNC119 - `for_trio`
         finally:

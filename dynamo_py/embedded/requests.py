@@ -2,68 +2,62 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from copy import copy
+from collections.abc import Sequence
 from functools import partial
 from threading import get_ident
 from typing import NoReturn
 
-import msgspec
 import trio
 
-from dynamo_py.client.backends.on_trio import is_cancelled, repeat_in
-from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.backends.trio_waits import TrioTasks, is_cancelled
 from dynamo_py.client.routing.many_gets import GetWindow, ManyGets, WantedKey
-from dynamo_py.client.routing.requests import Step, Task, opened_before_fork, store_closed
+from dynamo_py.client.routing.requests import opened_before_fork, store_closed
+from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.timeouts import DefaultTimeout
-from dynamo_py.embedded.inline.requests import (
-    GETS_BETWEEN_YIELDS,
-    InlineRequests,
-    fetch_inline,
-    fetch_many_inline,
-)
+from dynamo_py.embedded.connectors import NO_CONTACT, location_of
+from dynamo_py.embedded.inline.requests import GETS_BETWEEN_YIELDS, fetch_inline, fetch_many_inline
 from dynamo_py.embedded.inline.sources import RecordSource
-from dynamo_py.errors import (
-    DeadlineExceeded,
-    DynamoError,
-    NodeUnavailable,
-    Overloaded,
-    WrongState,
-    with_cause,
-)
+from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, WrongState, with_cause
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
+from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.process_id import process_id
-from dynamo_py.storage.directory import IN_MEMORY
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
-from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.client.values import Get
 from dynamo_py.wire.messages import DECLARED, Message
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.released import has_cause
 
-_NO_CONTACT = (
-    "worker processes cannot connect to an embedded store: use scan(values=True), or open the node"
-    ' with listen="127.0.0.1:0" and take the bucket from connect(node.addresses["client"])'
-)
-
-
-def _location_of(data_dir: str) -> str:
-    return "in memory" if data_dir == IN_MEMORY else f"in {data_dir!r}"
-
 
 class EmbeddedRequests:
     """Passes a store's requests directly to a node in this process, without sockets or encoding."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, source: RecordSource | None = None) -> None:
+        """With a ``source``, ordinary gets are read inline, as by an `InlineReader`."""
         self._node = node
         self.writes = node.writes
         self.default_timeout = DefaultTimeout()
         self._random = node.environment.random
         self._process = process_id()
+        self._thread = get_ident()
+        self._source = source
+        self._inline_gets = 0
+        self.runtime = TrioTasks(lambda: node.nursery)
+        self.in_parallel = self.runtime.in_parallel
+        self.monotonic = node.environment.clock.monotonic
         self.is_closed = False
         """Whether the node has stopped. If so, every request fails immediately."""
+
+    def follow(self, clock: Clock) -> None:
+        """Use the clock of an in-memory node, which jumps. Write ids contain its time."""
+        self.monotonic = clock.monotonic
+        self.writes = Writes(self.write_id, clock.monotonic, self.runtime.wakeup)
+        self.writes.lanes.observe_time(clock.wall_ms())
+
+    @property
+    def _is_usable_here(self) -> bool:
+        return not self.is_closed and self._process == process_id() and self._thread == get_ident()
 
     @property
     def cluster(self) -> str:
@@ -78,7 +72,7 @@ class EmbeddedRequests:
     @property
     def description(self) -> str:
         """See `Requests.description`."""
-        location = _location_of(self._node.config.data_dir)
+        location = location_of(self._node.config.data_dir)
         return f"{location}, closed" if self.is_closed else location
 
     @property
@@ -103,7 +97,7 @@ class EmbeddedRequests:
 
     def contact(self) -> NoReturn:
         """See `Requests.contact`."""
-        raise WrongState(_NO_CONTACT)
+        raise WrongState(NO_CONTACT)
 
     def properties_of(self, bucket: str) -> BucketProperties:
         """Return a bucket's properties as the node currently knows them."""
@@ -130,33 +124,9 @@ class EmbeddedRequests:
         """See `Requests.write_id`."""
         return self._random.getrandbits(128).to_bytes(16, "big")
 
-    def monotonic(self) -> float:
-        """Return the time of the node's monotonic clock, in seconds."""
-        return self._node.environment.clock.monotonic()
-
     async def pause(self, seconds_max: float) -> None:
         """See `Requests.pause`."""
         await trio.sleep(self._random.uniform(0, seconds_max))
-
-    def shield(self) -> trio.CancelScope:
-        """See `Requests.shield`."""
-        return trio.CancelScope(shield=True)
-
-    def wakeup(self) -> TrioWakeup:
-        """See `Requests.wakeup`."""
-        return TrioWakeup()
-
-    async def run_to_end(self, task: Task) -> None:
-        """See `Requests.run_to_end`."""
-        await run_to_end(task)
-
-    async def in_parallel(self, task: Task, count: int) -> None:
-        """See `Requests.in_parallel`."""
-        await in_parallel(task, count)
-
-    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """See `Requests.repeat`."""
-        return repeat_in(self._node.nursery, step, delay_s)
 
     async def ask_at(self, address: str, message: Message, *, timeout_s: float) -> Message:
         """Raise `NodeUnavailable`, because an embedded store sends everything to its own node."""
@@ -165,6 +135,9 @@ class EmbeddedRequests:
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""
+        if self._source and self._is_usable_here:
+            ring = self.ring_digest
+            gets = await fetch_many_inline(self._source, gets, ring, trio.lowlevel.checkpoint)
         await GetWindow(gets, self._start_gets, AwaitedReply).run(in_parallel)
 
     def _start_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:
@@ -187,6 +160,12 @@ class EmbeddedRequests:
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """Execute ``message`` on the node and return the reply. Raises the node's error on
         failure."""
+        if type(message) is Get and self._source and self._is_usable_here:
+            self._inline_gets += 1
+            if is_cancelled() or not self._inline_gets % GETS_BETWEEN_YIELDS:
+                await trio.lowlevel.checkpoint()
+            if (reply := fetch_inline(self._source, message, timeout_s)) is not None:
+                return reply
         if self.is_closed:
             raise store_closed()
         if self._process != process_id():
@@ -212,68 +191,3 @@ class EmbeddedRequests:
             raise
         finally:
             pacing.in_flight -= 1
-
-
-class InlineEmbeddedRequests(EmbeddedRequests):
-    """Like `InlineRequests`, for a node in the same event loop."""
-
-    def __init__(self, node: Node, source: RecordSource | None) -> None:
-        super().__init__(node)
-        self._source = source
-        self._thread = get_ident()
-        self._inline_gets = 0
-
-    @property
-    def _is_usable_here(self) -> bool:
-        return not self.is_closed and self._process == process_id() and self._thread == get_ident()
-
-    async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        """See `EmbeddedRequests.ask`."""
-        if type(message) is Get and self._source and self._is_usable_here:
-            self._inline_gets += 1
-            if is_cancelled() or not self._inline_gets % GETS_BETWEEN_YIELDS:
-                await trio.lowlevel.checkpoint()
-            if (reply := fetch_inline(self._source, message, timeout_s)) is not None:
-                return reply
-        return await super().ask(message, timeout_s=timeout_s)
-
-    async def get_each(self, gets: ManyGets) -> None:
-        """See `Requests.get_each`."""
-        if self._source and self._is_usable_here:
-            ring = self.ring_digest
-            gets = await fetch_many_inline(self._source, gets, ring, trio.lowlevel.checkpoint)
-        await super().get_each(gets)
-
-
-class RequestsToOneNode(InlineRequests):
-    """A mixin for a client that uses only its embedded node, even if the ring has addresses."""
-
-    _data_dir: str
-
-    def _location(self) -> str:
-        return _location_of(self._data_dir)
-
-    def contact(self) -> NoReturn:
-        """See `Requests.contact`."""
-        raise WrongState(_NO_CONTACT)
-
-    def _why_no_answer(self) -> str:
-        if not self.is_single_node:  # The cause may be another node.
-            return ""
-        return "the node runs in this process, which may be busy, or its disk may be stalled"
-
-    def _concluded(self, error: DynamoError, message: Message, attempts: int) -> DynamoError:
-        """Return the final error of a request, with the likely causes if it got no answer."""
-        error = super()._concluded(error, message, attempts)
-        if not isinstance(error, NodeUnavailable | DeadlineExceeded):
-            return error
-        if (causes := self._why_no_answer()) in error.message:
-            return error
-        explained = copy(error)  # The requests of one connection share their errors.
-        explained.args = (f"{error.message} ({causes})",)
-        explained.__cause__ = error.__cause__
-        return explained
-
-    def _learn(self, ring: Ring) -> None:
-        nodes = [node._replace(client_address="") for node in ring.nodes]
-        super()._learn(msgspec.structs.replace(ring, nodes=nodes))

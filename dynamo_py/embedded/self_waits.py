@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
-from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadedRequests, ThreadWakeup
+from dynamo_py.client.backends.blocking_sockets import Connect
+from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadRuntime, ThreadWakeup
 from dynamo_py.client.backends.waits import ReplyWait
+from dynamo_py.embedded.memory import client_environment
 from dynamo_py.errors import WrongState
+from dynamo_py.net.tcp.sockets import Endpoint
+from dynamo_py.node.node import Node
 
 
-class GuardedRequests(ThreadedRequests):
-    """A synchronous client of a node that may run in the same process."""
+class GuardedRuntime(ThreadRuntime):
+    """The runtime of a synchronous client whose node may run in the same process."""
 
-    _node_needs_this_thread: Callable[[], bool]
+    def __init__(
+        self, node: Node | None, connect: Connect, node_needs_this_thread: Callable[[], bool]
+    ) -> None:
+        """``node`` supplies the clock if it is in memory. ``connect`` needs no DNS lookup."""
+        super().__init__(
+            partial(client_environment, node),
+            look_up=lambda address, *_: [Endpoint(address, "")],
+            connect=connect,
+        )
+        self._node_needs_this_thread = node_needs_this_thread
 
     def _check_thread(self) -> None:
         if self._node_needs_this_thread():
@@ -24,16 +38,16 @@ class GuardedRequests(ThreadedRequests):
             )
 
     def connect(self, timeout_s: float = CONNECTING_S) -> None:
-        """See `ThreadedRequests.connect`."""
+        """See `ThreadRuntime.connect`."""
         self._check_thread()
         super().connect(timeout_s)
 
-    def _answer(self) -> ReplyWait:
+    def answer(self) -> ReplyWait:
         self._check_thread()
-        return super()._answer()
+        return super().answer()
 
     def wakeup(self) -> ThreadWakeup:
-        """See `Requests.wakeup`."""
+        """See `TaskRuntime.wakeup`."""
         return _GuardedWakeup(self._check_thread)
 
 

@@ -9,22 +9,24 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-from dynamo_py.client.arguments import OPEN
-from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
+from dynamo_py.client.backends.on_threads import Runner, ThreadRuntime
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
-from dynamo_py.client.routing.requests import PAUSE_S, RING_S, ClosedLinks
+from dynamo_py.client.transport.client import StoreClient
+from dynamo_py.client.transport.connector import Connector
+from dynamo_py.client.transport.retries import PAUSE_S
 from dynamo_py.client.values.codecs import ValueCodec
+from dynamo_py.embedded.connectors import OwnNodeConnector
 from dynamo_py.embedded.dropping import stop_when_dropped
-from dynamo_py.embedded.memory import advance_clock, client_environment
-from dynamo_py.embedded.requests import RequestsToOneNode
-from dynamo_py.embedded.self_waits import GuardedRequests
+from dynamo_py.embedded.inline.requests import InlineReader
+from dynamo_py.embedded.memory import advance_clock
+from dynamo_py.embedded.self_waits import GuardedRuntime
 from dynamo_py.embedded.settings import shared_config
+from dynamo_py.embedded.sharing.connector import DirectoryConnector
 from dynamo_py.embedded.sharing.directory import SharedDirectory
-from dynamo_py.embedded.sharing.requests import RequestsToOwner
 from dynamo_py.embedded.thread import NodeThread
-from dynamo_py.errors import DynamoError, WrongState
-from dynamo_py.net.tcp.sockets import CONNECT_S, Endpoint
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.tcp.sockets import CONNECT_S
 from dynamo_py.node.node import Node
 from dynamo_py.observability.deferred_log import flush_log
 from dynamo_py.sync import Store, connected
@@ -84,54 +86,11 @@ class StoreWithNode(Store):
         self._node.close()
 
 
-class _OneNode(RequestsToOneNode, GuardedRequests):
-    """Sends all requests to the embedded node, even if it is a member of a cluster."""
-
-    def __init__(self, address: str, host: NodeThread | SharedDirectory, node: Node | None) -> None:
-        """``host`` opens a local socket to the node, so ``address`` is only a label.
-
-        That socket needs neither TLS nor a credential (`OPEN`). ``node`` supplies the clock if it
-        is an in-memory node, and is None for a shared directory.
-        """
-        self._source = host.source
-        self._node_needs_this_thread = host.needs_this_thread
-        ThreadedRequests.__init__(
-            self,
-            partial(client_environment, node),
-            (address,),
-            cluster=None,
-            access=OPEN,
-            look_up=lambda address, *_: [Endpoint(address, "")],
-            connect=host.connect,
-        )
-
-
-class _OwnNode(_OneNode):
-    """Sends all requests to a node that is not shared, which a forked process cannot reach."""
-
-    def __init__(self, host: NodeThread) -> None:
-        self._data_dir = host.data_dir
-        super().__init__("this process", host, host.node)
-
-    def _restart_after_fork(self) -> None:
-        super()._restart_after_fork()
-        if not self.is_closed:
-            self._links = ClosedLinks(_in_another_process)
-
-
-class _SharedRequests(RequestsToOwner, _OneNode):
-    _inherited_ring_s = RING_S  # The fork itself may have caused a takeover.
-
-    def __init__(self, directory: SharedDirectory) -> None:
-        self._directory = directory
-        _OneNode.__init__(self, directory.address, directory, None)
-
-
-def _in_another_process() -> WrongState:
-    return WrongState(
-        "this node runs in the process that this one was forked from: give it a port by `listen`,"
-        " and connect to that, or open it with shared=True or a file: URL"
-    )
+def _client(
+    host: NodeThread | SharedDirectory, connector: Connector, node: Node | None
+) -> StoreClient[ThreadRuntime]:
+    runtime = GuardedRuntime(node, host.connect, host.needs_this_thread)
+    return StoreClient(runtime, connector, partial(InlineReader, host.source))
 
 
 def open_node(
@@ -165,9 +124,9 @@ def open_node(
     node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
     try:
         node.wait_started()
-        requests = _OwnNode(node)
+        requests = _client(node, OwnNodeConnector(node.data_dir), node.node)
         store = AsyncStore(requests, codec=codec)
-        return EmbeddedNode(node, Store(store, connected(requests)))
+        return EmbeddedNode(node, Store(store, connected(requests.runtime)))
     except BaseException:
         node.close()
         raise
@@ -178,24 +137,24 @@ def open_shared(directory: SharedDirectory, codec: str | ValueCodec | None) -> E
     with ExitStack() as on_failure:
         on_failure.callback(directory.close)
         requests = shared_requests(directory)
-        on_failure.callback(requests.close)
-        store = Store(AsyncStore(requests, codec=codec), Runner(requests))
+        on_failure.callback(requests.runtime.close)
+        store = Store(AsyncStore(requests, codec=codec), Runner(requests.runtime))
         on_failure.pop_all()
     return EmbeddedNode(directory, store)
 
 
-def shared_requests(directory: SharedDirectory) -> ThreadedRequests:
+def shared_requests(directory: SharedDirectory) -> StoreClient[ThreadRuntime]:
     """Wait until the node of ``directory`` answers, and return a client that is connected to it."""
     with ExitStack() as on_failure:
-        requests = _SharedRequests(directory)
-        on_failure.callback(requests.close)
+        requests = _client(directory, DirectoryConnector(directory), None)
+        on_failure.callback(requests.runtime.close)
         while True:
             try:
-                requests.connect(CONNECT_S)
+                requests.runtime.connect(CONNECT_S)
                 break
             except DynamoError as error:
                 directory.check_opening(error)  # Raises an error unless a retry may help.
-            requests.run(requests.pause(PAUSE_S))
+            requests.runtime.run(requests.pause(PAUSE_S))
         directory.check_opened(requests.cluster)
         on_failure.pop_all()
     return requests

@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from dynamo_py.client.routing.requests import RemoteRequests
+from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.peers import Peers
@@ -116,8 +116,8 @@ class StepDelays:
     def straying(self, partition_of: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a client's routing, so that several nodes take cuts concurrently."""
 
-        def strayed(requests: RemoteRequests, message: Message) -> Any:
-            usual = partition_of(requests, message)
+        def strayed(nodes: NodeOrder, message: Message) -> Any:
+            usual = partition_of(nodes, message)
             may_stray = isinstance(message, OpenSnapshot) and usual is not None
             if may_stray and self._random.random() < STRAY_SHARE:
                 return self._random.randrange(self._sim.hosts[0].config.partitions)
@@ -135,7 +135,7 @@ def delayed_steps(sim: Simulation) -> Iterator[None]:
             (Coordinator, "carry_out", delays.delaying_steps),
             (StepRunner, "run_batch", delays.delaying_batches),
             (Peers, "ask", delays.delaying_cuts),
-            (RemoteRequests, "_partition", delays.straying),
+            (NodeOrder, "partition", delays.straying),
         ):
             usual = getattr(owner, name)
             stack.callback(setattr, owner, name, usual)

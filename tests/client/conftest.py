@@ -30,7 +30,7 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.hlc import COUNTER_BITS
 from dynamo_py.causality.version_vector import ORDERED
-from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.backends.trio_waits import TrioTasks
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.timeouts import DefaultTimeout
@@ -297,14 +297,7 @@ class MemoryRequests:
     async def pause(self, seconds_max: float) -> None:
         await trio.sleep(seconds_max)
 
-    def shield(self) -> trio.CancelScope:
-        return trio.CancelScope(shield=True)
-
-    def wakeup(self) -> TrioWakeup:
-        return TrioWakeup()
-
-    async def run_to_end(self, task) -> None:
-        await run_to_end(task)
+    runtime = TrioTasks(lambda: pytest.fail("this store has no background work"))
 
     async def in_parallel(self, task, count: int) -> None:
         await in_parallel(task, count)

@@ -12,7 +12,7 @@ import trio
 
 import dynamo_py
 from dynamo_py import DeadlineExceeded, InvalidRequest, WrongState, aio, sync
-from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.backends.on_threads import ThreadRuntime
 from dynamo_py.feed.watches import WaitingReaders
 
 PLENTY_S = 20
@@ -125,11 +125,11 @@ async def test_a_trio_feed_survives_cancellation_and_ends_with_its_store(open_wi
 def test_a_waiting_thread_refreshes_a_stale_ring(address, name, waiting, monkeypatch):
     monkeypatch.setattr("dynamo_py.client.changes.reader.WAIT_MS_MAX", 200)
     refreshed = threading.Event()
-    monkeypatch.setattr(ThreadedRequests, "_refresh", lambda self: refreshed.set())
+    monkeypatch.setattr(ThreadRuntime, "_refresh", lambda self: refreshed.set())
     with ThreadPoolExecutor(1) as thread, sync.connect(address) as store:
         thread.submit(next, store.bucket(name).changes())
         assert waiting.wait(PLENTY_S)
-        store._calls._requests._refresh_at = 0.0
+        store._calls._requests.runtime._refresh_at = 0.0
         assert refreshed.wait(PLENTY_S)
 
 

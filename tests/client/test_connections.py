@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dynamo_py.client.routing import requests as requests_module
+from dynamo_py.client.transport import retries
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
@@ -127,8 +127,8 @@ def test_nodes_that_were_all_frozen_are_used_again(run, cluster):
 def test_a_write_without_an_answer_is_repeated_elsewhere_as_the_same_write(
     run, cluster, monkeypatch
 ):
-    monkeypatch.setattr(requests_module, "ATTEMPT_S_MIN", 0.2)
-    monkeypatch.setattr(requests_module, "ATTEMPT_SHARE", 0.0)
+    monkeypatch.setattr(retries, "ATTEMPT_S_MIN", 0.2)
+    monkeypatch.setattr(retries, "ATTEMPT_SHARE", 0.0)
     silent: list[Put] = []
 
     def first_is_silent(message):

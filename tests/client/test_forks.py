@@ -225,7 +225,7 @@ def test_a_child_uses_the_properties_that_its_parent_has_just_set(run, opened, a
         store = {opened}
         store.admin.set_bucket("people/", codec="json", timeout=60)
         store.admin.set_bucket("users", codec="cbor", resolver="last_write_wins", timeout=60)
-        known = store._runner.run.__self__.properties_of
+        known = store._calls._requests.properties_of
         before = known("users"), known("people/a")
 
         def use():
@@ -244,10 +244,10 @@ def test_a_child_uses_the_properties_that_changed_while_its_parent_was_idle(
     run, opened, address, tmp_path
 ):
     program = f"""
-        from dynamo_py.client.backends import on_threads
+        from dynamo_py.client.transport.connector import Connector
         from dynamo_py.sync import connect, open_node
 
-        on_threads.ThreadedRequests._inherited_ring_s = 60
+        Connector.inherited_ring_s = 60
         store = {opened}
         users = store.bucket("users")
 
@@ -273,16 +273,16 @@ def test_a_child_avoids_a_failed_node_and_asks_again_if_it_gets_no_ring(run, add
             raise NodeUnavailable("no node answered")
 
         async def refresh_at():
-            return requests._refresh_at
+            return requests.runtime._refresh_at
 
         def check():
-            requests._fetch_ring = no_ring
-            assert requests.run(refresh_at()) < math.inf
-            assert "failed:1" in requests._stats.avoid_until
+            requests.session.fetch_ring = no_ring
+            assert requests.runtime.run(refresh_at()) < math.inf
+            assert "failed:1" in requests.runtime.stats.avoid_until
 
         with connect(sys.argv[2]) as store:
-            requests = store._runner.run.__self__
-            requests._router.failed("failed:1", requests.monotonic())
+            requests = store._calls._requests
+            requests.session.router.failed("failed:1", requests.monotonic())
             print(status(child(check)))
     """
     assert run(program, address) == "0\n"

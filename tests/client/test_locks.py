@@ -420,7 +420,7 @@ def test_an_asyncio_task_that_is_cancelled_leaves_the_lock_free(address, name, i
             async def ask_and_cancel(message, *, timeout_s):
                 if is_release and message.value is not None:
                     return await ask(message, timeout_s=timeout_s)
-                del store._requests.ask
+                store._requests.ask = ask
                 if not is_release:
                     await ask(message, timeout_s=timeout_s)
                 cancel()

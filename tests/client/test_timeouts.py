@@ -161,7 +161,7 @@ def test_a_part_takes_the_default_to_its_worker():
     ):
         (part,) = pickle.loads(pickle.dumps(store.bucket("b").parts(1)))
         with closing(open_source(part._selection.bucket.source)) as worker:
-            assert part._selection.timeout_s == worker.default_timeout.call_s == 77
+            assert part._selection.timeout_s == worker.requests.default_timeout.call_s == 77
 
 
 @pytest.mark.parametrize("timeout", [0, -1, math.nan, True, "5s"])

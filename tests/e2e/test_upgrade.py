@@ -220,7 +220,7 @@ class Cluster:
         address = self.address(number)
         async with dynamo_py.connect(address) as store:
             # `admin.status` would choose the node itself.
-            found = await store._requests._links.ask(address, GetStatus(), wait_s=5)
+            found = await store._requests.session.links.ask(address, GetStatus(), wait_s=5)
         up = [node for node in found.nodes if node.state == "up"]
         if len(up) < NODES or not found.converged or found.waiting_for:
             return False

@@ -12,7 +12,9 @@ from typing import Any
 from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.client.arguments import OPEN
-from dynamo_py.client.backends.on_trio import TrioRequests
+from dynamo_py.client.backends.on_trio import TrioRuntime
+from dynamo_py.client.transport.client import StoreClient
+from dynamo_py.client.transport.connector import Connector
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.net.links.link import LinkOwner
@@ -165,6 +167,7 @@ def build_node_security(*args: Any, **given: Any) -> NodeSecurity:
     return NodeSecurity(*args, **stand_ins | given)
 
 
-def build_trio_requests(*args: Any, **given: Any) -> TrioRequests:
-    stand_ins = {"access": OPEN, "stats": None}
-    return TrioRequests(*args, **stand_ins | given)
+def build_trio_requests(
+    environment: Any, addresses: tuple[str, ...], *, cluster: str | None, stats: Any = None
+) -> StoreClient[TrioRuntime]:
+    return StoreClient(TrioRuntime(environment, stats), Connector(addresses, OPEN, cluster=cluster))

@@ -83,7 +83,7 @@ def test_a_client_that_cannot_hedge_stays_with_the_near_coordinator():
 
     async def use(sim: Simulation, name: str) -> None:
         async with sim.client(name) as store:
-            store._requests._hedges = False
+            store._requests.session.path._direct._hedges = False
             bucket = store.bucket("carts")
             await median_s(bucket.get, warm_up=12)
             end_s = trio.current_time() + STALE_S + 2

@@ -120,7 +120,7 @@ def test_an_overwrite_reads_first_if_the_only_node_is_too_old_to_report_damage(i
         assert [type(call.args[0]) for call in ask.call_args_list] == [Get] * is_old + [Put]
 
     if is_old:
-        monkeypatch.setattr("dynamo_py.client.routing.requests.decode_terms", lambda _: Terms(4))
+        monkeypatch.setattr("dynamo_py.client.transport.session.decode_terms", lambda _: Terms(4))
     Simulation(nodes=1, partitions=4).run(main)
 
 

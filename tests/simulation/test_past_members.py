@@ -43,7 +43,7 @@ def short_memory(monkeypatch):
     monkeypatch.setattr("dynamo_py.gossip.GossipConfig", config)
     monkeypatch.setattr("gossip.swim.FORGET_INTERVAL_S", 1)
     monkeypatch.setattr("dynamo_py.copying.history.KEEP_S", FORGET_S)
-    monkeypatch.setattr("dynamo_py.client.routing.requests.RING_AGE_S_MAX", FORGET_S)
+    monkeypatch.setattr("dynamo_py.client.transport.session.RING_AGE_S_MAX", FORGET_S)
 
 
 @pytest.fixture

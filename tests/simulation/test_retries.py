@@ -71,8 +71,10 @@ async def with_retry(store: Store, write: Callable[[], Awaitable[object]]) -> Re
     """Make a write, and return a function that sends a second attempt of it through any store."""
     requests, sent, began_s = store._requests, [], trio.current_time()
 
+    usual = requests.ask
+
     async def ask(message: Message, *, timeout_s: float) -> Message:
-        del requests.ask
+        requests.ask = usual
         sent.append(message)
         return await requests.ask(message, timeout_s=timeout_s)
 

@@ -134,8 +134,10 @@ def lose_first_answer(store: Store, meanwhile: Callable[[], Awaitable[object]]) 
     """The next request of ``store`` is carried out, and repeated after ``meanwhile``."""
     requests = store._requests
 
+    usual = requests.ask
+
     async def ask(message, *, timeout_s):
-        del requests.ask
+        requests.ask = usual
         await requests.ask(message, timeout_s=timeout_s)
         await meanwhile()
         return await requests.ask(as_attempt(message, 1, 0.1), timeout_s=timeout_s)
@@ -685,7 +687,7 @@ def test_a_key_stays_writable_after_a_clock_that_was_ahead_is_corrected() -> Non
 def test_concurrent_calls_share_the_work_of_settling() -> None:
     async def main(sim: Simulation) -> None:
         orders, requests = sim.store.bucket(SEATS).counter("orders"), sim.store._requests
-        writers, sent, send = 40, [], requests._request
+        writers, sent, send = 40, [], requests.session.request
 
         async def add_and_cancel() -> None:
             with trio.move_on_after(LATE_S):
@@ -696,7 +698,7 @@ def test_concurrent_calls_share_the_work_of_settling() -> None:
             await in_parallel(add_and_cancel, writers)
         assert [len(each) for each in requests.writes.unsettled.values()] == [writers]
         sim.resume(1)
-        requests._request = lambda *arguments: (sent.append(arguments), send(*arguments))
+        requests.session.request = lambda *arguments: (sent.append(arguments), send(*arguments))
         await in_parallel(orders.add, writers)
         assert len(sent) <= 5 * writers
         assert not requests.writes.unsettled

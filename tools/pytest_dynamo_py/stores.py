@@ -5,20 +5,21 @@ from __future__ import annotations
 import socket
 import warnings
 from datetime import timedelta
+from functools import partial
 
 from dynamo_py import aio, sync
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends import asyncio_links, blocking_sockets
-from dynamo_py.client.backends.on_asyncio import AsyncioRequests
-from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.backends.on_asyncio import AsyncioClient
 from dynamo_py.client.bucket import Store as AsyncStore
-from dynamo_py.embedded.inline.requests import InlineRequests
-from dynamo_py.embedded.memory import advance_clock, client_environment
-from dynamo_py.embedded.self_waits import GuardedRequests
+from dynamo_py.client.transport.client import StoreClient
+from dynamo_py.client.transport.connector import Connector
+from dynamo_py.embedded.inline.requests import InlineReader
+from dynamo_py.embedded.memory import advance_clock
+from dynamo_py.embedded.self_waits import GuardedRuntime
 from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.sockets import Endpoint
-from dynamo_py.runtime.environment import ClockAndRandom
 
 HOST = "127.0.0.1"
 
@@ -31,44 +32,39 @@ class MemoryNode:
     """
 
     def __init__(self) -> None:
-        self._thread = NodeThread(data_dir=None, listen=f"{HOST}:0" if _can_listen() else None)
+        self.thread = NodeThread(data_dir=None, listen=f"{HOST}:0" if _can_listen() else None)
         try:
-            self._thread.wait_started()
+            self.thread.wait_started()
         except BaseException:
-            self._thread.close()
+            self.thread.close()
             raise
-        self.address = self._thread.addresses.get("client")
+        self.address = self.thread.addresses.get("client")
         """The node's ``host:port``, or None if it has no port."""
         self.endpoint = Endpoint(self.address or "this process", HOST)
-        self.source = self._thread.source
-        """The source for its clients' inline reads."""
-        self.needs_this_thread = self._thread.needs_this_thread
-
-    def client_environment(self) -> ClockAndRandom:
-        """Return the clock and a new random generator for a client of this node."""
-        return client_environment(self._thread.node)
+        self.connector = Connector((self.endpoint,), OPEN)
+        self.connector.is_embedded = True
 
     def connect(self, endpoint: Endpoint, timeout_s: float) -> socket.socket:
         """Return a new connection for a sync client."""
-        connect = blocking_sockets.connect_tcp if self.address else self._thread.connect
-        return connect(endpoint, timeout_s)
+        connect = blocking_sockets.connect_tcp if self.address else self.thread.connect
+        return connect(self.endpoint, timeout_s)
 
     async def connect_async(self, address: str) -> socket.socket:
         """Return a new connection for an asyncio client."""
         if self.address:
             return await asyncio_links.connect_tcp(address)
         # The node has no port, so this returns one end of a socket pair.
-        connected = self._thread.connect(address, 0)
+        connected = self.thread.connect(address, 0)
         connected.setblocking(False)
         return connected
 
     def advance_clock(self, seconds: float | timedelta) -> None:
         """Move the clocks of the node and its clients forward."""
-        advance_clock(self._thread.node, seconds)
+        advance_clock(self.thread.node, seconds)
 
     def close(self) -> None:
         """Stop the node, which discards its data."""
-        self._thread.close()
+        self.thread.close()
 
 
 def _can_listen() -> bool:
@@ -104,34 +100,19 @@ class _OfMemoryNode:
         self._node.advance_clock(seconds)
 
 
-class _MemoryRequests(InlineRequests, GuardedRequests):
-    def __init__(self, node: MemoryNode) -> None:
-        """Connect to ``node`` without a credential or TLS (`OPEN`), and without DNS lookups."""
-        self._source = node.source
-        self._node_needs_this_thread = node.needs_this_thread
-        ThreadedRequests.__init__(
-            self,
-            node.client_environment,
-            (node.endpoint,),
-            cluster=None,
-            access=OPEN,
-            look_up=lambda *_: [node.endpoint],
-            connect=node.connect,
-        )
-
-
 class MemoryStore(_OfMemoryNode, sync.Store):
     """The value of the fixture ``dynamo_store``."""
 
     def __init__(self, node: MemoryNode) -> None:
-        requests = _MemoryRequests(node)
-        super().__init__(AsyncStore(requests), sync.connected(requests))
+        runtime = GuardedRuntime(node.thread.node, node.connect, node.thread.needs_this_thread)
+        requests = StoreClient(runtime, node.connector, partial(InlineReader, node.thread.source))
+        super().__init__(AsyncStore(requests), sync.connected(runtime))
         self._node = node
 
 
 class AioMemoryStore(_OfMemoryNode, aio.Store):
     """The value of the fixture ``dynamo_aio_store``."""
 
-    def __init__(self, node: MemoryNode, requests: AsyncioRequests) -> None:
+    def __init__(self, node: MemoryNode, requests: AsyncioClient) -> None:
         super().__init__(requests)
         self._node = node

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 
-from dynamo_py.client.arguments import ClientSecurity
 from dynamo_py.client.backends.asyncio_links import (
     AsyncioLinks,
     Connect,
@@ -20,18 +20,14 @@ from dynamo_py.client.backends.asyncio_links import (
     look_up,
 )
 from dynamo_py.client.routing.node_stats import of_this_event_loop
-from dynamo_py.client.routing.requests import (
-    GRACE_S,
-    REFRESH_DOWN_S,
-    REFRESH_S,
-    ClosedLinks,
-    RemoteRequests,
-    Step,
-    Task,
-    opened_before_fork,
-)
+from dynamo_py.client.routing.requests import GRACE_S, Step, Task, opened_before_fork
+from dynamo_py.client.transport.client import StoreClient
+from dynamo_py.client.transport.interfaces import ClientLinks
+from dynamo_py.client.transport.session import REFRESH_DOWN_S, REFRESH_S, ClientSession
 from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.tracing import recorder
+from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import ClockAndRandom, LookUp
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.messages import Message
@@ -89,77 +85,65 @@ class AsyncioWakeup:
         self._is_set = False
 
 
-class AsyncioRequests(RemoteRequests):
-    """Sends the requests of asyncio tasks. It is bound to the event loop in which it was
-    created."""
+class AsyncioRuntime:
+    """The `ClientRuntime` of asyncio tasks. It is bound to the event loop that created it."""
 
-    _links: AsyncioLinks | ClosedLinks
+    has_event_loop = has_one_thread = True
 
     def __init__(
-        self,
-        environment: ClockAndRandom,
-        addresses: tuple[str, ...],
-        *,
-        cluster: str | None,
-        access: ClientSecurity,
-        look_up: LookUp = look_up,
-        connect: Connect = connect_tcp,
+        self, environment: ClockAndRandom, look_up: LookUp = look_up, connect: Connect = connect_tcp
     ) -> None:
         """See `AsyncioLinks` for ``look_up`` and ``connect``."""
-        super().__init__(
-            environment.clock.monotonic,
-            environment.random,
-            addresses,
-            cluster=cluster,
-            access=access,
-            stats=of_this_event_loop(environment.random),
-        )
+        self.monotonic: Callable[[], float] = environment.clock.monotonic
+        self.random = environment.random
+        self.stats = of_this_event_loop(environment.random)
         self._loop = asyncio.get_running_loop()
         self._process = process_id()
-        links = AsyncioLinks(
-            self._loop,
-            environment,
-            connect,
-            self._handshake,
-            look_up=look_up,
-            on_lost=self._on_lost,
-            on_refused=self._on_refused,
-            on_stale_ring=self._on_stale_ring,
-        )
-        # Closing replaces only `_links`. The recorder wraps the links if tracing is on.
-        self._links = self._open_links = recorder().links(links)
+        self._new_links = partial(AsyncioLinks, self._loop, environment, connect, look_up=look_up)
         self._is_stale = False
         self._refreshing: asyncio.Task[None] | None = None
-        self._repeating: set[asyncio.Task[None]] = set()
+        self.repeating: set[asyncio.Task[None]] = set()
+
+    def attach(self, session: ClientSession) -> ClientLinks:
+        self.session = session
+        links = self._new_links(
+            self.session.handshake,
+            on_lost=self.session.on_lost,
+            on_refused=self.session.on_refused,
+            on_stale_ring=self.on_stale_ring,
+        )
+        # The recorder wraps the links if tracing is on.
+        self._links = recorder().links(links)
+        return self._links
 
     async def connect(self) -> None:
         """Wait until any of the given addresses is connected, and then fetch the ring.
 
         Raises `NodeUnavailable` if no node replies.
         """
-        timeout_s = self.default_timeout.call_s
-        reasons = dict.fromkeys(self._given, no_answer_within(timeout_s))
+        timeout_s = self.session.default_timeout.call_s
+        reasons = dict.fromkeys(self.session.connector.addresses, no_answer_within(timeout_s))
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.default_timeout.given_s):
-                reasons = await self._open_links.wait_first(self._given)
+            async with asyncio.timeout(self.session.default_timeout.given_s):
+                reasons = await self._links.wait_first(self.session.connector.addresses)
         if reasons:
-            raise self._why_no_node(reasons)
-        await self._fetch_first_ring(self.monotonic())
+            raise self.session.why_no_node(reasons)
+        await self.session.fetch_first_ring(self.monotonic())
         # Start the periodic fetches, which notice when the node is back.
-        if self._router.has_down:
-            self._on_stale_ring()
+        if self.session.router.has_down:
+            self.on_stale_ring()
 
     async def aclose(self) -> None:
         """Close all connections. Safe to call more than once."""
         # If the event loop has already closed, its connections and tasks can no longer be used.
         if self._process != process_id():
-            self._links = ClosedLinks()  # The connections belong to the parent process.
-        if isinstance(self._links, ClosedLinks):
+            self.session.close()  # The connections belong to the parent process.
+        if self.session.is_closed:
             return
         if not self._loop.is_closed():
-            self._check_loop()
-            self.send_last_report()
-        self._links = ClosedLinks()
+            self.check_caller()
+            self.session.send_last_report()
+        self.session.close()
         if not self._loop.is_closed():
             await cancel(self._close_links())
 
@@ -170,53 +154,56 @@ class AsyncioRequests(RemoteRequests):
             for task in self._close_links():
                 task.cancel()
 
-        if self._process == process_id() and not self.is_closed:
+        if self._process == process_id() and not self.session.is_closed:
             with suppress(RuntimeError):  # The event loop has closed.
                 self._loop.call_soon_threadsafe(close)
 
     def _close_links(self) -> list[asyncio.Task[None]]:
         """Close all connections, and return the background tasks."""
-        self._links = ClosedLinks()
-        tasks = [*self._open_links.close(), *self._repeating]
+        self.session.close()
+        tasks = [*self._links.close(), *self.repeating]
         return tasks if self._refreshing is None else [*tasks, self._refreshing]
 
-    def _answer(self) -> _Answer:
-        self._check_loop()
+    def answer(self) -> _Answer:
+        self.check_caller()
         return _Answer(self._loop)
 
-    def _check_loop(self) -> None:
+    def check_caller(self) -> None:
         if self._process != process_id():
             raise opened_before_fork()
         # A closed store skips this check, so that its calls report that it is closed.
-        if asyncio.get_running_loop() is not self._loop and self._links is self._open_links:
+        if asyncio.get_running_loop() is not self._loop and not self.session.is_closed:
             raise WrongState(
                 "this store belongs to another event loop: connect again in this one, or use"
                 " dynamo_py.sync, which any thread may call"
             )
 
-    def _may_use_links(self) -> bool:
+    def may_use_links(self) -> bool:
         try:
             return self._process == process_id() and asyncio.get_running_loop() is self._loop
         except RuntimeError:
             return False
 
-    async def _sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def _must_yield(self) -> bool:
-        self._check_loop()
+    def must_yield(self) -> bool:
+        self.check_caller()
         return False
 
-    async def _let_others_run(self) -> None:
-        await asyncio.sleep(0)
+    def detach(self, send: Callable[[OnReply], None]) -> None:
+        send(ignore)
+
+    def shield(self) -> nullcontext[None]:
+        return nullcontext()  # `run_to_end` protects a task instead.
 
     def wakeup(self) -> AsyncioWakeup:
-        """See `Requests.wakeup`."""
-        self._check_loop()
+        """See `TaskRuntime.wakeup`."""
+        self.check_caller()
         return AsyncioWakeup(self._loop)
 
     async def run_to_end(self, task: Task) -> None:
-        """See `Requests.run_to_end`."""
+        """See `TaskRuntime.run_to_end`."""
         running = asyncio.create_task(task())
         try:
             await asyncio.shield(running)
@@ -236,7 +223,7 @@ class AsyncioRequests(RemoteRequests):
 
     async def in_parallel(self, task: Task, count: int) -> None:
         """See `Requests.in_parallel`."""
-        self._check_loop()
+        self.check_caller()
         tasks = [asyncio.create_task(task()) for _ in range(count)]
         try:
             await asyncio.gather(*tasks)
@@ -244,7 +231,7 @@ class AsyncioRequests(RemoteRequests):
             await cancel(tasks)
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """See `Requests.repeat`."""
+        """See `TaskRuntime.repeat`."""
 
         async def run(next_s: float | None) -> None:
             while next_s is not None:
@@ -255,29 +242,32 @@ class AsyncioRequests(RemoteRequests):
             task.cancel()
 
         task = asyncio.get_running_loop().create_task(run(delay_s))
-        self._repeating.add(task)
-        task.add_done_callback(self._repeating.discard)
+        self.repeating.add(task)
+        task.add_done_callback(self.repeating.discard)
         return stop
 
     # --- the ring ------------------------------------------------------------------------------
 
-    def _on_stale_ring(self) -> None:
+    def on_stale_ring(self) -> None:
         self._is_stale = True
-        if self._refreshing is None and not isinstance(self._links, ClosedLinks):
+        if self._refreshing is None and not self.session.is_closed:
             self._refreshing = self._loop.create_task(self._refresh())
 
     async def _refresh(self) -> None:
         """Keep fetching the ring until it is up to date and no node is down."""
-        while self._is_stale or self._router.has_down:
+        while self._is_stale or self.session.router.has_down:
             self._is_stale = False
             try:
-                await self._fetch_ring()
+                await self.session.fetch_ring()
             except DynamoError:
                 self._is_stale = True  # No node replied, so retry after the pause.
-            await asyncio.sleep(REFRESH_S * self._router.refresh_factor)
+            await asyncio.sleep(REFRESH_S * self.session.router.refresh_factor)
             # While a node is down, wait `REFRESH_DOWN_S` times `refresh_factor`, which grows with
             # the ring. Sleep in steps, so that a stale ring ends the wait early.
-            for _ in range(round(self._router.refresh_factor)):
-                if not self._is_stale and self._router.has_down:
+            for _ in range(round(self.session.router.refresh_factor)):
+                if not self._is_stale and self.session.router.has_down:
                     await asyncio.sleep(REFRESH_DOWN_S)
         self._refreshing = None
+
+
+AsyncioClient = StoreClient[AsyncioRuntime]

@@ -2,7 +2,7 @@
 
 A call goes through these steps:
 
-1. `ThreadedRequests.run` takes the call's coroutine, and drives it in the caller's thread.
+1. `ThreadRuntime.run` takes the call's coroutine, and drives it in the caller's thread.
 2. To send a request, the call borrows a connection from the pool (`blocking_links`), or opens one.
    No other thread uses that connection until the call has ended. Only small gets and puts of
    concurrent threads share a connection (`shared_links`), so that a node gets them as a batch.
@@ -24,34 +24,26 @@ import math
 import queue
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from inspect import isasyncgen, iscoroutine, isgenerator
+from random import Random
 from typing import Any, TypeVar
 
-from dynamo_py.client.arguments import ClientSecurity
 from dynamo_py.client.backends.blocking_links import Call, Pool, current_call
 from dynamo_py.client.backends.blocking_sockets import Connect, LookUp, connect_tcp, look_up
 from dynamo_py.client.backends.in_threads import InterruptibleEvent, in_background
 from dynamo_py.client.backends.waits import Moment, ReplyWait, Wait, run_all, run_until, wait_for
-from dynamo_py.client.routing.distances import Distances
-from dynamo_py.client.routing.node_stats import of_all_threads
-from dynamo_py.client.routing.requests import (
-    PROBE_S,
-    REFRESH_DOWN_S,
-    REFRESH_S,
-    ClosedLinks,
-    RemoteRequests,
-    Step,
-    Task,
-)
-from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable
+from dynamo_py.client.routing.node_stats import NodeStats, of_all_threads
+from dynamo_py.client.routing.requests import Step, Task
+from dynamo_py.client.transport.interfaces import ClientLinks
+from dynamo_py.client.transport.session import REFRESH_DOWN_S, REFRESH_S, ClientSession
+from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, WrongState
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.application.exiting import close_with
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.runtime.process_id import process_id
-from dynamo_py.wire.client.cluster import Ring
-from dynamo_py.wire.messages import Message
 from dynamo_py.wire.reasons.sentences import no_answer_within
 
 T = TypeVar("T")
@@ -85,19 +77,16 @@ class ThreadWakeup:
             self._event.clear()
 
 
-class ThreadedRequests(RemoteRequests):
-    """Sends the requests of any number of threads. `run` executes a call, and `close` ends all."""
+class ThreadRuntime:
+    """The `ClientRuntime` of any number of threads. `run` executes a call."""
 
-    _inherited_ring_s = 1.0
-    """Maximum time for which the first call in a forked child waits for the current ring."""
+    has_event_loop = has_one_thread = False
 
     def __init__(
         self,
         environment: Callable[[], ClockAndRandom],
-        addresses: tuple[str, ...],
         *,
-        cluster: str | None,
-        access: ClientSecurity,
+        new_stats: Callable[[Random], NodeStats] = of_all_threads,
         look_up: LookUp = look_up,
         connect: Connect = connect_tcp,
     ) -> None:
@@ -108,35 +97,32 @@ class ThreadedRequests(RemoteRequests):
         self._new_environment = environment
         self._look_up = look_up
         self._connect = connect
-        self._ring: Ring | None = None
+        self._new_stats = new_stats
         self._refresh_at = math.inf
         """Any call that runs after this time starts a background fetch of the ring."""
         self._fetched_at = -math.inf
         self._has_inherited_ring = False
         """Whether this process was forked, and has not yet asked for the ring itself."""
-        first = environment()
-        self._stats = of_all_threads(first.random)
-        super().__init__(
-            first.clock.monotonic,
-            first.random,
-            addresses,
-            cluster=cluster,
-            access=access,
-            stats=self._stats,
-        )
-        self._links = self._pool = self._new_pool(first)
+        self._environment = environment()
+        self.monotonic: Callable[[], float] = self._environment.clock.monotonic
+        self.stats = new_stats(self._environment.random)
         self._process = process_id()
         """The process that owns the connections, the random number generator and the locks."""
 
-    def _new_pool(self, environment: ClockAndRandom) -> Pool:
+    def attach(self, session: ClientSession) -> ClientLinks:
+        self.session = session
+        self._pool = self._new_pool()
+        return self._pool
+
+    def _new_pool(self) -> Pool:
         links = Pool(
-            environment,
+            self._environment,
             self._connect,
-            self._handshake,
+            self.session.handshake,
             look_up=self._look_up,
-            on_lost=self._on_lost,
-            on_refused=self._on_refused,
-            on_stale_ring=self._on_stale_ring,
+            on_lost=self.session.on_lost,
+            on_refused=self.session.on_refused,
+            on_stale_ring=self.on_stale_ring,
         )
         # The recorder wraps the pool if tracing is on, and otherwise returns it unchanged.
         return recorder().links(links)
@@ -152,20 +138,22 @@ class ThreadedRequests(RemoteRequests):
             if self._process == process_id():  # Another thread has already done it.
                 return
             # A signal handler may interrupt these steps, so each must be safe to repeat.
-            environment = self._new_environment()
-            self._random = environment.random
-            self._stats = of_all_threads(environment.random)
-            self._router.use_stats(self._stats)
-            self._reports.clear()  # The parent reports them.
-            self._delays.clear()
-            pool = self._new_pool(environment)
+            self._environment = self._new_environment()
+            self.stats = self._new_stats(self._environment.random)
+            self.session.router.use_stats(self.stats)
+            self.session.reports.clear()  # The parent reports them.
+            self.session.delays.clear()
+            pool = self._new_pool()
             pool.take_over_from(self._pool)
             self._pool = pool
-            if not isinstance(self._links, ClosedLinks):
-                self._links = pool
+            if not self.session.is_closed:
+                self.session.links = pool
+                if why := self.session.connector.why_not_after_fork:
+                    self.session.close(partial(WrongState, why))
             # Route by the parent's ring for now. The first call fetches the current ring.
-            if self._ring is not None:
-                self._learn(self._ring)
+            if self.session.ring is not None:
+                self.session.learn(self.session.ring)
+                self._schedule_refresh()
                 self._has_inherited_ring = True
             self._process = process_id()
 
@@ -174,6 +162,7 @@ class ThreadedRequests(RemoteRequests):
 
         Raises `NodeUnavailable` if no node replies.
         """
+        given = self.session.connector.addresses
         # Each address gets a thread, which reports its error, or None once it has connected.
         outcomes: queue.SimpleQueue[NodeUnavailable | None] = queue.SimpleQueue()
 
@@ -184,14 +173,14 @@ class ThreadedRequests(RemoteRequests):
             except NodeUnavailable as error:
                 outcomes.put(error)
 
-        threads = [in_background(partial(try_one, address)) for address in self._given]
-        for address, thread in zip(self._given, threads, strict=True):
+        threads = [in_background(partial(try_one, address)) for address in given]
+        for address, thread in zip(given, threads, strict=True):
             if thread is None:  # No thread could be started.
                 try_one(address)
-        timeout_s = min(timeout_s, self.default_timeout.instead_of(timeout_s))
+        timeout_s = min(timeout_s, self.session.default_timeout.instead_of(timeout_s))
         ends_s = self.monotonic() + timeout_s
-        reasons = dict.fromkeys(self._given, no_answer_within(timeout_s))
-        for _ in self._given:
+        reasons = dict.fromkeys(given, no_answer_within(timeout_s))
+        for _ in given:
             try:
                 error = outcomes.get(timeout=max(0.0, ends_s - self.monotonic()))
             except queue.Empty:  # For example, because a DNS lookup is slow.
@@ -202,10 +191,11 @@ class ThreadedRequests(RemoteRequests):
                 for thread in threads:
                     if thread is not None:
                         thread.join(max(0.0, connected_s + OTHERS_S - self.monotonic()))
-                self.run(self._fetch_first_ring(connected_s))
+                self.run(self.session.fetch_first_ring(connected_s))
+                self._schedule_refresh()
                 return
             reasons |= error.reasons
-        raise self._why_no_node(reasons)
+        raise self.session.why_no_node(reasons)
 
     def run(self, task: Coroutine[Any, Any, T], *, is_simple: bool = True) -> T:
         """Run the coroutine of a call in this thread, and return its result.
@@ -243,7 +233,7 @@ class ThreadedRequests(RemoteRequests):
             task.close()
             if not isinstance(error, DynamoError | StopAsyncIteration):
                 # Ctrl-C may have interrupted an update of the latency stats halfway.
-                self._stats.reset_latencies()
+                self.stats.reset_latencies()
             raise
         finally:
             try:
@@ -260,31 +250,34 @@ class ThreadedRequests(RemoteRequests):
         """Close all connections. Safe to call more than once, and from any thread."""
         if self._process != process_id():
             self._restart_after_fork()  # Leaves the parent's connections open.
-        self.send_last_report()
-        self._links = ClosedLinks()
+        self.session.send_last_report()
+        self.session.close()
         self._pool.close()
 
-    def write_id(self) -> bytes:
-        """See `Requests.write_id`."""
+    @property
+    def random(self) -> Random:
         if self._process != process_id():  # The function passed to `update` has forked.
             self._restart_after_fork()
-        return super().write_id()
+        return self._environment.random
 
-    _hedges = False  # A connection with an outstanding reply would have to be closed.
-    _has_event_loop = _has_one_thread = False
+    def must_yield(self) -> bool:
+        return False
 
-    def _may_use_links(self) -> bool:
+    def shield(self) -> nullcontext[None]:
+        return nullcontext()
+
+    def may_use_links(self) -> bool:
         return self._process == process_id()
 
-    def _answer(self) -> ReplyWait:
+    def answer(self) -> ReplyWait:
         return ReplyWait(current_call.get().receive)
 
-    async def _sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         until = self.monotonic() + seconds
         await wait_for(Moment(self.monotonic, until, self._pool.closing))
 
     def wakeup(self) -> ThreadWakeup:
-        """See `Requests.wakeup`."""
+        """See `TaskRuntime.wakeup`."""
         return ThreadWakeup()
 
     async def run_to_end(self, task: Task) -> None:
@@ -297,7 +290,7 @@ class ThreadedRequests(RemoteRequests):
         await run_all([task() for _ in range(count)])
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """Run `Requests.repeat` in a new thread. Raises `RuntimeError` if none can be started."""
+        """Repeat ``step`` in a new thread. Raises `RuntimeError` if none can be started."""
         stopped = InterruptibleEvent()
 
         def run(next_s: float | None) -> None:
@@ -308,12 +301,12 @@ class ThreadedRequests(RemoteRequests):
             raise RuntimeError("cannot start a thread for background work")
         return stopped.set
 
-    def _probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
-        """Measure a node's latency in a background thread, so that the caller does not wait."""
+    def detach(self, send: Callable[[OnReply], None]) -> None:
+        """Send the request in a background thread, so that the caller does not wait."""
 
         async def ask() -> None:
-            answer = self._answer()
-            self._request(address, message, PROBE_S, now, measured, answer)
+            answer = self.answer()
+            send(answer)
             with suppress(DynamoError):
                 await answer.wait()
 
@@ -321,10 +314,10 @@ class ThreadedRequests(RemoteRequests):
 
     # --- the ring ------------------------------------------------------------------------------
 
-    def _on_stale_ring(self) -> None:
+    def on_stale_ring(self) -> None:
         # Fetch after `REFRESH_S`. A large ring may be fetched only less often, but that longer
         # pause counts from the previous fetch, so it rarely delays the reaction to a change.
-        allowed_at = self._fetched_at + REFRESH_S * self._router.refresh_factor
+        allowed_at = self._fetched_at + REFRESH_S * self.session.router.refresh_factor
         self._refresh_at = min(self._refresh_at, max(allowed_at, self.monotonic() + REFRESH_S))
 
     async def _with_current_ring(self, task: Coroutine[Any, Any, T]) -> T:
@@ -335,9 +328,10 @@ class ThreadedRequests(RemoteRequests):
         """
         with closing(task):
             try:
-                await self._fetch_ring(self._inherited_ring_s)
+                await self.session.fetch_ring(self.session.connector.inherited_ring_s)
+                self._schedule_refresh()
             except DynamoError:
-                self._on_stale_ring()
+                self.on_stale_ring()
             self._has_inherited_ring = False
             return await task
 
@@ -348,13 +342,13 @@ class ThreadedRequests(RemoteRequests):
     def _refresh(self) -> None:
         # The next call that fails to reach a node triggers another fetch.
         with suppress(DynamoError):
-            self.run(self._fetch_ring())
+            self.run(self.session.fetch_ring())
+            self._schedule_refresh()
 
-    def _learn(self, ring: Ring) -> None:
-        self._ring = ring
-        super()._learn(ring)
-        down_s = REFRESH_DOWN_S * self._router.refresh_factor
-        self._refresh_at = self.monotonic() + down_s if self._router.has_down else math.inf
+    def _schedule_refresh(self) -> None:
+        """Plan the next fetch after a new ring has arrived."""
+        down_s = REFRESH_DOWN_S * self.session.router.refresh_factor
+        self._refresh_at = self.monotonic() + down_s if self.session.router.has_down else math.inf
 
 
 _restart_locks: dict[int, threading.RLock] = {}
@@ -364,10 +358,10 @@ _restart_locks: dict[int, threading.RLock] = {}
 class Runner:
     """Runs the calls of one store, and closes its connections when it is garbage collected."""
 
-    def __init__(self, requests: ThreadedRequests) -> None:
-        self.run = requests.run
+    def __init__(self, runtime: ThreadRuntime) -> None:
+        self.run = runtime.run
         """Run the coroutine of a call in this thread, and return its result."""
-        self.close = close_with(self, requests.close)
+        self.close = close_with(self, runtime.close)
         """Close all connections. Safe to call more than once."""
 
 

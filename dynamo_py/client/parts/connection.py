@@ -3,50 +3,49 @@
 from __future__ import annotations
 
 import math
+from random import Random
 
 from dynamo_py.client.arguments import ClusterContact, access_of
-from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.backends.on_threads import ThreadRuntime
 from dynamo_py.client.parts.pages import complete_page
-from dynamo_py.client.routing.attempts import no_node_answered
 from dynamo_py.client.routing.distances import FAR_S, TRIALS
 from dynamo_py.client.routing.node_stats import LockedDistances, NodeStats
-from dynamo_py.client.routing.requests import PROBE_S
-from dynamo_py.client.routing.router import Router
-from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.client.transport.client import StoreClient
+from dynamo_py.client.transport.connector import Connector
+from dynamo_py.client.transport.session import PROBE_S
+from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.client.values import ScanPage
 
 
-class WorkerRequests(ThreadedRequests):
+class WorkerConnection:
     """A synchronous client that accepts only one cluster, and finds its nearest nodes."""
 
     def __init__(self, contact: ClusterContact) -> None:
+        """Connect to the cluster. The caller must call `close`."""
         access = access_of(**contact.options)
-        # The cluster's name is not checked, because its id, which is set below, identifies it.
-        super().__init__(clock_and_random, contact.addresses, cluster=None, access=access)
-        self._cluster_id = bytes.fromhex(contact.cluster_id)
-        self.require_region(contact.region)
-        # The stats are not shared, because probes are not comparable with other clients' gets.
-        self._stats = NodeStats(self.write_id(), LockedDistances)
-        self._router = Router(contact.addresses, self._stats)
+        known_id = bytes.fromhex(contact.cluster_id)
+        connector = Connector(contact.addresses, access, region=contact.region, cluster_id=known_id)
+        runtime = ThreadRuntime(clock_and_random, new_stats=_own_stats)
+        self.requests = StoreClient(runtime, connector)
+        self.requests.default_timeout.set(contact.timeout_s)
+        self.run = runtime.run
+        self.close = runtime.close
+        self._router = self.requests.session.router
         self._distances_s: dict[str, float] = {}
-
-    async def _fetch_first_ring(self, connected_s: float) -> None:
-        """Fetch the ring, and skip any addresses of other regions, as the part's store does."""
-        await self._fetch_ring(self.default_timeout.call_s)
-
-    def _why_no_node(self, reasons: dict[str, str]) -> DynamoError:
-        """Report an outage even if a node of another region has answered, so that jobs retry."""
-        error = super()._why_no_node(reasons)
-        return no_node_answered(reasons) if isinstance(error, WrongState) else error
+        try:
+            runtime.connect()
+        except BaseException:
+            runtime.close()
+            raise
 
     async def read_page(
         self, partition: int, prefix: bytes, start: bytes, wait_s: float, further: int = 0
     ) -> ScanPage:
         """Read a `complete_page` through a nearby replica."""
         await self._find_near_primary(partition)
-        return await complete_page(self, partition, prefix, start, wait_s, further)
+        return await complete_page(self.requests, partition, prefix, start, wait_s, further)
 
     async def _find_near_primary(self, partition: int) -> None:
         """Probe the partition's primaries until one is near.
@@ -63,25 +62,19 @@ class WorkerRequests(ThreadedRequests):
     async def _distance_s(self, address: str) -> float:
         """Return the shortest of a few round trips to a node, or infinity if one fails."""
         # `GetRing` serves as a ping, because a node answers it without asking other nodes.
-        # `_request` records each round trip in the stats.
+        session = self.requests.session
         for _ in range(TRIALS):
-            answer = self._answer()
-            self._request(address, GetRing(), PROBE_S, self.monotonic(), self._stats.gets, answer)
+            now = session.monotonic()
+            answer = session.runtime.answer()
+            session.request(address, GetRing(), PROBE_S, now, self._router.gets, answer)
             try:
                 await answer.wait()
             except DynamoError:
-                self._router.failed(address, self.monotonic())
+                self._router.failed(address, session.monotonic())
                 return math.inf
-        return self._stats.gets.floor_s(address)
+        return self._router.gets.floor_s(address)
 
 
-def connect_worker(contact: ClusterContact) -> WorkerRequests:
-    """Connect to the cluster. The caller must close the result."""
-    requests = WorkerRequests(contact)
-    requests.default_timeout.set(contact.timeout_s)
-    try:
-        requests.connect()
-    except BaseException:
-        requests.close()
-        raise
-    return requests
+def _own_stats(random: Random) -> NodeStats:
+    """Return unshared stats, because probes are not comparable with other clients' gets."""
+    return NodeStats(random.randbytes(16), LockedDistances)

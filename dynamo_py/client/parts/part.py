@@ -36,7 +36,7 @@ from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.limits import PARTS_MAX
 
 if TYPE_CHECKING:
-    from dynamo_py.client.parts.connection import WorkerRequests
+    from dynamo_py.client.parts.connection import WorkerConnection
 
 PART_S = Omitted(30.0)
 """Default time for which a part retries a page."""
@@ -63,9 +63,9 @@ class PortableBucket(NamedTuple):
     codec: Callable[[Any], Codec]
     """Returns the current codec of that `Bucket`."""
 
-    def on(self, opened: WorkerRequests | LocalSource) -> Any:
+    def on(self, opened: WorkerConnection | LocalSource) -> Any:
         """Return a `Bucket` that uses the result of `open_source`."""
-        return self.reopen(opened.requests if isinstance(opened, LocalSource) else opened)
+        return self.reopen(opened.requests)
 
 
 class _Selection(NamedTuple):
@@ -219,7 +219,7 @@ class _Reader:
         self._is_sparse = True
         """Whether to read arcs. They include the keys of other parts, which are discarded."""
         self._found: deque[Found] = deque()
-        self._requests: WorkerRequests | LocalSource | None = None
+        self._requests: WorkerConnection | LocalSource | None = None
         self._bucket: Any = None
 
     def __iter__(self) -> Self:
@@ -291,17 +291,17 @@ class _Reader:
         _, keys, _, timeout_s = self._selection
         if not self._partitions:
             return
-        requests = self._open()
+        source = self._open()
         # Read one page at a time while arcs are in use. After that, read ahead if possible.
-        is_sequential = isinstance(requests, LocalSource) or not reads_ahead
+        is_sequential = isinstance(source, LocalSource) or not reads_ahead
         while self._partitions and (is_sequential or self._is_sparse):
             yield self._read_page()
-        if isinstance(requests, LocalSource):
+        if isinstance(source, LocalSource):
             return
-        ahead = ReadAhead(requests, requests.read_page)
+        ahead = ReadAhead(source.requests, source.read_page)
         while self._partitions:
             task = ahead.next_page(self._partitions, keys.prefix, self._start, timeout_s)
-            yield requests.run(task)
+            yield source.run(task)
 
     def close(self) -> None:
         if self._requests is not None:
@@ -321,7 +321,7 @@ class _Reader:
         requests = self._open()
         return requests.run(self._page(requests))
 
-    def _open(self) -> WorkerRequests | LocalSource:
+    def _open(self) -> WorkerConnection | LocalSource:
         if self._requests is None:
             requests = open_source(self._selection.bucket.source)
             close_with(self, requests.close)
@@ -329,7 +329,7 @@ class _Reader:
             self._requests = requests
         return self._requests
 
-    def _page(self, requests: WorkerRequests | LocalSource) -> Coroutine[Any, Any, ScanPage]:
+    def _page(self, requests: WorkerConnection | LocalSource) -> Coroutine[Any, Any, ScanPage]:
         _, keys, _, timeout_s = self._selection
         first = self._partitions[0]
         further = self._partitions[-1] - first if self._is_sparse else 0
@@ -339,7 +339,7 @@ class _Reader:
         """Buffer the records of ``page`` that belong to this part, and advance past the page."""
         prefix_length = len(self._selection.keys.bucket)
         source = self._open()
-        requests = source.requests if isinstance(source, LocalSource) else source
+        requests = source.requests
         # A page with ``further`` covers an arc, and so includes partitions of other parts. The
         # empty bytes are a cursor's position, which parts do not use.
         self._found += [

@@ -13,7 +13,7 @@ from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.values import ScanPage
 
 if TYPE_CHECKING:
-    from dynamo_py.client.parts.connection import WorkerRequests
+    from dynamo_py.client.parts.connection import WorkerConnection
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ class LocalSource:
     def __init__(self, requests: Requests, why_local: str) -> None:
         self.requests = requests
         self._why_local = why_local
-        run = getattr(requests, "run", None)  # The trio backend's `run` is its background task.
+        run = getattr(requests.runtime, "run", None)  # In trio, `run` is a background task.
         self._run = None if iscoroutinefunction(run) else run
         self.is_async = self._run is None
 
@@ -60,11 +60,11 @@ def source_of(requests: Requests, timeout_s: float | None) -> ClusterContact | L
         return LocalSource(requests, str(error))
 
 
-def open_source(source: ClusterContact | LocalSource) -> WorkerRequests | LocalSource:
+def open_source(source: ClusterContact | LocalSource) -> WorkerConnection | LocalSource:
     """Connect if necessary. The caller must close the result."""
     if isinstance(source, LocalSource):
         return source
     # Imported here, so that trio and asyncio programs do not load the synchronous backend.
-    from dynamo_py.client.parts.connection import connect_worker
+    from dynamo_py.client.parts.connection import WorkerConnection
 
-    return connect_worker(source)
+    return WorkerConnection(source)

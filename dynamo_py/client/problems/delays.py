@@ -66,7 +66,7 @@ class Delays:
         reports: ProblemReports,
         repeat: Callable[[Tick, float], object] | None,
     ) -> None:
-        """``repeat`` is `Requests.repeat`, or None if the client has no event loop."""
+        """``repeat`` is `TaskRuntime.repeat`, or None if the client has no event loop."""
         self._monotonic = monotonic
         self._reports = reports
         self._repeat = repeat

@@ -83,14 +83,14 @@ class CutReader:
 
         try:
             # A cancelled caller still needs the id, or the nodes would keep the snapshot.
-            await self._requests.run_to_end(take)
+            await self._requests.runtime.run_to_end(take)
         except BaseException:
             await self.release()  # noqa: ASYNC102 - it shields itself
             raise
 
     def keep_renewed(self) -> None:
         """Renew the lease in the background until `release`."""
-        self._stop_renewing = self._requests.repeat(self._renew, RENEW_S)
+        self._stop_renewing = self._requests.runtime.repeat(self._renew, RENEW_S)
 
     async def _renew(self) -> float | None:
         await self._send(RenewCut(self.id), TIMEOUT_S)
@@ -106,7 +106,7 @@ class CutReader:
         if self._stop_renewing is not None:
             self._stop_renewing()
         timeout_s = min(RELEASE_S, self.default_timeout.call_s)
-        await self._requests.run_to_end(partial(self._send, ReleaseCut(self.id), timeout_s))
+        await self._requests.runtime.run_to_end(partial(self._send, ReleaseCut(self.id), timeout_s))
 
     async def _send(self, message: RenewCut | ReleaseCut, timeout_s: float) -> None:
         with suppress(DynamoError):  # At worst the lease expires, which the next read reports.

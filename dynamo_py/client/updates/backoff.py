@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from dynamo_py.client.routing.requests import ATTEMPT_S_MIN, ATTEMPT_SHARE, COMMIT_FACTOR
+from dynamo_py.client.transport.retries import ATTEMPT_S_MIN, ATTEMPT_SHARE, COMMIT_FACTOR
 
 PAUSE_S_MIN = 0.004
 PAUSE_S_MAX = 0.5

@@ -73,7 +73,7 @@ class CommitTurn:
         if self.is_taken or table.process != process_id():  # The function may have forked.
             return []
         deadline = monotonic() + wait_s
-        wakeup = self._requests.wakeup()
+        wakeup = self._requests.runtime.wakeup()
         with table.lock:
             self._wakeup = wakeup
             queues = {key: table.queues.setdefault(key, _TurnQueue()) for key in keys}

@@ -201,7 +201,9 @@ class Update:
                 elif step is NextStep.WAIT:
                     await self._wait()
                 elif len(ticket.queue.round.members) > 1:
-                    await self._requests.run_to_end(self._write)  # Other updates share this write.
+                    await self._requests.runtime.run_to_end(
+                        self._write
+                    )  # Other updates share this write.
                 else:
                     await self._write()
         except BaseException:
@@ -259,7 +261,7 @@ class Update:
         if ticket.wakeup is None:
             # Return without waiting. Another thread may have set the next step before there was a
             # wakeup to signal, so the caller has to check the step again.
-            ticket.wakeup = self._requests.wakeup()
+            ticket.wakeup = self._requests.runtime.wakeup()
         elif not left_s and ticket.queue.expire(ticket):
             raise self._timed_out()
         else:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import cached_property
 from itertools import islice
 
 from dynamo_py.client.routing.many_gets import GETS_IN_FLIGHT_MAX, KeyReply, ManyGets, WantedKey
-from dynamo_py.client.routing.requests import ClosedLinks, RemoteRequests
+from dynamo_py.client.transport.interfaces import RequestPath
+from dynamo_py.client.transport.session import ClientSession
 from dynamo_py.embedded.inline.interpreter_lock import ReaderPauses
 from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.wire.client.buckets import STRONG_KEYS
@@ -58,39 +58,42 @@ async def fetch_many_inline(
     return gets._replace(keys=iter(rest))
 
 
-class InlineRequests(RemoteRequests):
-    """A mixin for a client that reads from a `RecordSource` before it asks its node."""
+class InlineReader:
+    """A `RequestPath` that reads from ``source``, and passes all other requests to ``node``."""
 
-    _source: RecordSource | None
-    _inline_gets = 0
-    _is_embedded = True
+    def __init__(
+        self, source: RecordSource | None, session: ClientSession, node: RequestPath
+    ) -> None:
+        self._source = source
+        self._session = session
+        self._runtime = session.runtime
+        self._node = node
+        self._pauses = ReaderPauses()
+        self._inline_gets = 0
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        """See `RemoteRequests.ask`."""
-        if type(message) is Get and self._source and type(self._links) is not ClosedLinks:
+        """See `Asker.ask`."""
+        if type(message) is Get and self._source and not self._session.is_closed:
             self._inline_gets += 1
-            if self._must_yield() or not self._inline_gets % GETS_BETWEEN_YIELDS:
+            if self._runtime.must_yield() or not self._inline_gets % GETS_BETWEEN_YIELDS:
                 await self._yield()
             if (reply := fetch_inline(self._source, message, timeout_s)) is not None:
                 return reply
         self._pauses.on_request()
-        answer = await super().ask(message, timeout_s=timeout_s)
+        answer = await self._node.ask(message, timeout_s=timeout_s)
         self._pauses.on_reply()
         return answer
-
-    @cached_property
-    def _pauses(self) -> ReaderPauses:
-        return ReaderPauses()
 
     async def _yield(self) -> None:
         """Let other threads and other tasks run."""
         self._pauses.pause_if_busy()
-        await self._let_others_run()
+        if self._runtime.has_event_loop:
+            await self._runtime.sleep(0)
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""
-        if self._source and not self.is_closed:
-            self._must_yield()
-            ring = self.ring_digest
+        if self._source and not self._session.is_closed:
+            self._runtime.must_yield()
+            ring = self._session.router.digest
             gets = await fetch_many_inline(self._source, gets, ring, self._yield)
-        await super().get_each(gets)
+        await self._node.get_each(gets)

@@ -16,7 +16,7 @@ from dynamo_py import open_node, sync
 from dynamo_py.client.backends import on_threads
 from dynamo_py.client.backends.blocking_sockets import look_up
 from dynamo_py.client.routing import router
-from dynamo_py.client.routing.requests import REFRESH_S
+from dynamo_py.client.transport.session import REFRESH_S
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
@@ -69,14 +69,14 @@ def test_ctrl_c_ends_a_call_and_leaves_the_client_usable(cluster):
 def test_a_large_ring_is_fetched_soon_after_a_change_but_not_soon_again(cluster, monkeypatch):
     monkeypatch.setattr(router, "SMALL_RING_NODES", len(cluster.addresses) / 8)
     with sync.connect(*cluster.addresses) as store:
-        requests = store._calls._requests
-        assert isinstance(requests, on_threads.ThreadedRequests)
-        with patch.object(requests, "monotonic", lambda: 0.0), patch.object(requests, "_refresh"):
-            requests._on_stale_ring()
-            assert requests._refresh_at == REFRESH_S
-            requests._start_refresh()
-            requests._on_stale_ring()
-            assert requests._refresh_at == 8 * REFRESH_S
+        runtime = store._calls._requests.runtime
+        assert isinstance(runtime, on_threads.ThreadRuntime)
+        with patch.object(runtime, "monotonic", lambda: 0.0), patch.object(runtime, "_refresh"):
+            runtime.on_stale_ring()
+            assert runtime._refresh_at == REFRESH_S
+            runtime._start_refresh()
+            runtime.on_stale_ring()
+            assert runtime._refresh_at == 8 * REFRESH_S
 
 
 def test_updates_of_several_threads_all_count(tmp_path):
@@ -193,7 +193,7 @@ async def test_a_forked_client_rejects_another_cluster_at_the_same_address(tmp_p
         patch.object(on_threads, "Pool", side_effect=InterruptedError),
         pytest.raises(InterruptedError),
     ):
-        store._calls._requests._restart_after_fork()  # As if a signal handler raised.
+        store._calls._requests.runtime._restart_after_fork()  # As if a signal handler raised.
     async with open_node(tmp_path / "second", listen=address) as second:
         with store, pytest.raises(DynamoError):
             await trio.to_thread.run_sync(lambda: store.bucket("b").put("k", b"v", timeout=0.5))

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.routing import distances
-from dynamo_py.client.routing import requests as requests_module
 from dynamo_py.client.routing.copies import FirstTwoEqual
+from dynamo_py.client.transport import direct_gets
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.latencies import Latencies
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
@@ -42,9 +42,9 @@ def sound_copy(message: Message, **other) -> Copy:
 def cluster(cluster_elsewhere, monkeypatch):
     # However busy this machine is, no node counts as paused, slow or far, and no read times out.
     # Otherwise the client would ask other nodes.
-    monkeypatch.setattr(requests_module, "COPIES_S", 60.0)
+    monkeypatch.setattr(direct_gets, "COPIES_S", 60.0)
     monkeypatch.setattr(distances, "FAR_S", math.inf)
-    monkeypatch.setattr(requests_module, "PAUSED_S", math.inf)
+    monkeypatch.setattr(direct_gets, "PAUSED_S", math.inf)
     monkeypatch.setattr(Latencies, "is_suspect", lambda *_: False)
     monkeypatch.setattr(Latencies, "expected_s", lambda *_: 0.0)
     cluster_elsewhere.answer_all(lambda message: BY_COORDINATOR)
@@ -134,7 +134,7 @@ async def test_after_a_pause_a_silent_node_holds_up_no_get(running_cluster):
         cluster.answer_all(lambda message: BY_COORDINATOR)
         for node in cluster.nodes:
             node.copy = partial(sound_copy, node=node.name)
-        router, bucket = store._requests._router, store.bucket("carts")
+        router, bucket = store._requests.session.router, store.bucket("carts")
         while not all(node.asked for node in cluster.nodes):  # Until there are links to all.
             router.start_hedging(trio.current_time())
             await bucket.get("alice")

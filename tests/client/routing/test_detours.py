@@ -66,10 +66,10 @@ def test_a_call_opens_one_link_if_other_threads_have_borrowed_all_links(cluster,
 
 def test_a_forked_client_does_not_count_the_links_of_its_parent(cluster, monkeypatch):
     with sync.connect(cluster.addresses[0]) as store:
-        requests = store._runner.run.__self__
+        requests = store._calls._requests
         monkeypatch.setattr(on_threads, "process_id", lambda: -1)
-        requests._restart_after_fork()
-        assert not requests._pool.connected()
+        requests.runtime._restart_after_fork()
+        assert not requests.runtime._pool.connected()
 
 
 def test_the_given_address_is_used_early_if_no_other_is_reachable(cluster, run):

@@ -12,7 +12,6 @@ import trio
 
 import dynamo_py
 from builders import build_trio_requests
-from dynamo_py.client.routing import requests as requests_module
 from dynamo_py.client.routing.many_gets import (
     GETS_IN_FLIGHT_MAX,
     GetWindow,
@@ -22,6 +21,8 @@ from dynamo_py.client.routing.many_gets import (
     get_separately,
 )
 from dynamo_py.client.routing.node_stats import NodeStats
+from dynamo_py.client.transport import retries
+from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -122,10 +123,12 @@ async def test_each_get_goes_to_the_node_that_a_single_get_would_try_first(seed,
     stats.gets.next_trial_s = PLENTY_S
     requests = build_trio_requests(real_environment(), tuple(addresses), cluster=None, stats=stats)
     nodes = [RingNode(bytes([n]) * 16, "", each, "", "up") for n, each in enumerate(addresses, 1)]
-    requests._router.learn(Ring("dynamo", bytes(16), 3, 1, nodes, [n % 5 for n in range(16)]))
+    requests.session.router.learn(
+        Ring("dynamo", bytes(16), 3, 1, nodes, [n % 5 for n in range(16)])
+    )
     failed, silent, busy = random.sample(addresses, 3)
     if random.random() < 0.5:
-        requests._router.failed(failed, 1.0)
+        requests.session.router.failed(failed, 1.0)
     if random.random() < 0.5:
         stats.gets.sent(silent, 0.0)
     if random.random() < 0.5:
@@ -133,16 +136,17 @@ async def test_each_get_goes_to_the_node_that_a_single_get_would_try_first(seed,
     prefix = random.choice([b"b", b"sorted/b", b"strong/b"])
     gets = [(key, Get(b"%s\0%s" % (prefix, key.encode()), Quorum(), 1)) for key in KEYS]
 
-    groups = requests._by_first_address(gets, 1.0)
+    order = NodeOrder(requests.session)
+    groups = order.by_first_address(gets, 1.0)
 
     assert {key: address for address, group in groups.items() for key, _ in group} == {
-        key: requests._order(get, requests.partition_of(get.key), stats.gets, 1.0)[0]
+        key: order.order(get, requests.partition_of(get.key), stats.gets, 1.0)[0]
         for key, get in gets
     }
 
 
 def test_each_key_has_its_own_retries_and_errors(run, cluster_elsewhere, monkeypatch):
-    monkeypatch.setattr(requests_module, "PAUSE_S", 0.001)
+    monkeypatch.setattr(retries, "PAUSE_S", 0.001)
     first_replies: dict[bytes, list] = {
         b"b\x001": [PermissionDenied("not this key")],
         b"b\x002": [Done()],
@@ -171,8 +175,8 @@ def test_each_key_has_its_own_retries_and_errors(run, cluster_elsewhere, monkeyp
 
 @pytest.mark.parametrize("fault", ["silent", "disconnected"])
 def test_the_gets_of_a_failed_node_go_to_other_nodes(fault, run, cluster_elsewhere, monkeypatch):
-    monkeypatch.setattr(requests_module, "ATTEMPT_S_MIN", 0.1)
-    monkeypatch.setattr(requests_module, "ATTEMPT_SHARE", 0.0)
+    monkeypatch.setattr(retries, "ATTEMPT_S_MIN", 0.1)
+    monkeypatch.setattr(retries, "ATTEMPT_SHARE", 0.0)
     failed = []
 
     def script(node, get):
@@ -219,15 +223,15 @@ async def test_a_cancelled_call_leaves_no_get_counted_as_in_flight(running_clust
         requests = build_trio_requests(
             real_environment(), cluster.addresses, cluster=None, stats=stats
         )
-        nursery.start_soon(requests.run)
-        await requests.wait_connected()
+        nursery.start_soon(requests.runtime.run)
+        await requests.runtime.connect()
         wanted = ((key, b"b\0" + key.encode()) for key in KEYS)
         async with trio.open_nursery() as call:
             call.start_soon(requests.get_each, ManyGets(wanted, Quorum(), lambda: PLENTY_S, len))
             await cluster.wait(lambda: len(node.asked) == 10 + GETS_IN_FLIGHT_MAX)
             call.cancel_scope.cancel()
         assert stats.gets.in_flight(node.address) >= GETS_IN_FLIGHT_MAX
-        requests._links.keep([])
+        requests.session.links.keep([])
         assert stats.gets.in_flight(node.address) == 0
         nursery.cancel_scope.cancel()
 

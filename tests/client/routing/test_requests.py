@@ -12,10 +12,11 @@ import trio.testing
 
 from builders import build_trio_requests
 from dynamo_py.client.backends import on_trio
-from dynamo_py.client.backends.on_trio import TrioRequests
-from dynamo_py.client.routing import requests as requests_module
+from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.client.routing.requests import ask_for
 from dynamo_py.client.routing.router import Router
+from dynamo_py.client.transport import retries
+from dynamo_py.client.transport.client import StoreClient
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import (
     DeadlineExceeded,
@@ -41,8 +42,8 @@ PLENTY_S = 30.0
 
 @pytest.fixture(autouse=True)
 def short_attempts(monkeypatch):
-    monkeypatch.setattr(requests_module, "ATTEMPT_S_MIN", 0.2)
-    monkeypatch.setattr(requests_module, "ATTEMPT_SHARE", 0.01)
+    monkeypatch.setattr(retries, "ATTEMPT_S_MIN", 0.2)
+    monkeypatch.setattr(retries, "ATTEMPT_SHARE", 0.01)
 
 
 @pytest.fixture(autouse=True)
@@ -75,23 +76,24 @@ async def until(is_so: Callable[[], bool]) -> None:
 @asynccontextmanager
 async def connected(cluster, *, to=None):
     """Requests with a live link to every node, which go to the first one where they can."""
-    requests = build_trio_requests(real_environment(), to or cluster.addresses, cluster=None)
-    requests._router = Router(to or cluster.addresses)
+    requests = build_trio_requests(
+        real_environment(), to or cluster.addresses, cluster=None, stats=NodeStats()
+    )
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(requests.run)
-        await requests.wait_connected()
-        await until(lambda: all(map(requests._links.is_connected, cluster.addresses)))
+        nursery.start_soon(requests.runtime.run)
+        await requests.runtime.connect()
+        await until(lambda: all(map(requests.session.links.is_connected, cluster.addresses)))
         yield requests
         nursery.cancel_scope.cancel()
 
 
-def put(requests: TrioRequests, key: bytes = b"b\0k") -> Put:
+def put(requests: StoreClient, key: bytes = b"b\0k") -> Put:
     return Put(key, b"v", b"", requests.write_id(), 0, Quorum(), requests.ring_digest)
 
 
-def in_order(cluster, requests: TrioRequests, key: bytes = b"b\0k"):
+def in_order(cluster, requests: StoreClient, key: bytes = b"b\0k"):
     """The nodes in the order in which this key's requests try them."""
-    routing = requests._router.routing
+    routing = requests.session.router.routing
     assert routing is not None
     return [cluster.by_address(a) for a in routing.order(routing.partition_of(key))]
 
@@ -110,7 +112,7 @@ async def test_a_request_goes_to_the_keys_first_primary(running_cluster):
 async def test_requests_for_a_strong_key_go_to_the_node_that_decides(running_cluster):
     async with running_cluster(4) as cluster, connected(cluster) as requests:
         cluster.answer_all(lambda message: STORED if isinstance(message, Put) else FETCHED)
-        routing = requests._router.routing
+        routing = requests.session.router.routing
         for number in range(20):
             key = b"strong/b\0key %d" % number
             first = cluster.by_address(next(routing.arbiters(routing.partition_of(key))))
@@ -135,14 +137,15 @@ async def test_a_node_that_is_still_connecting_does_not_count_as_failed(
 ):
     async with running_cluster(3) as cluster:
         first, second, given = sorted(cluster.addresses)
-        requests = build_trio_requests(real_environment(), (given,), cluster=None)
-        requests._router = Router((given,))
+        requests = build_trio_requests(
+            real_environment(), (given,), cluster=None, stats=NodeStats()
+        )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(requests.run)
-            await requests.wait_connected()
-            assert requests._links.is_new(first)
+            nursery.start_soon(requests.runtime.run)
+            await requests.runtime.connect()
+            assert requests.session.links.is_new(first)
             await requests.ask(put(requests), timeout_s=PLENTY_S)
-            await until(lambda: not requests._links.is_new(first))
+            await until(lambda: not requests.session.links.is_new(first))
             await requests.ask(put(requests), timeout_s=PLENTY_S)
             asked = [len(cluster.by_address(each).asked) for each in (first, second, given)]
             assert asked == [1, 0, 1]
@@ -283,7 +286,7 @@ async def test_a_quorum_missed_until_the_deadline_is_the_final_error(running_clu
 
 async def test_a_request_outlasts_over_a_thousand_failed_rounds(running_cluster, monkeypatch):
     """The pause must stop doubling, because 2**1024 does not fit into a float."""
-    monkeypatch.setattr("dynamo_py.client.routing.requests.PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr("dynamo_py.client.transport.retries.PAUSE_S_MAX", 0.0)
     failures = (QuorumNotMet("1 of 2", required=2, acked=("n1",)) for _ in range(1100))
     async with running_cluster(1) as cluster, connected(cluster) as requests:
         cluster.answer_all(lambda message: next(failures, STORED))
@@ -306,7 +309,7 @@ async def test_with_all_nodes_gone_the_write_did_not_happen(running_cluster):
     async with running_cluster(2) as cluster, connected(cluster) as requests:
         for node in cluster.nodes:
             node.stop()
-        await until(lambda: not any(map(requests._links.is_connected, cluster.addresses)))
+        await until(lambda: not any(map(requests.session.links.is_connected, cluster.addresses)))
         with pytest.raises(NodeUnavailable) as caught:
             await requests.ask(put(requests), timeout_s=0.3)
         assert caught.value.outcome == "not_applied"
@@ -318,7 +321,7 @@ async def test_what_a_node_answers_is_told_rather_than_that_another_one_is_gone(
         cluster.answer_all(lambda message: NodeUnavailable("this node has just started"))
         for node in cluster.nodes[1:]:
             node.stop()
-        await until(lambda: sum(map(requests._links.is_connected, cluster.addresses)) == 1)
+        await until(lambda: sum(map(requests.session.links.is_connected, cluster.addresses)) == 1)
         with pytest.raises(NodeUnavailable, match="has just started"):
             await requests.ask(put(requests), timeout_s=0.3)
 
@@ -372,7 +375,7 @@ async def test_a_node_that_comes_back_is_asked_again(running_cluster):
         (node,) = cluster.nodes
         async with trio.open_nursery() as nursery:
             node.stop()
-            await until(lambda: not requests._links.is_connected(node.address))
+            await until(lambda: not requests.session.links.is_connected(node.address))
             await node.start(nursery, node.address)
             assert await requests.ask(put(requests), timeout_s=PLENTY_S) == STORED
             nursery.cancel_scope.cancel()
@@ -389,7 +392,7 @@ async def test_a_node_is_asked_first_again_once_the_ring_shows_it_up(running_clu
             assert usually_first not in first
             cluster.tell_ring()
             with trio.fail_after(PLENTY_S):
-                await until(lambda: not requests._router.has_down)
+                await until(lambda: not requests.session.router.has_down)
             first = [in_order(cluster, requests, b"b\0%d" % n)[0] for n in range(20)]
             assert usually_first in first
 
@@ -404,11 +407,11 @@ async def test_a_larger_ring_is_fetched_less_often_while_a_node_is_down(
     async def fetch():
         fetched_s.append(trio.current_time())
 
-    monkeypatch.setattr(requests, "_fetch_ring", fetch)
+    monkeypatch.setattr(requests.session, "fetch_ring", fetch)
     monkeypatch.setattr(Router, "has_down", True)
-    requests._router.refresh_factor = factor
+    requests.session.router.refresh_factor = factor
     with trio.move_on_after(5 * factor):
-        await requests._refresh()
+        await requests.runtime._refresh()
     assert fetched_s == expected_s
 
 
@@ -430,9 +433,9 @@ async def test_write_ids_are_sixteen_bytes_and_differ():
 # --- slow nodes ---------------------------------------------------------------------------------
 
 
-def found_slow(requests: TrioRequests, address: str, message) -> None:
+def found_slow(requests: StoreClient, address: str, message) -> None:
     """Let requests like ``message`` have taken very long at ``address``."""
-    measured, now = requests._router.measured(message), requests.monotonic()
+    measured, now = requests.session.router.measured(message), requests.monotonic()
     assert measured is not None
     measured.sent(address, now - 5 * SLOW_S)
     measured.end(address, now - 5 * SLOW_S, now, is_answered=True)
@@ -441,7 +444,7 @@ def found_slow(requests: TrioRequests, address: str, message) -> None:
 async def test_a_slow_node_is_passed_over_and_probed_with_an_extra_get(
     running_cluster, some_are_slow, monkeypatch
 ):
-    monkeypatch.setattr(requests_module, "ATTEMPT_S_MIN", PLENTY_S)
+    monkeypatch.setattr(retries, "ATTEMPT_S_MIN", PLENTY_S)
     get = Get(b"b\0k", Quorum(), 1)
     async with running_cluster(3) as cluster, connected(cluster) as requests:
         one, two, three = in_order(cluster, requests)
@@ -464,7 +467,7 @@ async def test_a_slow_node_is_probed_with_a_put_that_is_due(running_cluster, som
         assert await requests.ask(first, timeout_s=PLENTY_S) == STORED
         assert (one.asked, two.asked) == ([first], [])
         found_slow(requests, one.address, first)
-        measured = requests._router.measured(first)
+        measured = requests.session.router.measured(first)
         assert measured is not None
         measured._peers[one.address].probe_s += PLENTY_S
         assert await requests.ask(second, timeout_s=PLENTY_S) == STORED
@@ -474,14 +477,14 @@ async def test_a_slow_node_is_probed_with_a_put_that_is_due(running_cluster, som
 async def test_a_node_that_stops_answering_is_passed_over_while_a_request_waits_for_it(
     running_cluster, some_are_slow, monkeypatch
 ):
-    monkeypatch.setattr(requests_module, "ATTEMPT_S_MIN", PLENTY_S)
+    monkeypatch.setattr(retries, "ATTEMPT_S_MIN", PLENTY_S)
     monkeypatch.setattr(latencies_module, "SLOW_S", 0.01)
     get = Get(b"b\0k", Quorum(), 1)
     async with running_cluster(3) as cluster, connected(cluster) as requests:
         one = in_order(cluster, requests)[0]
         cluster.answer_all(lambda message: Fetched(None, 0, ["n1"], False, 1))
         one.script = lambda message: None
-        measured = requests._router.measured(get)
+        measured = requests.session.router.measured(get)
         assert measured is not None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: requests.ask(get, timeout_s=PLENTY_S))
@@ -501,7 +504,7 @@ async def test_a_node_that_has_recovered_is_asked_first_again(running_cluster, s
         one, _, _ = in_order(cluster, requests)
         cluster.answer_all(lambda message: Fetched(None, 0, ["n1"], False, 1))
         found_slow(requests, one.address, get)
-        measured = requests._router.measured(get)
+        measured = requests.session.router.measured(get)
         assert measured is not None
         with trio.fail_after(PLENTY_S):
             while measured.slow(cluster.addresses, requests.monotonic()):

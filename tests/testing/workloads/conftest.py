@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 
 import pytest
 import trio
 
 import dynamo_py
-from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.backends.trio_waits import TrioTasks
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.client.timeouts import DefaultTimeout
@@ -71,14 +70,7 @@ class Spoiled:
     async def pause(self, seconds_max: float) -> None:
         await self._honest.pause(seconds_max)
 
-    def shield(self) -> AbstractContextManager[object]:
-        return self._honest.shield()
-
-    def wakeup(self) -> TrioWakeup:
-        return TrioWakeup()
-
-    async def run_to_end(self, task) -> None:
-        await run_to_end(task)
+    runtime = TrioTasks(lambda: pytest.fail("this store has no background work"))
 
     async def in_parallel(self, task, count: int) -> None:
         await self._honest.in_parallel(task, count)

@@ -39,13 +39,11 @@ class FakeAdmin:
 
 
 class NoConnection:
-    """Stands for `ThreadedRequests`: runs what commands ask of a store that needs no connection."""
+    """Stands for `StoreClient`: runs what commands ask of a store that needs no connection."""
 
     def __init__(self, *_: object, **__: object) -> None:
         self.monotonic = time.monotonic
-
-    def require_region(self, name: str) -> None:
-        """Accept any region."""
+        self.runtime = self
 
     def connect(self, timeout_s: float) -> None:
         """Nothing to connect to."""
@@ -75,7 +73,7 @@ def use_store(monkeypatch: pytest.MonkeyPatch) -> Callable[[object], None]:
             yield SimpleNamespace(low_level=SimpleNamespace(requests=NoConnection()))
 
         monkeypatch.setattr("dynamo_py.client.connecting.connect", connect)
-        monkeypatch.setattr("dynamo_py.client.backends.on_threads.ThreadedRequests", NoConnection)
+        monkeypatch.setattr("dynamo_py.client.transport.client.StoreClient", NoConnection)
         monkeypatch.setattr("dynamo_py.client.bucket.Store", lambda requests: store)
         monkeypatch.setattr(trio, "run", run_without_waiting)
 

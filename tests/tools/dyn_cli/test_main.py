@@ -23,7 +23,7 @@ from dyn_cli.framework.failures import (
 from dyn_cli.framework.suggestions import SUGGESTIONS
 from dyn_cli.main import error_document, run
 from dynamo_py import errors
-from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.backends.on_threads import ThreadRuntime
 from dynamo_py.client.routing.attempts import no_node_answered
 
 HELP_CHARACTERS_MAX = 62
@@ -39,7 +39,7 @@ def fail_with(monkeypatch):
             raise error
 
         # Of the class: a module that is first imported now would keep a function put in its place.
-        monkeypatch.setattr(ThreadedRequests, "connect", raise_it)
+        monkeypatch.setattr(ThreadRuntime, "connect", raise_it)
 
     return arm
 

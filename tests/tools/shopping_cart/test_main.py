@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_py import errors
 from dynamo_py.carts import BrokenCart
-from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.backends.on_threads import ThreadRuntime
 from shopping_cart.main import run
 
 
@@ -54,7 +54,7 @@ def test_an_error_of_the_store_is_one_line_and_a_status(
     def refuse(*arguments):
         raise error
 
-    monkeypatch.setattr(ThreadedRequests, "connect", refuse)
+    monkeypatch.setattr(ThreadRuntime, "connect", refuse)
     assert run(["--node", unused_address, "show", "alice"]) == status
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith(f"shopping-cart: {error}")

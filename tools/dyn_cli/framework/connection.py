@@ -54,7 +54,9 @@ def with_store(
     not finish in time.
     """
     from dynamo_py.client.arguments import checked_access, options_from, required_region
-    from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadedRequests
+    from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadRuntime
+    from dynamo_py.client.transport.client import StoreClient
+    from dynamo_py.client.transport.connector import Connector
     from dynamo_py.errors import DeadlineExceeded
     from dynamo_py.runtime.loop.real_clock import clock_and_random
 
@@ -67,22 +69,22 @@ def with_store(
             nodes, access = checked_access(
                 settings.nodes, options.get("credential"), options.get("tls")
             )
-            requests = ThreadedRequests(
-                clock_and_random, nodes, cluster=options.get("cluster"), access=access
-            )
-            requests.require_region(required_region(options.get("region")))
+            region = required_region(options.get("region"))
+            connector = Connector(nodes, access, cluster=options.get("cluster"), region=region)
+            requests = StoreClient(ThreadRuntime(clock_and_random), connector)
         else:
             from dynamo_py.sync.node import shared_requests
 
             directory = _embedded_store(settings, timeout_s)
             cleanup.callback(directory.close)
             requests = shared_requests(directory)
-        cleanup.callback(requests.close)
+        runtime = requests.runtime
+        cleanup.callback(runtime.close)
         deadline_s = requests.monotonic() + (inf if timeout_s is None else timeout_s + GRACE_S)
         try:
             if settings.data is None:
-                requests.connect(timeout_s or CONNECTING_S)
-            return requests.run_within(deadline_s - requests.monotonic(), call.run(requests))
+                runtime.connect(timeout_s or CONNECTING_S)
+            return runtime.run_within(deadline_s - requests.monotonic(), call.run(requests))
         except DeadlineExceeded:
             raise  # A single request timed out. Its error is more specific than the one below.
         except TimeoutError:
