@@ -100,13 +100,15 @@ class Run:
         draw, network = self.draw, self.network
         for _ in range(draw.randrange(12)):
             source, target = draw.sample(HOSTS, 2)
-            fault = draw.choice(["block", "slow", "lose", "heal", "crash"])
+            fault = draw.choice(["block", "slow", "lose", "throttle", "heal", "crash"])
             if fault == "block":
                 network.block([(source, target)])
             elif fault == "slow":
                 network.slow({(source, target): draw.random() * 0.1})
             elif fault == "lose":
                 network.lose([(source, target)], draw.random() * 0.5)
+            elif fault == "throttle":
+                network.throttle([(source, target)], draw.choice([1e5, 1e7]))
             elif fault == "heal":
                 network.end_all()
             elif draw.random() < 0.4:

@@ -14,7 +14,8 @@ bytes until the window is full. A stopped pipe retransmits as Linux does, after 
 exponential backoff. So it resumes only some time after its route has reopened. A segment that is
 lost at random is retransmitted on the same schedule, and delays the segments behind it.
 Acknowledgements and window updates are not modelled. Closing a connection with unread bytes resets
-it. Bytes that arrived before a reset can still be read.
+it. Bytes that arrived before a reset can still be read. On a throttled route, bytes wait for their
+turn at a `Bottleneck` before they are in flight.
 
 Once a process is cut off, its sockets are permanently silent. Sent data vanishes, receives and
 connects wait until they are cancelled, and no call raises. So nothing that a crashed node does in a
@@ -62,6 +63,7 @@ from dynamo_py.runtime.loop.phases import Reader
 from dynamo_py.runtime.loop.signal import Latch, Signal
 from dynamo_py.runtime.loop.task_reader import fail_trio_run, read_in_phases
 from dynamo_py.testing.machines.alarms import Alarm
+from dynamo_py.testing.machines.bottleneck import Bottleneck
 from dynamo_py.testing.machines.process_loop import ProcessLoop
 from dynamo_py.testing.machines.processor import Processor
 
@@ -117,14 +119,15 @@ class _Fault:
     """The affected directions, each with the delay that the fault adds, which may be 0."""
     is_blocked: bool = False
     lost_share: float = 0.0
+    bottleneck: Bottleneck | None = None
 
 
 class Network:
     """A simulated network of named machines, with methods that inject faults between them.
 
     A machine's name is the host part of its addresses, such as ``n1`` in ``n1:7700``. Faults may
-    overlap, and each direction is affected by all of its active faults. `block`, `slow` and `lose`
-    each return a function that ends the fault. It is safe to call that function more than once.
+    overlap, and each direction is affected by all of its active faults. `block`, `slow`, `lose` and
+    `throttle` each return a function that ends the fault, which is safe to call more than once.
     """
 
     def __init__(
@@ -216,8 +219,17 @@ class Network:
         """
         return self._start_fault(_Fault(dict.fromkeys(pairs, 0.0), lost_share=share))
 
+    def throttle(self, pairs: Iterable[Pair], bytes_per_s: float) -> Callable[[], None]:
+        """Make the (source, target) directions share one line that carries ``bytes_per_s``. Return
+        a function that removes the limit.
+
+        If faults overlap, a direction uses only the slowest of its lines.
+        """
+        bottleneck = Bottleneck(bytes_per_s, self.events.add)
+        return self._start_fault(_Fault(dict.fromkeys(pairs, 0.0), bottleneck=bottleneck))
+
     def end_all(self) -> None:
-        """End all faults that were started with `block`, `slow` or `lose`."""
+        """End all faults that were started with `block`, `slow`, `lose` or `throttle`."""
         for fault in list(self._faults):
             self._end(fault)
 
@@ -246,6 +258,8 @@ class Network:
             if route.delay_s != delay_s:
                 self.trace.note("slow", *pair, delay_s)
             route.is_blocked, route.lost_share, route.delay_s = is_blocked, lost_share, delay_s
+            lines = (fault.bottleneck for fault in faults if fault.bottleneck)
+            route.bottleneck = min(lines, key=lambda line: line.bytes_per_s, default=None)
 
     def forget_connections(self, one: str, other: str) -> None:
         """Silently drop all further traffic on the existing connections between two hosts.
@@ -398,6 +412,7 @@ class NetworkPath:
         self.is_blocked = False
         self.delay_s = 0.0
         self.lost_share = 0.0
+        self.bottleneck: Bottleneck | None = None
         self.losses = 0
         """The number of times that the latest segment was lost before its `arrival`."""
         self.stopped: dict[Pipe, None] = {}
@@ -469,6 +484,9 @@ class Pipe:
         self.route = route
         self.in_flight: deque[Segment] = deque()
         """The segments in sending order, which is also their order of arrival."""
+        self.unsent: deque[Segment] = deque()
+        """The segments that wait at a bottleneck, each due when its process has produced it."""
+        self._awaits_turn = False
         self.is_forgotten = False
         """Whether a firewall has lost track of the connection, and drops its segments."""
         self.is_stopped = False
@@ -485,6 +503,38 @@ class Pipe:
 
     def put(self, what: bytes | Control, leaves_in_s: float = 0.0) -> None:
         """Send ``what`` in ``leaves_in_s`` seconds, after everything that was put before."""
+        if self.route.bottleneck is None and not self.unsent:
+            self._transmit(what, leaves_in_s)
+        else:
+            self.unsent.append(Segment(trio.current_time() + leaves_in_s, what))
+            self._request_turn()
+
+    def _request_turn(self) -> None:
+        """Queue up at the route's bottleneck, or send everything if it has been removed."""
+        if self.route.bottleneck is None:
+            while self.unsent:
+                segment = self.unsent.popleft()
+                self._transmit(segment.what, max(0.0, segment.due - trio.current_time()))
+        elif self.unsent and not (self._awaits_turn or self.is_stopped):
+            self._awaits_turn = True
+            self.route.bottleneck.request_turn(self._send_slice)
+
+    def _send_slice(self, bottleneck: Bottleneck) -> None:
+        self._awaits_turn = False
+        left_bytes = bottleneck.slice_bytes
+        while self.unsent and left_bytes:
+            segment = self.unsent.popleft()
+            what = segment.what
+            if isinstance(what, bytes) and len(what) > left_bytes:
+                self.unsent.appendleft(Segment(segment.due, what[left_bytes:]))
+                what = what[:left_bytes]
+            size_bytes = len(what) if isinstance(what, bytes) else 0
+            left_bytes -= size_bytes
+            leaves_s = max(segment.due, bottleneck.occupy(size_bytes))
+            self._transmit(what, leaves_s - trio.current_time())
+        self._request_turn()
+
+    def _transmit(self, what: bytes | Control, leaves_in_s: float) -> None:
         if self.is_stopped or not self._is_passable:
             # The segment gets its arrival time only when the pipe resumes.
             self.in_flight.append(Segment(inf, what))
@@ -498,7 +548,8 @@ class Pipe:
         self._send(Segment(due, what))
 
     def truncate(self, count: int) -> None:
-        """Drop all segments in flight except the first ``count``."""
+        """Drop all segments except the first ``count`` that are in flight."""
+        self.unsent.clear()
         while len(self.in_flight) > count:
             self.in_flight.pop()
         if self.is_stopped and not self.in_flight:
@@ -566,6 +617,7 @@ class Pipe:
             due = due if segment.due == inf else max(due, segment.due)
             self._send(Segment(due, segment.what))
         self._last_due = due
+        self._request_turn()
 
     def _check(self) -> None:
         assert self.is_stopped == (self in self.route.stopped)
@@ -735,8 +787,9 @@ class SimulatedConnection:
         return PathStats(self.pipe.sent + self.pipe.lost, self.pipe.lost, round_trip_s)
 
     def unacknowledged_bytes(self) -> int:
-        """Return the number of bytes in flight."""
-        return sum(len(s.what) for s in self.pipe.in_flight if isinstance(s.what, bytes))
+        """Return the number of bytes that are in flight, or wait at a bottleneck."""
+        segments = (*self.pipe.in_flight, *self.pipe.unsent)
+        return sum(len(s.what) for s in segments if isinstance(s.what, bytes))
 
     def tolerate_stalls(self) -> None:
         """Do nothing, because simulated networks have no buffering proxies."""
@@ -850,8 +903,8 @@ class SimulatedConnection:
 
     def _send_reset(self) -> None:
         """Send a reset, unless a reset is already in flight."""
-        in_flight = self.pipe.in_flight
-        if not (in_flight and in_flight[-1].what is Control.RESET):
+        latest = self.pipe.unsent or self.pipe.in_flight
+        if not (latest and latest[-1].what is Control.RESET):
             self.pipe.put(Control.RESET)
 
     def _was_read(self, size: int) -> None:

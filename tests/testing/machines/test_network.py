@@ -493,3 +493,14 @@ async def test_a_new_boot_cuts_off_the_one_before_it(autojump_clock):
         with pytest.raises(NodeUnavailable, match=LOST):
             await ours.receive_some(10)
         assert not world.network.machine("n2").boot.connections
+
+
+async def test_bytes_trickle_through_a_throttled_route_that_connections_share(autojump_clock):
+    async with running(latency=EVEN) as world:
+        (bulk, bulk_end), (small, small_end) = await world.connected(), await world.connected()
+        world.network.throttle([("n1", "n2")], 200_000)
+        await bulk.send_all(bytes(400_000))
+        await small.send_all(b"x")
+        assert await lasts(small_end.receive_some, 1) < 0.02
+        assert 1.95 < await lasts(world.receive_exactly, bulk_end, 400_000) < 2.05
+        assert max(size for *_, size in world.notes.of("segment")) == 2000
