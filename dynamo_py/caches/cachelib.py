@@ -10,13 +10,15 @@ cachelib.serializers.JSONSerializer()``.
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypedDict, Unpack
 
-from dynamo_py.caches.entries import CacheEntries, missing_package
+from dynamo_py.caches.entries import CacheEntries, as_bytes, missing_package, warn_of_ignored
 from dynamo_py.caches.stores import Nodes, location_of
 from dynamo_py.client.values.markers import NEVER, Never
-from dynamo_py.errors import SomeFailed
+from dynamo_py.errors import DynamoError, SomeFailed
 
 try:
     from cachelib import BaseCache
@@ -25,6 +27,16 @@ except ModuleNotFoundError as error:
     raise missing_package("cachelib", "cachelib", error) from None
 
 Timeout = int | timedelta | Never | None
+
+_FLASK_DEFAULT_PREFIX = "flask_cache_"
+"""The default of ``CACHE_KEY_PREFIX``. It is not applied, because existing entries lack it."""
+
+
+class _RedisOptions(TypedDict, total=False):
+    """The options of cachelib's ``RedisCache`` that apply to this backend too."""
+
+    key_prefix: str | Callable[[], str] | None
+    check_connection: bool
 
 
 class DynamoPyCache(BaseCache):
@@ -50,16 +62,23 @@ class DynamoPyCache(BaseCache):
         tls: Any = None,
         credential: str | None = None,
         region: str | None = None,
+        **like_redis: Unpack[_RedisOptions],
     ) -> None:
-        """Give each cache its own ``bucket``, because `clear` deletes all keys in it.
+        """Give each cache its own ``bucket`` or ``key_prefix``, which limit what `clear` deletes.
 
+        ``check_connection`` connects immediately, and raises `RuntimeError` if that fails.
         ``region``, ``tls`` and ``credential`` are passed to `dynamo_py.sync.connect`.
         """
         if of_flask_caching:
-            # Flask-Caching before 2.5 passes its app, its config, CACHE_ARGS and CACHE_OPTIONS.
-            _, args, options = of_flask_caching
+            # Flask-Caching passes its app, its config, CACHE_ARGS and CACHE_OPTIONS.
+            config, args, options = of_flask_caching
             self.__init__(*args, **options)  # type: ignore[misc]
+            self._apply_flask_config(config)
             return
+        if unknown := like_redis.keys() - _RedisOptions.__optional_keys__:
+            raise TypeError(f"DynamoPyCache got an unexpected keyword argument {min(unknown)!r}")
+        self.key_prefix = like_redis.get("key_prefix") or ""
+        self._apply_flask_config(_withheld_flask_config(self))
         self._is_endless = default_timeout is NEVER
         timeout = 0 if self._is_endless else default_timeout
         super().__init__(timeout)  # type: ignore[arg-type, unused-ignore]
@@ -68,61 +87,77 @@ class DynamoPyCache(BaseCache):
         self._entries = CacheEntries(
             location_of(nodes, url),
             bucket,
-            dumps=lambda value: self.serializer.dumps(value),
+            dumps=lambda value: as_bytes(self.serializer.dumps(value)),
             loads=lambda data: self.serializer.loads(data),
             access={"tls": tls, "credential": credential, "region": region},
         )
+        if like_redis.get("check_connection"):
+            try:
+                self._entries.has("check_connection")
+            except DynamoError as error:
+                raise RuntimeError(f"could not connect to the store: {error}") from error
+
+    def _apply_flask_config(self, config: Mapping[str, Any]) -> None:
+        if (prefix := config.get("CACHE_KEY_PREFIX")) and prefix != _FLASK_DEFAULT_PREFIX:
+            self.key_prefix = prefix
+        for_redis = [name for name in config if name.startswith("CACHE_REDIS_") and config[name]]
+        warn_of_ignored(for_redis, "set url and bucket in CACHE_OPTIONS")
 
     def __repr__(self) -> str:
         return self._entries.repr_of(self)
 
     def get(self, key: str) -> Any:
         """Return the value of ``key``, or None if it is not cached."""
-        return self._entries.get(key)
+        return self._entries.get(self._name(key))
 
     def get_many(self, *keys: str) -> list[Any]:
         """Return a list with the value of each key, and None for each key that is not cached."""
-        found = self._entries.get_many(keys)
-        return [found.get(key) for key in keys]
+        names = list(map(self._name, keys))
+        return list(map(self._entries.get_many(names).get, names))
 
     def has(self, key: str) -> bool:
         """Return whether ``key`` is cached."""
-        return self._entries.has(key)
+        return self._entries.has(self._name(key))
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         """Store a value, replacing any existing value. Always returns True."""
-        self._entries.set(key, value, self._ttl(timeout))
+        self._entries.set(self._name(key), value, self._ttl(timeout))
         return True
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[Any]:
         """Store many values, and return the keys that were written."""
+        values = {self._name(key): value for key, value in mapping.items()}
         try:
-            self._entries.set_many(mapping, self._ttl(timeout))
+            self._entries.set_many(values, self._ttl(timeout))
         except SomeFailed as failed:
-            return [key for key in mapping if key not in failed.errors]
+            return [key for key in mapping if self._name(key) not in failed.errors]
         return list(mapping)
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         """Store a value only if the key has none, and return whether it was stored."""
-        return self._entries.add(key, value, self._ttl(timeout))
+        return self._entries.add(self._name(key), value, self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""
-        return self._entries.delete(key)
+        return self._entries.delete(self._name(key))
 
     def delete_many(self, *keys: str) -> list[Any]:
         """Delete many keys, and return the keys that no longer have a value."""
         try:
-            self._entries.delete_many(keys)
+            self._entries.delete_many(list(map(self._name, keys)))
         except SomeFailed as failed:
             if not self.ignore_delete_many_errors:
                 raise RuntimeError(f"Failed to delete keys: {failed}") from failed
-            return [key for key in keys if key not in failed.errors]
+            return [key for key in keys if self._name(key) not in failed.errors]
         return list(keys)
 
+    def unlink(self, *keys: str) -> list[Any]:
+        """The same as `delete_many`."""
+        return self.delete_many(*keys)
+
     def clear(self) -> bool:
-        """Delete all keys of this cache."""
-        self._entries.clear()
+        """Delete all keys of the bucket that start with ``key_prefix``."""
+        self._entries.clear(self._name(""))
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
@@ -130,13 +165,37 @@ class DynamoPyCache(BaseCache):
 
         A missing key starts at 0. An existing key keeps its expiry time.
         """
-        return self._entries.count(key, delta, ttl=self._ttl(None))
+        return self._entries.count(self._name(key), delta, ttl=self._ttl(None))
 
     def dec(self, key: str, delta: int = 1) -> int:
         """Subtract ``delta`` from a number, and return the new value. See `inc`."""
         return self.inc(key, -delta)
 
+    def _name(self, key: Any) -> Any:
+        """Return the key in the bucket."""
+        prefix = self.key_prefix() if callable(self.key_prefix) else self.key_prefix
+        return prefix.encode() + key if isinstance(key, bytes) else f"{prefix}{key}"
+
     def _ttl(self, timeout: Timeout) -> float | Never | None:
         if timeout is NEVER or (timeout is None and self._is_endless):
             return NEVER
-        return self._normalize_timeout(timeout) or None  # type: ignore[arg-type, unused-ignore]
+        seconds = self._normalize_timeout(timeout)  # type: ignore[arg-type, unused-ignore]
+        return None if seconds in (0, -1) else seconds  # Both mean "never" with Redis.
+
+
+def _withheld_flask_config(cache: DynamoPyCache) -> Mapping[str, Any]:
+    """Return the settings of Flask-Caching if it is creating ``cache`` without passing them.
+
+    It does that if ``CACHE_TYPE`` contains "cachelib". Only its stack frame has the settings then,
+    and without ``CACHE_KEY_PREFIX``, applications would serve each other's pages.
+    """
+    frame = inspect.currentframe()
+    frame = frame and frame.f_back
+    while frame and frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is cache:
+        frame = frame.f_back
+    if frame is None or frame.f_globals.get("__name__") != "flask_caching":
+        return {}
+    config: Mapping[str, Any] | None = frame.f_locals.get("config")
+    if config is None:
+        warn_of_ignored(["CACHE_KEY_PREFIX"], "use dynamo_py.caches.flask.DynamoPyCache")
+    return config if config and "cachelib" in config["CACHE_TYPE"] else {}

@@ -17,12 +17,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dynamo_py.caches.entries import CacheEntries, check_options, missing_package
+from dynamo_py.caches.entries import (
+    CacheEntries,
+    as_bytes,
+    check_options,
+    missing_package,
+    warn_of_ignored,
+)
 from dynamo_py.caches.stores import ACCESS, Nodes
 from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.errors import SomeFailed
 
 try:
+    from asgiref.sync import sync_to_async
     from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
     from django.core.cache.backends.redis import RedisSerializer
     from django.utils.module_loading import import_string
@@ -30,7 +37,7 @@ except ModuleNotFoundError as error:
     raise missing_package("django", "django", error) from None
 
 _DJANGO_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
-"""Options that Django reads itself."""
+"""The options with which Django's local backends limit their size."""
 
 
 class DynamoPyCache(BaseCache):
@@ -52,22 +59,16 @@ class DynamoPyCache(BaseCache):
             self.default_timeout = NEVER
         options = params.get("OPTIONS", {})
         check_options(options, ("bucket", "serializer", *ACCESS, *_DJANGO_OPTIONS))
-        serializer = options.get("serializer", RedisSerializer)
+        warn_of_ignored(options.keys() & _DJANGO_OPTIONS, "only timeouts limit the cache's size")
+        serializer = options.get("serializer") or RedisSerializer
         if isinstance(serializer, str):
             serializer = import_string(serializer)
         if callable(serializer):
             serializer = serializer()
-
-        def dumps(value: Any) -> bytes:
-            data = serializer.dumps(value)
-            # Django's serializer returns integers unchanged, and expects the Redis client to encode
-            # them.
-            return data if isinstance(data, bytes) else str(data).encode()
-
         self._entries = CacheEntries(
             location,
             options.get("bucket", "cache"),
-            dumps=dumps,
+            dumps=lambda value: as_bytes(serializer.dumps(value)),
             loads=serializer.loads,
             access=options,
         )
@@ -77,10 +78,10 @@ class DynamoPyCache(BaseCache):
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | Never | None:
         """Return the seconds until a value expires. None means never, and 0 or less immediately."""
-        seconds: float | Never | None = (
+        seconds: float | str | Never | None = (
             self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         )
-        return seconds
+        return int(seconds) if isinstance(seconds, str) else seconds
 
     def add(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -161,9 +162,37 @@ class DynamoPyCache(BaseCache):
             [self.make_and_validate_key(key, version=version) for key in keys]
         )
 
-    def clear(self) -> None:
-        """Delete all keys of the bucket."""
+    def clear(self) -> bool:
+        """Delete all keys of the bucket. Always returns True."""
         self._entries.clear()
+        return True
+
+    # Django builds these methods from single gets and sets, which would lose increments.
+
+    async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        """Like `incr`, for async code."""
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def ahas_key(self, key: str, version: int | None = None) -> bool:
+        """Like `has_key`, for async code."""
+        return await sync_to_async(self.has_key)(key, version)
+
+    async def aget_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        """Like `get_many`, for async code."""
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self,
+        data: Mapping[str, Any],
+        timeout: Any = DEFAULT_TIMEOUT,  # noqa: ASYNC109 - Django's name for the TTL
+        version: int | None = None,
+    ) -> list[str]:
+        """Like `set_many`, for async code."""
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[str], version: int | None = None) -> None:
+        """Like `delete_many`, for async code."""
+        await sync_to_async(self.delete_many)(keys, version)
 
 
 def _is_expired(ttl: float | Never | None) -> bool:

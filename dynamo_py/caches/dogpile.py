@@ -13,13 +13,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from dynamo_py.caches.entries import CacheEntries, check_options, missing_package
+from dynamo_py.caches.entries import CacheEntries, check_options, missing_package, warn_of_ignored
 from dynamo_py.caches.stores import ACCESS, location_of
 
 try:
     from dogpile.cache.api import NO_VALUE, BytesBackend
 except ModuleNotFoundError as error:
     raise missing_package("dogpile", "dogpile.cache", error) from None
+
+_ARGUMENTS = ("nodes", "bucket", "ttl", "redis_expiration_time", "url", *ACCESS)
+_LOCK_ARGUMENTS = ("distributed_lock", "thread_local_lock", "lock_")
+"""The beginnings of the Redis backend's arguments for its lock across processes."""
 
 
 class DynamoPyBackend(BytesBackend):
@@ -30,15 +34,19 @@ class DynamoPyBackend(BytesBackend):
     - ``bucket``: the name of the bucket, by default ``"cache"``.
     - ``ttl``: the seconds after which the store deletes a value, by default never. The region's
       ``expiration_time``, which readers check, should be shorter. `dynamo_py.NEVER` overrides the
-      bucket's TTL.
+      bucket's TTL. ``redis_expiration_time`` is another name for it.
     - ``region``, ``tls`` and ``credential``: passed to `dynamo_py.sync.connect`.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
-        # With "nodes", unknown arguments are ignored, as dogpile's own tests require.
+        names = [name for name in arguments if not name.startswith(_LOCK_ARGUMENTS)]
+        # With "nodes", unknown arguments are accepted, as dogpile's own tests require.
         if "nodes" not in arguments:
-            check_options(arguments, ("nodes", "bucket", "ttl", "url", *ACCESS))
-        self._ttl = arguments.get("ttl")
+            check_options(names, _ARGUMENTS)
+        warn_of_ignored({*names} - {*_ARGUMENTS}, f"the arguments are {', '.join(_ARGUMENTS)}")
+        if arguments.get("distributed_lock"):
+            warn_of_ignored(["distributed_lock"], "each process may recompute a stale value")
+        self._ttl = arguments.get("ttl") or arguments.get("redis_expiration_time") or None
         self._entries = CacheEntries(
             location_of(arguments.get("nodes"), arguments.get("url")),
             arguments.get("bucket", "cache"),
@@ -74,4 +82,4 @@ class DynamoPyBackend(BytesBackend):
 
     def delete_multi(self, keys: Iterable[str]) -> None:
         """Delete many keys."""
-        self._entries.delete_many(keys)
+        self._entries.delete_many(list(keys))

@@ -15,14 +15,16 @@ A `HeldValue`, named ``held`` below, is the state of a key as it was read before
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import warnings
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial, wraps
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from dynamo_py.caches.numbers import COUNTER, HeldValue, is_number
-from dynamo_py.caches.stores import Nodes, store_at
+from dynamo_py.caches.outages import CircuitBreaker
+from dynamo_py.caches.stores import Nodes, breaker_at
 from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality import decode_context
 from dynamo_py.causality.data_types import (
@@ -63,9 +65,11 @@ UNCHANGED_S_MAX = 2.0
 The read may miss a write that the rejecting node is still replicating. A rejection that lasts
 longer must have another cause."""
 RETRYING_S_MAX = 60.0
-"""Maximum time for which a write is retried while other clients keep changing its key."""
+"""Maximum time for which a write is retried while other clients keep changing its key, unless
+the store has its own timeout."""
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 def missing_package(backend: str, package: str, error: ModuleNotFoundError) -> ImportError:
@@ -80,6 +84,30 @@ def check_options(given: Iterable[str], known: tuple[str, ...]) -> None:
     """Raise `InvalidRequest` for an unknown option, which may be meant for another backend."""
     if unknown := [name for name in given if name not in known]:
         raise InvalidRequest(f"unknown option {unknown[0]!r}: there are {', '.join(known)}")
+
+
+def warn_of_ignored(settings: Iterable[str], advice: str) -> None:
+    """Warn that ``settings`` have no effect, if there are any."""
+    if names := ", ".join(sorted(settings)):
+        warnings.warn(f"dynamo_py ignores {names}: {advice}", stacklevel=3)
+
+
+def as_bytes(serialized: Any) -> Any:
+    """Encode a serializer's text or number, as a Redis client would."""
+    return str(serialized).encode() if isinstance(serialized, str | int | float) else serialized
+
+
+def _guarded(
+    method: Callable[Concatenate[CacheEntries, P], T],
+) -> Callable[Concatenate[CacheEntries, P], T]:
+    """Make a method fail immediately during an outage."""
+
+    @wraps(method)
+    def call(entries: CacheEntries, /, *arguments: P.args, **options: P.kwargs) -> T:
+        entries.breaker.admit()
+        return entries.breaker.watch(partial(method, entries, *arguments, **options))
+
+    return call
 
 
 class CacheEntries:
@@ -104,44 +132,60 @@ class CacheEntries:
         self._name = bucket
         self._dumps = dumps
         self._loads = loads
+        self._opened: tuple[Store, Bucket, LowLevelClient] | None = None
 
     def repr_of(self, backend: object) -> str:
         """Return the repr of a ``backend``. It omits the location, which may contain a secret."""
         return f"<{type(backend).__name__} bucket={self._name!r}>"
 
     @cached_property
-    def _bucket(self) -> Bucket:
+    def breaker(self) -> CircuitBreaker:
+        """The circuit breaker that all caches of this store share."""
         if str(self._name).startswith(STRONG):
             raise InvalidRequest(f"a cache needs an ordinary bucket, and {self._name!r} is strong")
-        return self._store.bucket(self._name, codec="raw", resolver=last_write_wins)
+        return breaker_at(self._nodes, self._access)
 
-    @cached_property
-    def _store(self) -> Store:
-        return store_at(self._nodes, self._access)
+    def _open(self) -> tuple[Store, Bucket, LowLevelClient]:
+        store = self.breaker.source.get()  # An outage may have replaced it.
+        if self._opened is None or self._opened[0] is not store:
+            bucket = store.bucket(self._name, codec="raw", resolver=last_write_wins)
+            self._opened = store, bucket, store.low_level
+        return self._opened
 
-    @cached_property
+    @property
+    def _bucket(self) -> Bucket:
+        return self._open()[1]
+
+    @property
     def _low_level(self) -> LowLevelClient:
-        return self._store.low_level
+        return self._open()[2]
 
+    @_guarded
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, or ``default`` if it has none."""
         entry = _newest(self._bucket.get(key))
         return default if entry is None else self._value(entry)
 
-    def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
+    def get_many(self, keys: Collection[str]) -> dict[str, Any]:
         """Return a dict of the values, omitting keys that have none."""
-        values = {}
+        return self._get_many(keys) if keys else {}
+
+    @_guarded
+    def _get_many(self, keys: Collection[str]) -> dict[str, Any]:
+        values: dict[Any, Any] = {}
         for key, found in self._bucket.get_many(keys).items():
             if isinstance(found, DynamoError):
                 raise found
             if (entry := _newest(found)) is not None:
-                values[str(key)] = self._value(entry)
+                values[key] = self._value(entry)
         return values
 
+    @_guarded
     def has(self, key: str) -> bool:
         """Return whether ``key`` has a value."""
         return _newest(self._bucket.get(key)) is not None
 
+    @_guarded
     def set(self, key: str, value: Any, ttl: TtlLike) -> None:
         """Store ``value``, replacing any existing value."""
         if not is_number(value):  # A counter's new state depends on its old state.
@@ -155,6 +199,19 @@ class CacheEntries:
 
     def set_many(self, values: Mapping[str, Any], ttl: TtlLike) -> None:
         """Store many values. If some fail, raise `SomeFailed` after writing the others."""
+        self._write_many(values, partial(self._set_many, values, ttl))
+
+    def _write_many(self, keys: Collection[str], write: Callable[[], None]) -> None:
+        """Like `_guarded`, but report an outage as the failure of every key."""
+        if not keys:
+            return
+        try:
+            self.breaker.admit()
+        except NodeUnavailable as error:
+            raise SomeFailed(dict.fromkeys(keys, error)) from None
+        self.breaker.watch(write)
+
+    def _set_many(self, values: Mapping[str, Any], ttl: TtlLike) -> None:
         plain: dict[str | bytes, bytes] = {key: self._dumps(each) for key, each in values.items()}
         try:
             self._bucket.overwrite_many(plain, ttl=ttl)
@@ -164,6 +221,7 @@ class CacheEntries:
             for key in map(str, failed.errors):  # Counters that other clients have just added to.
                 self.set(key, values[key], ttl)
 
+    @_guarded
     def add(self, key: str, value: Any, ttl: TtlLike) -> bool:
         """Store ``value`` only if the key has none, and return whether readers now get this value.
 
@@ -187,6 +245,7 @@ class CacheEntries:
 
         return self._replace(key, add)
 
+    @_guarded
     def count(self, key: str, amount: int, *, must_exist: bool = False, ttl: TtlLike = None) -> int:
         """Add ``amount`` to a number and return the new value. The key keeps its expiry time.
 
@@ -231,6 +290,7 @@ class CacheEntries:
 
         return self._replace(key, add)
 
+    @_guarded
     def touch(self, key: str, ttl: TtlLike) -> bool:
         """Make a value expire ``ttl`` seconds from now, and return whether the key has a value."""
         # As in `set`, the bucket's TTL applies to a value that has none.
@@ -265,6 +325,7 @@ class CacheEntries:
             return self._replace(key, copy)
         return True
 
+    @_guarded
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""
         deleted = self._bucket.delete(key)
@@ -272,8 +333,11 @@ class CacheEntries:
             self._delete_rest(key)
         return bool(deleted.acked)
 
-    def delete_many(self, keys: Iterable[str]) -> None:
+    def delete_many(self, keys: Collection[str]) -> None:
         """Delete many keys. If some fail, raise `SomeFailed` after deleting the others."""
+        self._write_many(keys, partial(self._delete_many, keys))
+
+    def _delete_many(self, keys: Collection[str]) -> None:
         for key, deleted in self._bucket.delete_many(keys).items():
             if deleted.siblings_count > 1:
                 self._delete_rest(str(key))
@@ -292,10 +356,11 @@ class CacheEntries:
 
         self._replace(key, reset)
 
-    def clear(self) -> None:
-        """Delete all keys. Values that other clients write concurrently may survive."""
+    @_guarded
+    def clear(self, prefix: str = "") -> None:
+        """Delete all keys with ``prefix``. Values that are written concurrently may survive."""
         # These deletes use the bucket's own quorums, which may be larger than a majority.
-        keys = self._bucket.scan()
+        keys = self._bucket.scan(prefix)
         while batch := list(islice(keys, CLEAR_BATCH_KEYS)):
             self._bucket.delete_many(batch)
         # A scan skips expired values, which a concurrent `touch` may revive, so delete them too.
@@ -305,7 +370,7 @@ class CacheEntries:
         is_everywhere = self._low_level.requests.properties_of(name).w == EVERYWHERE
         ignored = (WrongState,) if is_everywhere else (QuorumNotMet, WrongState)
         with suppress(*ignored):
-            self._low_level.delete_keys(bucket_prefix(name))
+            self._low_level.delete_keys(bucket_prefix(name) + prefix.encode())
 
     def _value(self, entry: Sibling) -> Any:
         return entry.value if entry.type else self._loads(entry.value)
@@ -319,7 +384,7 @@ class CacheEntries:
         later retries back off. `RETRYING_S_MAX` and `UNCHANGED_S_MAX` limit the total time.
         """
         requests = self._low_level.requests
-        left = Countdown(requests, RETRYING_S_MAX)
+        left = Countdown(requests, requests.default_timeout.instead_of(RETRYING_S_MAX))
         started_s = requests.monotonic()
         held = self._held(key)
         conflicts = 0

@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import re
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any
+from weakref import WeakValueDictionary
 
+from dynamo_py.caches.outages import CircuitBreaker
 from dynamo_py.client.arguments import separated
-from dynamo_py.client.urls import is_url, parse_url
+from dynamo_py.client.urls import ClusterUrl, is_url, parse_url
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.sync import Store, connect, open_store
 
 Nodes = str | Iterable[str] | Store
@@ -22,6 +25,7 @@ ACCESS = ("tls", "credential", "region")
 """The arguments of `connect` for TLS and authentication. Every backend accepts these options."""
 _LOCAL_NODE = "127.0.0.1:7700"
 _stores: dict[tuple[Any, ...], Store] = {}
+_breakers: WeakValueDictionary[object, CircuitBreaker] = WeakValueDictionary()
 
 
 def location_of(nodes: Nodes | None, url: str | None) -> Nodes:
@@ -49,7 +53,12 @@ def _url_of_environment() -> str:
 
 
 def store_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> Store:
-    """Return the store at ``nodes``, or at ``DYN_URL`` if ``nodes`` is empty.
+    """Return the store at ``nodes``, or at ``DYN_URL`` if ``nodes`` is empty."""
+    return breaker_at(nodes, access).source.get()
+
+
+def breaker_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> CircuitBreaker:
+    """Like `store_at`, but return the store's circuit breaker, and do not connect yet.
 
     All callers with the same location and ``access`` options share one store, because frameworks
     create a backend for each thread and do not signal when the last one is no longer needed.
@@ -60,16 +69,64 @@ def store_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> 
             raise InvalidRequest(
                 f"{next(iter(access))} is for addresses: an open store has its own"
             )
-        return nodes
-    place = _url_or_addresses(nodes or _url_of_environment())
-    key = (place, *access.items())
-    if key not in _stores:
-        # There is no lock, because a fork could leave it held. Two threads may therefore both
-        # connect.
-        store = open_store(place, **access) if isinstance(place, str) else connect(*place, **access)
-        if _stores.setdefault(key, store) is not store:
+        return _breakers.setdefault(
+            id(nodes), CircuitBreaker(_GivenStore(nodes), RealClock.monotonic)
+        )
+    source = _NamedStore(_url_or_addresses(nodes or _url_of_environment()), access)
+    return _breakers.setdefault(source.key, CircuitBreaker(source, RealClock.monotonic))
+
+
+class _GivenStore:
+    """The `StoreSource` for a store that the application has opened."""
+
+    can_reopen = False
+
+    def __init__(self, store: Store) -> None:
+        self.current = store
+
+    def get(self) -> Store:
+        return self.current
+
+    def reopen(self, timeout_s: float, is_wanted: Callable[[], bool]) -> None:
+        raise AssertionError("only the application can replace its store")
+
+
+class _NamedStore:
+    """The `StoreSource` for a URL or addresses."""
+
+    def __init__(self, place: str | tuple[str, ...], access: Mapping[str, Any]) -> None:
+        self.key = (place, *access.items())
+        self._place = place
+        self._access = access
+        url = parse_url(place) if isinstance(place, str) else ClusterUrl(place, {})
+        self.can_reopen = isinstance(url, ClusterUrl)
+        self._timeout_s = url.options.get("timeout")
+
+    @property
+    def current(self) -> Store | None:
+        return _stores.get(self.key)
+
+    def get(self) -> Store:
+        if self.key not in _stores:
+            # There is no lock, because a fork could leave it held. Two threads may therefore both
+            # connect.
+            store = self._open(self._access)
+            if _stores.setdefault(self.key, store) is not store:
+                store.close()
+        return _stores[self.key]
+
+    def reopen(self, timeout_s: float, is_wanted: Callable[[], bool]) -> None:
+        store = self._open({**self._access, "timeout": timeout_s})
+        store.low_level.requests.default_timeout.set(self._timeout_s)
+        if is_wanted():
+            _stores[self.key] = store
+        else:
             store.close()
-    return _stores[key]
+
+    def _open(self, options: Mapping[str, Any]) -> Store:
+        if isinstance(self._place, str):
+            return open_store(self._place, **options)
+        return connect(*self._place, **options)
 
 
 def _url_or_addresses(nodes: str | Iterable[str]) -> str | tuple[str, ...]:

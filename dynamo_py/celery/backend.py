@@ -11,24 +11,26 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property, partial
+from functools import partial
 from math import ceil, inf
 from typing import Any, TypeVar
 
 try:
     from celery import current_app, states, uuid
+    from celery.app.defaults import NAMESPACES
     from celery.backends.base import KeyValueStoreBackend
     from celery.canvas import maybe_signature
     from celery.exceptions import ChordError, ImproperlyConfigured
     from celery.exceptions import TimeoutError as ResultTimeout
-    from celery.result import GroupResult, allow_join_result, result_from_tuple
+    from celery.result import GroupResult, ResultSet, allow_join_result, result_from_tuple
     from celery.utils.log import get_logger
     from kombu.utils.encoding import ensure_bytes
     from kombu.utils.functional import retry_over_time
 except ModuleNotFoundError as error:
     raise ImportError("the result backend needs Celery: pip install celery") from error
 
-from dynamo_py.caches.stores import store_at
+from dynamo_py.caches.entries import warn_of_ignored
+from dynamo_py.caches.stores import breaker_at
 from dynamo_py.celery.chords import ChordSummary, ChordTracker
 from dynamo_py.celery.results import TaskResults
 from dynamo_py.client.urls import parse_url, without_secrets
@@ -50,6 +52,7 @@ PARENTS_PAUSE_FACTOR = 4
 """A waiting caller pauses its checks of parent tasks for this many times as long as one took."""
 RUN_OPTION = "dynamo_chord_run"
 """The option of a callback that names the run to which the tasks of its header belong."""
+_TRANSPORT_OPTIONS = ("bucket", "global_keyprefix", "result_chord_ordered", "retry_policy")
 _EXPOSED_PASSWORD = re.compile(
     r"(?i:dynamos?)://.*([,;].*@|[?&]credential=(?!(file|cert)(:|%3[Aa]))[^&])"
 )
@@ -74,6 +77,9 @@ class ResultBackend(KeyValueStoreBackend):
         options.setdefault("expires_type", float)  # A setting from the environment is a string.
         super().__init__(app, url=_checked_url(url), **options)
         transport = app.conf.get("result_backend_transport_options") or {}
+        _warn_of_ignored_settings(app.conf, transport)
+        # It only reconnects. Failing immediately would use up a worker's retries sooner.
+        self._breaker = breaker_at(self.url)
         self._bucket_name: str = transport.get("bucket", "celery")
         if self._bucket_name.startswith(STRONG):
             raise ImproperlyConfigured(f"bucket: results need an ordinary bucket, without {STRONG}")
@@ -113,10 +119,56 @@ class ResultBackend(KeyValueStoreBackend):
             log.warning("The result backend will retry: %s", error)
             return float(next(intervals))
 
-        result: T = retry_over_time(call, DynamoError, errback=pause_s, **self._retry_policy)
+        watched = partial(self._breaker.watch, call)
+        result: T = retry_over_time(watched, DynamoError, errback=pause_s, **self._retry_policy)
         return result
 
     # --- waiting for results ----------------------------------------------------------------------
+
+    def wait_for_pending(
+        self, result: Any, *arguments: Any, on_message: Any = None, **options: Any
+    ) -> Any:
+        """Return a task's result. ``on_message`` gets each new state that a poll finds."""
+        if on_message:
+            report = self._reporter({result.id}, on_message, options.get("on_interval"))
+            meta = self.wait_for(
+                result.id, options.get("timeout"), options.get("interval", 0.5), on_interval=report
+            )
+            on_message(meta)
+        return super().wait_for_pending(result, *arguments, **options)
+
+    def iter_native(self, result: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
+        """Yield the results of a group as they arrive, and run the callbacks from ``then``."""
+        pending = {each.id: each for each in result.results if not isinstance(each, ResultSet)}
+        if on_message := options.get("on_message"):
+            options["on_interval"] = self._reporter(pending, on_message, options.get("on_interval"))
+        for task_id, meta in super().iter_native(result, *arguments, **options):
+            if member := pending.pop(task_id, None):
+                member._maybe_set_cache(meta)  # Celery's own backends complete a result this way.
+            yield task_id, meta
+        if not result.on_ready.ready:
+            result.on_ready()
+
+    def _reporter(
+        self,
+        task_ids: Iterable[str],
+        on_message: Callable[[Any], object],
+        on_interval: Callable[[], object] | None,
+    ) -> Callable[[], None]:
+        """Extend ``on_interval``, so that it passes the progress of tasks to ``on_message``."""
+        reported: dict[str, bytes] = {}
+
+        def report() -> None:
+            keys = list(map(self.get_key_for_task, task_ids))
+            for key, payload in zip(keys, self.mget(keys), strict=True):
+                if payload and payload != reported.get(key):
+                    reported[key] = payload
+                    if (meta := self.decode_result(payload))["status"] not in states.READY_STATES:
+                        on_message(meta)
+            if on_interval:
+                on_interval()
+
+        return report
 
     def wait_for(
         self, task_id: str, timeout: float | None = None, *arguments: Any, **options: Any
@@ -167,25 +219,33 @@ class ResultBackend(KeyValueStoreBackend):
 
     # --- results and groups -----------------------------------------------------------------------
 
-    @cached_property
+    @property
     def _results(self) -> TaskResults:
-        return TaskResults(store_at(self.url).bucket(self._bucket_name, codec="raw"), uuid)
+        return TaskResults(self._breaker.source.get().bucket(self._bucket_name, codec="raw"), uuid)
 
     def get(self, key: str) -> bytes | None:
         """Return a serialized result or group, or None if there is none."""
-        return self._results.read(key)
+        return self._breaker.watch(lambda: self._results.read(key))
 
     def mget(self, keys: Sequence[str]) -> list[bytes | None]:
         """Like `get`, for many keys."""
-        return self._results.read_many(keys)
+        return self._breaker.watch(lambda: self._results.read_many(keys))
 
     def set(self, key: str, value: str | bytes) -> None:
         """Store a value that has no state, such as a group."""
-        self._results.write(key, ensure_bytes(value), "", self._ttl_s)
+        self._retried(lambda: self._results.write(key, ensure_bytes(value), "", self._ttl_s))
 
     def delete(self, key: str) -> None:
         """Delete a result or a group."""
-        self._results.delete([key])
+        self._breaker.watch(lambda: self._results.delete([key]))
+
+    def expire(self, key: str, value: float) -> bool:
+        """Make a result or a group expire in ``value`` seconds, and return whether it exists."""
+        if value > 0:
+            return self._breaker.watch(lambda: self._results.expire(key, value))
+        exists = self.get(key) is not None
+        self.delete(key)
+        return exists
 
     def _store_result(self, *arguments: Any, **options: Any) -> Any:
         return self._retried(partial(super()._store_result, *arguments, **options))
@@ -369,7 +429,18 @@ class ResultBackend(KeyValueStoreBackend):
 
     def _chord(self, group_id: str) -> ChordTracker:
         key = self.get_key_for_chord(group_id)
-        return ChordTracker(store_at(self.url), STRONG + self._bucket_name, key, self._chord_ttl_s)
+        return ChordTracker(
+            self._breaker.source.get(), STRONG + self._bucket_name, key, self._chord_ttl_s
+        )
+
+
+def _warn_of_ignored_settings(settings: Any, transport: Iterable[str]) -> None:
+    """Warn of the settings that only the Redis backend would apply."""
+    known = f"the transport options are {', '.join(_TRANSPORT_OPTIONS)}"
+    warn_of_ignored({*transport} - {*_TRANSPORT_OPTIONS}, known)
+    defaults = {f"redis_{name}": option.default for name, option in NAMESPACES["redis"].items()}
+    changed = [name for name in defaults if settings.get(name) not in (None, defaults[name])]
+    warn_of_ignored(changed, "put the hosts, credential, tls and timeout into result_backend")
 
 
 def _paced(check_parents: Callable[[], object], deadline_s: float) -> Callable[[], None]:

@@ -78,6 +78,12 @@ class TaskResults:
         self._bucket.delete_many(pieces)
         self._bucket.delete_many(keys)
 
+    def expire(self, key: str, ttl_s: float) -> bool:
+        """Give a key and its pieces a new TTL, and return whether the key exists."""
+        for piece_key in _piece_keys(key, self._bucket.get(key)):
+            self._bucket.expire(piece_key, ttl_s + PIECE_MARGIN_S)
+        return self._bucket.expire(key, ttl_s)
+
     def _fetch(self, keys: Sequence[str]) -> list[Fetched[bytes]]:
         by_key = self._bucket.get_many(keys)
         fetched = []

@@ -11,7 +11,7 @@ from dogpile.cache import make_region
 from dogpile.cache.api import NO_VALUE
 
 from dynamo_py import sync
-from dynamo_py.caches import cachelib, django, entries, stores
+from dynamo_py.caches import cachelib, django, entries, outages, stores
 from dynamo_py.caches.entries import CacheEntries
 from dynamo_py.causality import decode_record
 from dynamo_py.client.routing.writes import Writes
@@ -224,6 +224,8 @@ def test_a_strong_bucket_is_refused(store):
 
 
 def test_options_of_another_backend_are_refused():
+    with pytest.raises(TypeError, match="'db'"):
+        cachelib.DynamoPyCache("memory:", db=1)
     with pytest.raises(InvalidRequest, match="'host': there are nodes, bucket, ttl"):
         make_region().configure("dynamo_py", arguments={"host": "127.0.0.1:7700"})
     with pytest.raises(InvalidRequest, match="'db': there are bucket, serializer"):
@@ -252,13 +254,17 @@ def test_settings_may_say_how_to_get_into_a_secure_cluster(monkeypatch, store):
         cachelib.DynamoPyCache(store, credential="alice:secret").get("alice")
 
 
-def test_a_cache_connects_when_it_is_first_used():
+def test_a_cache_connects_when_it_is_first_used(monkeypatch):
+    monkeypatch.setattr(outages, "STALE_S", 600)
     with socket.socket() as taken:  # It does not listen, and nobody else can.
         taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         cache = cachelib.DynamoPyCache(f" {address},")
         with pytest.raises(NodeUnavailable, match=address):
             cache.get("alice")
+        with pytest.raises(RuntimeError, match="fails immediately"):
+            cachelib.DynamoPyCache(address, check_connection=True)
+        cache._entries.breaker.watch(lambda: None)  # Stops reconnecting before the port is free.
     with pytest.raises(InvalidRequest, match="address"):
         django.DynamoPyCache("", {}).get("alice")
 

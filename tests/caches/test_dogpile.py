@@ -8,6 +8,7 @@ pytest.importorskip("dogpile.testing")  # Older versions keep them to themselves
 from dogpile.testing.fixtures import _GenericBackendTestSuite, _GenericSerializerTestSuite
 
 
+@pytest.mark.filterwarnings("ignore:dynamo_py ignores arbitrary_arg")
 class TestDogpile(_GenericSerializerTestSuite, _GenericBackendTestSuite):
     """The tests that dogpile.cache has for every backend."""
 

@@ -444,3 +444,36 @@ def test_a_password_that_celery_cannot_mask_is_rejected(rest):
 def test_the_report_of_celery_omits_an_accepted_password(rest):
     app = celery.Celery(broker="memory://", backend=f"dynamos://{rest}")
     assert "secret" not in app.backend.as_uri() + app.bugreport()
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_a_waiting_caller_gets_progress_and_runs_its_callbacks(app, is_group):
+    def on_message(meta):
+        seen.append(meta["status"])
+        app.backend.mark_as_done("t", 1)
+
+    seen = []
+    app.backend.store_result("t", {"at": 1}, "PROGRESS")
+    result = app.GroupResult("g", [app.AsyncResult("t")]) if is_group else app.AsyncResult("t")
+    result.then(lambda _: seen.append("then"))
+    assert result.get(timeout=60, interval=0.01, on_message=on_message) == ([1] if is_group else 1)
+    assert seen == ["PROGRESS", "SUCCESS", "then"]
+
+
+def test_a_result_can_get_another_expiry_time(app, node, monkeypatch):
+    monkeypatch.setattr(results, "PIECE_BYTES_MAX", 50)
+    app.backend.mark_as_done("t", 1)
+    assert app.backend.expire("celery-task-meta-t", 3 * DAY_S)
+    node.advance_clock(2 * DAY_S)
+    assert app.AsyncResult("t").state == "SUCCESS"
+    assert app.backend.expire("celery-task-meta-t", 0)
+    assert keys(node) == []
+
+
+@pytest.mark.parametrize(
+    "settings", [{"redis_db": 2}, {"result_backend_transport_options": {"db": 2}}]
+)
+def test_a_setting_without_effect_gives_a_warning(app, settings):
+    app.conf.update(settings)
+    with pytest.warns(UserWarning, match="ignores (redis_)?db"):
+        app.backend.as_uri()

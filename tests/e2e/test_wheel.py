@@ -43,6 +43,7 @@ OPTIONAL_DEPENDENCIES = {
     "dynamo_py.client.parts.decimals": "pyarrow",
     "dynamo_py.client.parts.tables": "pyarrow",
     "dynamo_py.caches.cachelib": "cachelib",
+    "dynamo_py.caches.flask": "cachelib",
     "dynamo_py.caches.django": "django",
     "dynamo_py.caches.dogpile": "dogpile.cache",
 }

@@ -1,0 +1,100 @@
+"""Each setting and inherited method of a framework works as with Redis, or gives a warning."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+from dogpile.cache import make_region
+
+from dynamo_py.caches import cachelib, django
+
+
+@pytest.fixture
+def bucket(store, request):
+    return store.bucket(request.node.name[-60:], codec="raw")
+
+
+@pytest.fixture(params=["cachelib", "flask"])
+def flask_cache(request, store, bucket):
+    """Creates the cache of a Flask application, with either name of the backend."""
+    flask, flask_caching = pytest.importorskip("flask"), pytest.importorskip("flask_caching")
+    config = {
+        "CACHE_TYPE": f"dynamo_py.caches.{request.param}.DynamoPyCache",
+        "CACHE_OPTIONS": {"nodes": store, "bucket": bucket.name},
+    }
+    return lambda **more: flask_caching.Cache(flask.Flask("shop"), config=config | more).cache
+
+
+def test_flask_applications_with_different_prefixes_share_nothing(flask_cache, bucket):
+    north, south = (flask_cache(CACHE_KEY_PREFIX=name) for name in ("north:", "south:"))
+    for name, cache in [("north", north), ("south", south)]:
+        assert not cache.has("a")
+        assert cache.add("a", name)
+        assert cache.set_many({"b": name, "c": name}) == ["b", "c"]
+        assert cache.set("d", name)
+        assert cache.inc("n") == 1
+    assert north.delete("a")
+    assert north.unlink("b") == ["b"]
+    assert north.get_dict("a", "b", "c") == {"a": None, "b": None, "c": "north"}
+    assert north.get("d") == "north"
+    north.clear()
+    assert sorted(bucket.scan()) == [f"south:{key}" for key in "abcdn"]
+
+
+def test_default_settings_of_flask_read_entries_without_a_prefix(flask_cache, bucket):
+    bucket.put("view//", b"7")
+    assert flask_cache().get("view//") == 7
+
+
+def test_other_settings_of_flask_apply_or_warn(flask_cache, bucket):
+    with pytest.warns(UserWarning, match="ignores CACHE_REDIS_DB"):
+        cache = flask_cache(CACHE_DEFAULT_TIMEOUT=9000, CACHE_REDIS_DB=2)
+    cache.set("a", "value")
+    assert 8000 < bucket.ttl("a") <= 9000
+
+
+def test_cachelib_accepts_the_same_arguments_as_with_redis(store, bucket):
+    tenant = "north:"
+    cache = cachelib.DynamoPyCache(
+        store, bucket=bucket.name, key_prefix=lambda: tenant, check_connection=True
+    )
+    cache.serializer = json
+    cache.set(7, "seven", timeout=-1)
+    cache.set(b"eight", [8])
+    assert cache.get_many(7, b"eight") == ["seven", [8]]
+    assert bucket.ttl("north:7") is None
+    tenant = "south:"
+    assert cache.get(7) is None
+
+
+def test_async_methods_of_django_do_the_same_as_the_others(store, bucket):
+    cache = django.DynamoPyCache(store, {"OPTIONS": {"bucket": bucket.name, "serializer": None}})
+
+    async def use():
+        assert await cache.aset_many({"n": 0, "a": None}, None, version=2) == []
+        await asyncio.gather(*(cache.aincr("n", 2, version=2) for _ in range(5)))
+        assert await cache.adecr("n", version=2) == 9
+        assert bucket.ttl(":2:n") is None
+        assert await cache.ahas_key("a", version=2)
+        await cache.adelete_many(["a"], version=2)
+        assert await cache.aget_many(["a", "n"], version=2) == {"n": 9}
+        assert await cache.atouch("n", "60", version=2)
+        assert await cache.aclear()
+
+    asyncio.run(use())
+
+
+def test_settings_without_effect_give_a_warning(store, bucket):
+    with pytest.warns(UserWarning, match="ignores MAX_ENTRIES"):
+        django.DynamoPyCache(store, {"OPTIONS": {"MAX_ENTRIES": 5}})
+    for name in ("distributed_lock", "db"):
+        with pytest.warns(UserWarning, match=f"ignores {name}"):
+            make_region().configure("dynamo_py", arguments={"nodes": store, name: 1})
+
+
+def test_dogpile_takes_the_expiration_time_of_redis(store, bucket):
+    arguments = {"nodes": store, "bucket": bucket.name, "redis_expiration_time": 600}
+    make_region().configure("dynamo_py", arguments=arguments).set("a", 1)
+    assert 0 < bucket.ttl("a") <= 600
