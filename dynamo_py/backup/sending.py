@@ -8,11 +8,12 @@ from typing import TypeVar
 
 from dynamo_py.client.routing.bulk import by_node
 from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.errors import DynamoError, PermissionDenied
 from dynamo_py.wire.client.backups import RestoreMany, SavedKey
 from dynamo_py.wire.failures import to_error
 
-MESSAGE_S = 10.0
+MESSAGE_S = Patience(10)
 """How long to wait for the reply to a message before retrying it."""
 PAUSE_S = 0.5
 """How long to pause before retrying the keys that failed."""
@@ -139,5 +140,9 @@ def in_batches(requests: Requests, saved: Iterable[SavedKey]) -> Iterator[list[S
 
 
 def _partition_and_size(requests: Requests, saved: SavedKey) -> tuple[int, int]:
-    size_bytes = len(saved.key) + sum(len(value.value) for value in saved.values)
-    return requests.partition_of(saved.key), size_bytes
+    return requests.partition_of(saved.key), saved_bytes(saved)
+
+
+def saved_bytes(saved: SavedKey) -> int:
+    """Return the size of a key and its values."""
+    return len(saved.key) + sum(len(value.value) for value in saved.values)

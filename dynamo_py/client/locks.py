@@ -29,8 +29,7 @@ from dynamo_py.client.problems.reports import reported
 from dynamo_py.client.properties import TTL_S_MAX, TtlLike, means_never, ttl_ms
 from dynamo_py.client.results import Fetched, Stored, context_bytes
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, Task
-from dynamo_py.client.timeouts import DEFAULT_S, Omitted
-from dynamo_py.client.transport.retries import ATTEMPT_S_MIN, ATTEMPT_SHARE
+from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE, DEFAULT_S, Omitted
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,

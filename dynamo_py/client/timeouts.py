@@ -10,6 +10,10 @@ from dynamo_py.observability.printable import excerpt
 
 TIMEOUT_S = 5.0
 """The timeout of most calls, in seconds, if neither the call nor its store has one."""
+ATTEMPT_S_MIN = 0.5
+ATTEMPT_SHARE = 0.4
+"""One attempt may take this fraction of the timeout, or `ATTEMPT_S_MIN` if that is longer. This
+leaves time to try another node if the first accepts the request but never replies."""
 
 
 class Omitted(float):
@@ -20,6 +24,14 @@ class Omitted(float):
 
 
 DEFAULT_S = Omitted(TIMEOUT_S)
+
+
+class Patience(float):
+    """A timeout that does not count the time in which the request's link transfers data.
+
+    Calls without an overall limit give it to their requests, which may queue behind each other.
+    Arithmetic on it gives a plain number, which is a strict limit.
+    """
 
 
 class DefaultTimeout:

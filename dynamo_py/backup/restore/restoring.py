@@ -45,6 +45,7 @@ from dynamo_py.backup.sending import (
     hybrid_time,
     in_batches,
     restore_keys,
+    saved_bytes,
     until_answered,
 )
 from dynamo_py.causality import Record
@@ -52,6 +53,7 @@ from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.routing.bulk import IN_FLIGHT_MAX
 from dynamo_py.client.routing.everywhere import confirm_prefix
 from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.client.routing.upload_window import UploadWindow
 from dynamo_py.client.scans.whole_buckets import PAGE_KEYS, await_commits, delete_each
 from dynamo_py.errors import DynamoError, PermissionDenied
 from dynamo_py.wire.client.backups import SavedKey, last_saved_expire
@@ -457,11 +459,13 @@ class Restoration:
         """
         requests, sent = self._requests, 0
         batches = in_batches(requests, self._saved(statuses))
+        window = UploadWindow(requests, lambda: MESSAGE_S)
 
         async def send_batches() -> None:
             nonlocal sent
             for batch in batches:
-                outcomes = await restore_keys(requests, batch, since=since, wait_s=self._wait_s)
+                async with window.room(sum(map(saved_bytes, batch))):
+                    outcomes = await restore_keys(requests, batch, since=since, wait_s=self._wait_s)
                 for key, outcome in outcomes.items():
                     if isinstance(outcome, DynamoError) and len(self.failures) < FAILURES_MAX:
                         self.failures[key] = outcome.message

@@ -27,6 +27,7 @@ from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
 from dynamo_py.client.results import named_prefix
 from dynamo_py.client.routing.requests import TIMEOUT_S, Asker, ask_for
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.errors import DynamoError, ProtocolError, QuorumNotMet, WrongState
 from dynamo_py.wire.client.changes import (
     PAGE_BYTES_MAX,
@@ -305,7 +306,7 @@ class FeedReader:
             requests.ring_digest,
         )
         try:
-            page = await ask_for(requests, asked, timeout_s=timeout_s)
+            page = await ask_for(requests, asked, timeout_s=Patience(timeout_s))
         except ProtocolError as error:
             if not is_unknown_message(error, FollowChanges):
                 raise
@@ -392,7 +393,7 @@ class FeedReader:
     async def _ask(self, message: Request[M], timeout_s: float) -> M:
         """Send a feed request. Raises `WrongState` if the nodes are too old to know it."""
         try:
-            return await ask_for(self._requests, message, timeout_s=timeout_s)
+            return await ask_for(self._requests, message, timeout_s=Patience(timeout_s))
         except ProtocolError as error:
             if not is_unknown_message(error, type(message)):
                 raise

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dynamo_py.causality import decode_context, encode_context
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.client.routing.side_writes import side_write
+from dynamo_py.client.routing.upload_window import UploadWindow
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.values import VALUES_MAX, NewValue, OverwriteMany, Put, Stored, repeated
@@ -61,7 +62,8 @@ async def overwrite_in_bulk(
     lazily, and ``left`` returns the call's remaining timeout.
     """
     outcomes: dict[int, Stored | DynamoError | Attempted] = {}
-    batches = by_node(requests, writes, _partition_and_size)
+    window = UploadWindow(requests, left)
+    batches = by_node(requests, writes, _partition_and_size, window.limit_bytes)
     lanes = requests.writes.lanes
 
     # Several instances of this task draw from the same iterator of batches.
@@ -75,7 +77,7 @@ async def overwrite_in_bulk(
                     for write, lane in entered
                 ]
                 with side_write(requests.writes.destination, [write.key for write in batch]):
-                    found = await _send(requests, values, ttl_ms, left())
+                    found = await _send(requests, values, ttl_ms, left, window)
                 for write, outcome in zip(batch, found, strict=True):
                     if outcome is not None:
                         outcomes[write.number] = outcome
@@ -91,7 +93,7 @@ async def overwrite_in_bulk(
 
 
 async def _send(
-    requests: Requests, values: list[NewValue], ttl_ms: int, timeout_s: float
+    requests: Requests, values: list[NewValue], ttl_ms: int, left: Countdown, window: UploadWindow
 ) -> list[Stored | DynamoError | Attempted | None]:
     """Send one batch and return each value's outcome. None means: send it again as a new write."""
     started_s = requests.monotonic()
@@ -105,7 +107,9 @@ async def _send(
 
     message = OverwriteMany(values, attempt=0, ring=requests.ring_digest, ttl_ms=ttl_ms)
     try:
-        reply = await ask_for(requests, message, timeout_s=timeout_s)
+        async with window.room(sum(len(each.key) + len(each.value) for each in values)):
+            started_s = requests.monotonic()
+            reply = await ask_for(requests, message, timeout_s=left())
     except DynamoError as error:
         # After a retryable error, `ask_for` has already tried all nodes, so the error is final.
         # Any other error may concern only the batch, so its values are sent individually.
@@ -122,15 +126,20 @@ async def _send(
 
 
 def by_node(
-    requests: Requests, items: Iterable[T], partition_and_size: Callable[[T], tuple[int, int]]
+    requests: Requests,
+    items: Iterable[T],
+    partition_and_size: Callable[[T], tuple[int, int]],
+    limit_bytes: Callable[[], float] = lambda: MESSAGE_BYTES_MAX,
 ) -> Iterator[list[T]]:
     """Group ``items`` into batches that each fit into one message and have the same coordinator.
 
-    ``partition_and_size`` returns an item's partition and its size in bytes.
+    ``partition_and_size`` returns an item's partition and its size in bytes. ``limit_bytes``
+    returns the size that the link currently allows.
     """
     waiting: dict[str, list[T]] = {}
     waiting_bytes: dict[str, int] = {}
     last_partition, coordinator = -1, ""
+    batch_bytes_max = min(MESSAGE_BYTES_MAX, limit_bytes())
     for item in items:
         partition, size_bytes = partition_and_size(item)
         # One lookup serves a whole run of items from the same partition.
@@ -143,8 +152,9 @@ def by_node(
             continue
         batch = waiting.setdefault(coordinator, [])
         total_bytes = waiting_bytes.get(coordinator, 0) + size_bytes
-        if len(batch) == VALUES_MAX or (batch and total_bytes > MESSAGE_BYTES_MAX):
+        if len(batch) == VALUES_MAX or (batch and total_bytes > batch_bytes_max):
             yield batch
+            batch_bytes_max = min(MESSAGE_BYTES_MAX, limit_bytes())
             waiting[coordinator] = batch = []
             total_bytes = size_bytes
         batch.append(item)

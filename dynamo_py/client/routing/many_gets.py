@@ -2,8 +2,8 @@
 
 `GetWindow` repeats these steps:
 
-1. Send gets until `GETS_IN_FLIGHT_MAX` are in flight. They leave together, and a node handles them
-   as one batch.
+1. Send gets until `GETS_IN_FLIGHT_MAX` are in flight, or fewer if the last replies were large.
+   They leave together, and a node handles them as one batch.
 2. Wait until any replies have arrived.
 3. Pass all of these replies to the caller together, which frees their slots in the window.
 
@@ -23,11 +23,13 @@ from typing import NamedTuple, Protocol
 from dynamo_py.client.routing.router import Router
 from dynamo_py.client.routing.writes import Ask, InParallel
 from dynamo_py.errors import DynamoError
-from dynamo_py.wire.client.values import Get, Quorum
+from dynamo_py.wire.client.values import Fetched, Get, Quorum
 from dynamo_py.wire.messages import Done, Message
 
 GETS_IN_FLIGHT_MAX = 64
 """Maximum number of gets that one call has in flight. This bounds the memory for their replies."""
+WINDOW_BYTES = 8 * 1024 * 1024
+"""Maximum expected size of those replies, once the first have shown how large the values are."""
 REPLIES_PER_MEASUREMENT = 8
 """Of the gets that are sent to a node together, one in this many has its latency measured. Their
 latencies are nearly equal, and measuring all of them would take a tenth of the client's time."""
@@ -78,6 +80,7 @@ class GetWindow:
         self.gets = gets
         self._send = send
         self._new_future = new_future
+        self._slots = GETS_IN_FLIGHT_MAX
         self._in_flight = 0
         """The number of keys that were passed to ``send``, and not yet to `ManyGets.take`."""
         self._replies: list[KeyReply] = []
@@ -90,7 +93,7 @@ class GetWindow:
         await in_parallel(self._slide, 1)
         if self._split_off:
             # With a task for each slot, a task is idle whenever a get needs one.
-            await in_parallel(self._work, self._in_flight)
+            await in_parallel(self._work, GETS_IN_FLIGHT_MAX)
 
     def on_reply(self, key: str | bytes, reply: Message | DynamoError) -> None:
         """End the get of ``key`` with its reply or its final error."""
@@ -110,7 +113,10 @@ class GetWindow:
                 self._replies = []
                 self._in_flight -= len(replies)
                 self.gets.take(replies)
-            if keys := list(islice(self.gets.keys, GETS_IN_FLIGHT_MAX - self._in_flight)):
+                _, sample = replies[0]
+                if isinstance(sample, Fetched) and sample.record:
+                    self._slots = min(GETS_IN_FLIGHT_MAX, 1 + WINDOW_BYTES // len(sample.record))
+            if keys := list(islice(self.gets.keys, max(0, self._slots - self._in_flight))):
                 self._in_flight += len(keys)
                 self._send(self, keys)
             if self._split_off or not self._in_flight:

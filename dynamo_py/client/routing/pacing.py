@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.errors import Overloaded
 from dynamo_py.net.admission import busy
 from dynamo_py.runtime.callbacks import ignore
@@ -262,6 +263,8 @@ class Pacing:
                 has_slot = await self._wait(slot)
                 began_s = self._monotonic()
                 left_s -= began_s - slot.arrived_s
+                if type(timeout_s) is Patience:
+                    left_s = Patience(left_s)
                 if not has_slot:
                     raise _not_sent(began_s - slot.arrived_s)
             _current.set(slot)

@@ -22,6 +22,7 @@ from dynamo_py.client.scans.arcs import ArcWidth, advance_of
 from dynamo_py.client.scans.scan_ranges import ScanRange, cursor_after, read_cursor
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.whole_buckets import RECORDS_PAGE_S, records_in
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.wire.client import values as wire
 
 PAGE_KEYS_FIRST = 32
@@ -212,7 +213,7 @@ class BucketScan(Scanned):
         )
         # Without a timeout from the user, a page of whole records gets more than the default.
         if self._left_s is None and message.with_records:
-            timeout_s = self._requests.default_timeout.instead_of(RECORDS_PAGE_S)
+            timeout_s = Patience(self._requests.default_timeout.instead_of(RECORDS_PAGE_S))
         page = await ask_for(self._requests, message, timeout_s=timeout_s)
         # Size the next arcs for the next pages, which may hold more keys.
         if not start:

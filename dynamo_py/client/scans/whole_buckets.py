@@ -16,6 +16,7 @@ from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import OnProgress, PartitionWalk, WalkedRange
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
@@ -144,7 +145,7 @@ class RecordPages:
         self._wait_s = wait_s
         # A short default of the store must not cut off a page for which the caller would wait.
         default_s = requests.default_timeout.instead_of(RECORDS_PAGE_S)
-        self._page_s = max(default_s, min(wait_s, RECORDS_PAGE_S))
+        self._page_s = Patience(max(default_s, min(wait_s, RECORDS_PAGE_S)))
         self._waits_until_s = requests.monotonic() + wait_s
         self.is_degraded = False
         """Whether a page may have missed acknowledged writes. Once this is set, the reader no

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_py.client.routing.copies import FirstTwoEqual
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.client.transport.session import ClientSession
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DeadlineExceeded, DynamoError
@@ -31,7 +32,9 @@ class DirectGets:
         # Without an event loop, a connection with an outstanding reply would have to be closed.
         self._hedges = session.runtime.has_event_loop
 
-    def comparable(self, get: Get, partition: int | None, now: float) -> Sequence[str]:
+    def comparable(
+        self, get: Get, partition: int | None, now: float, timeout_s: float
+    ) -> Sequence[str]:
         """Return the replicas that ``get`` can read directly, or none if it needs a coordinator.
 
         If no other gets are in flight, a direct read is much faster (see
@@ -39,6 +42,8 @@ class DirectGets:
         """
         # A get that names its own quorum, or the ``only`` node to read, needs a coordinator.
         if partition is None or get.quorum != _DEFAULT or get.only is not None:
+            return ()
+        if type(timeout_s) is Patience:  # The other requests of a bulk call would delay the copies.
             return ()
         copies = self._router.copies(partition, now, may_hedge=self._hedges)
         if len(copies) < 2 or not self._router.compares_copies(get.key):
@@ -82,7 +87,9 @@ class DirectGets:
         for at, address in enumerate(copies):
             # Only the second replica sends just a digest, so any two replies include the record.
             asked = GetCopy(get.key, get.ring, at != 1)
-            self._session.request(address, asked, wait_s, now, measured, comparison)
+            self._session.request(
+                address, asked, wait_s, now, measured, comparison, now + timeout_s
+            )
         try:
             found = await answer.wait()
         except DynamoError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -9,6 +10,7 @@ from functools import partial
 from dynamo_py.client.routing.attempts import timed_out
 from dynamo_py.client.routing.many_gets import GetWindow, ManyGets, SentGets, WantedKey
 from dynamo_py.client.routing.requests import no_timeout
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.client.transport.direct_gets import DirectGets
 from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.client.transport.retries import Retrier, attempt_s
@@ -44,14 +46,10 @@ class Dispatcher:
             deadline = started + timeout_s
         except (TypeError, OverflowError):
             raise no_timeout(timeout_s) from None
-        session, retrier = self._session, self._retrier
-        pacing = self._pacing
+        session, retrier, direct, pacing = self._session, self._retrier, self._direct, self._pacing
         is_crowded = pacing.in_flight >= pacing.unpaced_max
-        if (
-            is_crowded
-            and DECLARED[type(message)].delivery.is_paced
-            and pacing.needs_slot(timeout_s)
-        ):
+        is_paced = is_crowded and DECLARED[type(message)].delivery.is_paced
+        if is_paced and pacing.needs_slot(timeout_s):
             return await pacing.send(message, partial(self.ask, message), timeout_s)
         if now >= session.reports.due_s:
             session.reports.send()
@@ -65,9 +63,11 @@ class Dispatcher:
         else:
             partition = self._nodes.partition(message)
             measured = self._router.measured(message)
-        if type(message) is Get and (copies := self._direct.comparable(message, partition, now)):
+        if type(message) is Get and (
+            copies := direct.comparable(message, partition, now, timeout_s)
+        ):
             # Read the replicas directly. If they disagree, continue with a coordinator.
-            if fetched := await self._direct.compare_copies(message, copies, timeout_s, now):
+            if fetched := await direct.compare_copies(message, copies, timeout_s, now):
                 if not session.delays.noted_from_s:  # The share of delays is one of all requests.
                     session.note_duration(copies[0], message, now, 0.0)
                 return fetched
@@ -134,6 +134,7 @@ class Dispatcher:
         timeout_s = window.gets.left()
         now = self._monotonic()
         deadline = now + timeout_s
+        until_s = math.inf if type(timeout_s) is Patience else deadline
         gets = []
         for key, routing_key in keys:
             get = Get(routing_key, quorum, ring)
@@ -162,7 +163,9 @@ class Dispatcher:
                 if self._router.link_limits is not None and session.needs_dial(address):
                     sent.skip_measuring()
                 messages = [get for _, get in group]
-                session.links.request_all(address, messages, wait_s=wait_s, on_reply=sent.on_reply)
+                session.links.request_all(
+                    address, messages, wait_s=wait_s, on_reply=sent.on_reply, until_s=until_s
+                )
             else:
                 for key, get in group:
                     window.on_reply(key, retrier.concluded(timed_out(timeout_s), get, attempts=0))

@@ -60,7 +60,15 @@ class ClientRuntime(TaskRuntime, Protocol):
 class ClientLinks(OpenLinks, Protocol):
     """A client's connections to the nodes of a cluster. See `dynamo_py.net.links.links.Links`."""
 
-    def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
+    def request(
+        self,
+        address: str,
+        message: Message,
+        *,
+        wait_s: float,
+        on_reply: OnReply,
+        until_s: float = 0.0,
+    ) -> None:
         """Send ``message``, and call ``on_reply`` exactly once with the reply or an error.
 
         If ``address`` is unreachable, ``on_reply`` is called with `NodeUnavailable`, possibly
@@ -69,7 +77,13 @@ class ClientLinks(OpenLinks, Protocol):
         ...
 
     def request_all(
-        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+        self,
+        address: str,
+        messages: Sequence[Message],
+        *,
+        wait_s: float,
+        on_reply: OnNthReply,
+        until_s: float = 0.0,
     ) -> None:
         """Send small requests together, and call ``on_reply`` exactly once for each of them."""
         ...
@@ -106,12 +120,26 @@ class ClosedLinks:
         """``why`` creates the error for each request."""
         self._why = why
 
-    def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
+    def request(
+        self,
+        address: str,
+        message: Message,
+        *,
+        wait_s: float,
+        on_reply: OnReply,
+        until_s: float = 0.0,
+    ) -> None:
         """See `ClientLinks.request`."""
         on_reply(self._why())
 
     def request_all(
-        self, address: str, messages: Sequence[Message], *, wait_s: float, on_reply: OnNthReply
+        self,
+        address: str,
+        messages: Sequence[Message],
+        *,
+        wait_s: float,
+        on_reply: OnNthReply,
+        until_s: float = 0.0,
     ) -> None:
         """See `ClientLinks.request_all`."""
         for index in range(len(messages)):

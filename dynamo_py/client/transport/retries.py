@@ -6,13 +6,14 @@ keeps its write id, so that it is applied only once.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Sequence
 
 from dynamo_py.client.routing.attempts import are_final, as_attempt, concluded, more_informative
 from dynamo_py.client.routing.detours import return_to_skipped
 from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.pacing import WAIT_SHARE_MAX
-from dynamo_py.client.timeouts import TIMEOUT_S
+from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE, TIMEOUT_S, Patience
 from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.client.transport.session import ClientSession
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -36,10 +37,6 @@ from dynamo_py.wire.messages import DECLARED, Message
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.released import has_cause, is_unknown_message, lacks_everywhere
 
-ATTEMPT_S_MIN = 0.5
-ATTEMPT_SHARE = 0.4
-"""One attempt may take this fraction of the timeout, or `ATTEMPT_S_MIN` if that is longer. This
-leaves time to try another node if the first accepts the request but never replies."""
 COMMIT_FACTOR = 1.5
 """A commit or a snapshot gets this multiple of that time, because it takes several rounds."""
 PAUSE_S = 0.05
@@ -81,6 +78,7 @@ class Retrier:
         was made at the time ``started``.
         """
         delivery = DECLARED[type(message)].delivery
+        until_s = math.inf if type(timeout_s) is Patience else deadline
         if delivery.has_rounds:
             timeout_s *= COMMIT_FACTOR
         wait_s = attempt_s(timeout_s, deadline - now)
@@ -88,10 +86,12 @@ class Retrier:
         if delivery.shares_cuts and self._pacing.is_taking_many_snapshots():
             wait_s = deadline - now
         if type(message) is not Get and _value_bytes(message) >= LARGE_VALUE_BYTES:
-            return self._upload(address, message, measured, wait_s, deadline, attempt, started)
+            return self._upload(
+                address, message, measured, wait_s, deadline - now, until_s, attempt, started
+            )
         sent = as_attempt(message, attempt, now - started) if attempt else message
         answer = self._runtime.answer()
-        self._session.request(address, sent, wait_s, now, measured, answer)
+        self._session.request(address, sent, wait_s, now, measured, answer, until_s)
         return answer.wait()
 
     async def _upload(
@@ -100,23 +100,29 @@ class Retrier:
         message: Message,
         measured: Distances | None,
         wait_s: float,
-        deadline: float,
+        left_s: float,
+        until_s: float,
         attempt: int,
         started: float,
     ) -> Message:
         """Make an `attempt` with a large value, for which the node has to reserve memory first."""
-        await self._reserve_memory(address, _value_bytes(message), wait_s)
+        await self._reserve_memory(address, _value_bytes(message), wait_s, until_s)
         now = self._monotonic()
         answer = self._runtime.answer()
         sent = as_attempt(message, attempt, now - started) if attempt else message
         # The attempt gets all the time, because the value is too large to resend to another node.
-        self._session.request(address, sent, deadline - now, now, measured, answer)
+        wait_s = min(left_s, until_s - now)
+        self._session.request(address, sent, wait_s, now, measured, answer, until_s)
         return await answer.wait()
 
-    async def _reserve_memory(self, address: str, size_bytes: int, wait_s: float) -> None:
+    async def _reserve_memory(
+        self, address: str, size_bytes: int, wait_s: float, until_s: float
+    ) -> None:
         """Wait until the node has reserved memory for a large value, to avoid a wasted upload."""
         answer = self._runtime.answer()
-        self._session.links.request(address, AskRoom(size_bytes), wait_s=wait_s, on_reply=answer)
+        self._session.links.request(
+            address, AskRoom(size_bytes), wait_s=wait_s, on_reply=answer, until_s=until_s
+        )
         try:
             await answer.wait()
         except ProtocolError:
@@ -149,8 +155,9 @@ class Retrier:
         most_informative = None
         unknown_attempts = 0  # The attempts that may have been applied.
         misses = 0  # The addresses of this round that had no link.
-        backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
+        backoff, now = Backoff(PAUSE_S, PAUSE_S_MAX), started
         while True:
+            deadline += _transfer_s(message, timeout_s, self._monotonic() - now)
             if not _may_succeed_elsewhere(failure, message):
                 raise self.concluded(failure, message, unknown_attempts) from failure.__cause__
             errors.append(failure)
@@ -170,7 +177,7 @@ class Retrier:
             if self._must_pause(address, message, failure, now) or not untried or now >= deadline:
                 if final := self._final_error(message, errors, most_informative, now - started):
                     raise self.concluded(final, message, unknown_attempts)
-                if not await self._back_off(failure, backoff.take_pause_s(), started, deadline):
+                if not await self._back_off(failure, backoff.take_pause_s(), timeout_s, deadline):
                     raise self.concluded(most_informative, message, unknown_attempts)
                 errors, misses, now = [], 0, self._monotonic()
                 untried = list(nodes.order(message, nodes.partition(message), measured, now))
@@ -207,16 +214,17 @@ class Retrier:
         return _is_for_arbiter(message) or not self._retry_budget.take(now)
 
     async def _back_off(
-        self, last: DynamoError, wanted_s: float, started: float, deadline: float
+        self, last: DynamoError, wanted_s: float, timeout_s: float, deadline: float
     ) -> bool:
         """Pause after a round that has ended with ``last``. Return whether to start another."""
         wanted_s = self._session.connector.pause_s(last, wanted_s)
         if isinstance(last, Overloaded):
             wanted_s = max(wanted_s, last.retry_after)
         if is_busy := has_cause(last, Cause.BUSY):
-            wanted_s = min(wanted_s, (deadline - started) * BUSY_PAUSE_SHARE_MAX)
+            wanted_s = min(wanted_s, timeout_s * BUSY_PAUSE_SHARE_MAX)
             # Give up early, because an attempt that is cut off has an unknown outcome.
-            deadline = started + (deadline - started) * WAIT_SHARE_MAX
+            if deadline < math.inf:
+                deadline -= timeout_s * (1 - WAIT_SHARE_MAX)
         jittered_s = wanted_s * self._runtime.random.uniform(0.5, 1.5)
         # `retry_after` came from another process: it may be negative, or beyond the deadline.
         await self._runtime.sleep(max(0.0, min(deadline - self._monotonic(), jittered_s)))
@@ -280,6 +288,14 @@ def attempt_s(timeout_s: float, left_s: float) -> float:
     share_s = timeout_s * ATTEMPT_SHARE
     wait_s = share_s if share_s > ATTEMPT_S_MIN else ATTEMPT_S_MIN  # Faster than `max`.
     return wait_s if wait_s < left_s else left_s
+
+
+def _transfer_s(message: Message, timeout_s: float, took_s: float) -> float:
+    """Return how much of an attempt's duration a `Patience` excludes: the link's extension."""
+    if type(timeout_s) is not Patience:
+        return 0.0
+    is_large = _value_bytes(message) >= LARGE_VALUE_BYTES
+    return max(0.0, took_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s)))
 
 
 def _is_for_arbiter(message: Message) -> bool:

@@ -217,11 +217,12 @@ class ClientSession:
         now: float,
         measured: Distances | None,
         on_reply: OnReply,
+        until_s: float = 0.0,
     ) -> None:
         """Send a request to one node, and record its latency in ``measured``, if that is given."""
         # The time for a handshake would make a healthy node look slow.
         if measured is None or (self.router.link_limits is not None and self.needs_dial(address)):
-            self.links.request(address, message, wait_s=wait_s, on_reply=on_reply)
+            self.links.request(address, message, wait_s=wait_s, on_reply=on_reply, until_s=until_s)
             return
 
         def measure(reply: Message | DynamoError) -> None:
@@ -230,7 +231,7 @@ class ClientSession:
             on_reply(reply)
 
         measured.sent(address, now)
-        self.links.request(address, message, wait_s=wait_s, on_reply=measure)
+        self.links.request(address, message, wait_s=wait_s, on_reply=measure, until_s=until_s)
 
     def probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
         """Send a request only to measure the node's latency, and ignore the reply."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 
-from dynamo_py.client.transport.retries import ATTEMPT_S_MIN, ATTEMPT_SHARE, COMMIT_FACTOR
+from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE
+from dynamo_py.client.transport.retries import COMMIT_FACTOR
 
 PAUSE_S_MIN = 0.004
 PAUSE_S_MAX = 0.5

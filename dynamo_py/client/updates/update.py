@@ -43,6 +43,7 @@ from dynamo_py.client.routing.side_writes import (
     watches_of,
 )
 from dynamo_py.client.siblings import resolved
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.client.updates import backoff
 from dynamo_py.client.updates.by_field.edits import prepared_update, with_change
 from dynamo_py.client.updates.by_field.notes import noted
@@ -542,7 +543,7 @@ async def wait_for_abandoned(
     has_ended = queues.abandoned_write(key)
     if has_ended is None:
         return timeout_s
-    left = Countdown(requests, timeout_s)
+    left = Countdown(requests, float(timeout_s) if type(timeout_s) is Patience else timeout_s)
     while not has_ended():
         if not left():
             text = "a cancelled update of this key is still being written: try again"

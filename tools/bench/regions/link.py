@@ -23,7 +23,9 @@ _context = multiprocessing.get_context("spawn")
 class LongLink:
     """The link between two regions. Its attributes are shared with the relay's process."""
 
-    def __init__(self) -> None:
+    def __init__(self, delay_s: float = DELAY_S) -> None:
+        self.delay_s = _context.RawValue("d", delay_s)
+        """The delay in each direction."""
         self.total_bytes = _context.RawValue("q", 0)
         """The TCP payload so far, in both directions."""
         self.bytes_per_s = _context.RawValue("q", 0)
@@ -66,11 +68,11 @@ class LongLink:
         await asyncio.gather(self._pump(reader, far_writer), self._pump(far_reader, writer))
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Forward one direction of a connection, and deliver each chunk `DELAY_S` later."""
+        """Forward one direction of a connection, and deliver each chunk `delay_s` later."""
         loop = asyncio.get_running_loop()
         limit = self.bytes_per_s
         with suppress(OSError):
-            while data := await reader.read(LIMITED_CHUNK_BYTES if limit.value else CHUNK_BYTES):
+            while data := await reader.read(_chunk_bytes(limit.value)):
                 while self.is_cut.value:  # noqa: ASYNC110 - another process sets it
                     await asyncio.sleep(CUT_POLL_S)
                 if rate := limit.value:
@@ -78,9 +80,14 @@ class LongLink:
                     self._free_at_s = max(self._free_at_s, loop.time()) + len(data) / rate
                     await asyncio.sleep(self._free_at_s - loop.time())
                 self.total_bytes.value += len(data)
-                loop.call_later(DELAY_S, _write, writer, data)
+                loop.call_later(self.delay_s.value, _write, writer, data)
                 await writer.drain()
-        loop.call_later(DELAY_S, writer.close)
+        loop.call_later(self.delay_s.value, writer.close)
+
+
+def _chunk_bytes(bytes_per_s: int) -> int:
+    # The event loop cannot sleep precisely enough for chunks of less than 10 ms.
+    return max(LIMITED_CHUNK_BYTES, bytes_per_s // 100) if bytes_per_s else CHUNK_BYTES
 
 
 def _write(writer: asyncio.StreamWriter, data: bytes) -> None:

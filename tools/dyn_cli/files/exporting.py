@@ -36,6 +36,7 @@ from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import MAJORITY, RECORDS_PAGE_KEYS, RecordPages
 from dynamo_py.client.snapshots.reader import CutReader
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.config import BY_FIELD, LAST_WRITE_WINS
 from dynamo_py.errors import SnapshotLost
 from dynamo_py.storage.durable_files import sync_file
@@ -166,7 +167,7 @@ class Exporter:
                 with_records=True,
                 further=further,
             )
-            return await reader.ask(scan, timeout_s=self._wait_s)
+            return await reader.ask(scan, timeout_s=Patience(self._wait_s))
 
         try:
             await reader.open(self._wait_s, may_retry=True)

@@ -23,12 +23,13 @@ from dyn_cli.framework.key_options import DEFAULT_BUCKET
 from dynamo_py.backup.restore.comparing import Comparison, KeyStatus, prefixes_for
 from dynamo_py.backup.restore.expected import ExpectedKeys
 from dynamo_py.backup.restore.values import with_merged_states
-from dynamo_py.backup.sending import check_may_write, hybrid_time
+from dynamo_py.backup.sending import MESSAGE_S, check_may_write, hybrid_time
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.bulk import by_node
 from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.routing.upload_window import UploadWindow
 from dynamo_py.errors import DynamoError, InvalidRequest, PermissionDenied
 from dynamo_py.wire.client.backups import EXPIRED, SavedValue
 from dynamo_py.wire.keys import routing_key
@@ -150,6 +151,7 @@ class Importer:
         """
         self._store = store
         self._requests = store.low_level.requests
+        self._uploads = UploadWindow(self._requests, lambda: MESSAGE_S)
         self._ledger = ledger
         self._source = source
         self._columns = columns
@@ -258,9 +260,12 @@ class Importer:
 
         async def store_batches() -> None:
             for batch in batches:
-                now_ms = int(requests.monotonic() * 1000 + self._offset_ms)
                 entries = [each.entry for each in batch]
-                outcomes = await store_entries(self._store, entries, now_ms, wait_s=self._wait_s)
+                async with self._uploads.room(sum(each.size_bytes for each in entries)):
+                    now_ms = int(requests.monotonic() * 1000 + self._offset_ms)
+                    outcomes = await store_entries(
+                        self._store, entries, now_ms, wait_s=self._wait_s
+                    )
                 for partition, read, entry in batch:
                     if isinstance(outcome := outcomes[entry.routing_key], DynamoError):
                         read.reason = outcome.message

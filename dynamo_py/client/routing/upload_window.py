@@ -1,0 +1,91 @@
+"""Bounds the bytes that one bulk write has in flight, according to the speed of its link.
+
+A node rejects a write that has been on its way for longer than its timeout, because the caller may
+have given up. So writes must wait here, where their time does not run, and not in the link's queue.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from dynamo_py.client.routing.many_gets import PendingReply
+from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE, Patience
+from dynamo_py.config import LARGE_VALUE_BYTES
+from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
+from dynamo_py.wire.messages import Done
+from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.released import has_cause
+
+BYTES_PER_S_MIN = 64 * 1024
+"""The speed that is assumed until a higher one has been measured."""
+SAMPLE_S_MIN = 0.1
+"""Minimum duration of a measurement, because a rate limiter lets a short burst through."""
+QUEUE_S_MAX = 2.5
+"""Maximum time that the link should need for the bytes in flight."""
+
+
+class UploadWindow:
+    """Admits writes in order, while the link can carry them in half of an attempt's time."""
+
+    def __init__(self, requests: Requests, left: Callable[[], float]) -> None:
+        """``left`` returns the timeout of a write that starts now."""
+        self._requests = requests
+        self._left = left
+        self._waiting: deque[tuple[int, PendingReply]] = deque()
+        self._bytes_per_s: float = BYTES_PER_S_MIN
+        self._flying_bytes = self._unfinished_bytes = self._delivered_bytes = 0
+        self._delivered_s = 0.0
+        """The time of the last delivery, or at which the window was last empty."""
+
+    def limit_bytes(self, size_bytes: int = 0) -> float:
+        """Return how many bytes may be in flight, including a new write of ``size_bytes``."""
+        left_s = self._left()
+        # A large value has only one attempt.
+        attempt_s = left_s if size_bytes >= LARGE_VALUE_BYTES else left_s * ATTEMPT_SHARE
+        measured = self._bytes_per_s * min(QUEUE_S_MAX, max(ATTEMPT_S_MIN, attempt_s) / 2)
+        if type(left_s) is Patience:
+            return measured
+        # With a deadline, caution costs too many round trips. If the link cannot carry this share
+        # within one attempt, the call fails anyway.
+        return max(measured, self._unfinished_bytes * ATTEMPT_SHARE)
+
+    @asynccontextmanager
+    async def room(self, size_bytes: int) -> AsyncIterator[None]:
+        """Wait until the block may send ``size_bytes``. To cancel one write, cancel them all."""
+        admitted = self._requests.runtime.answer()
+        self._waiting.append((size_bytes, admitted))
+        self._unfinished_bytes += size_bytes
+        self._admit()
+        await admitted.wait()
+        before_bytes, before_s = self._delivered_bytes, self._delivered_s
+        try:
+            yield
+        except (DeadlineExceeded, NodeUnavailable) as error:
+            # In an outage, the writes should time out together, and not one after another.
+            self._bytes_per_s = BYTES_PER_S_MIN if has_cause(error, Cause.TOO_LATE) else math.inf
+            raise
+        else:
+            self._delivered_bytes += size_bytes
+            self._delivered_s = self._requests.monotonic()
+            took_s = max(SAMPLE_S_MIN, self._delivered_s - before_s)
+            speed = (self._delivered_bytes - before_bytes) / took_s
+            self._bytes_per_s = max(BYTES_PER_S_MIN, speed)
+        finally:
+            self._flying_bytes -= size_bytes
+            self._unfinished_bytes -= size_bytes
+            self._admit()
+
+    def _admit(self) -> None:
+        while self._waiting:
+            size_bytes, admitted = self._waiting[0]
+            if not self._flying_bytes:
+                self._delivered_s = self._requests.monotonic()
+            elif self._flying_bytes + size_bytes > self.limit_bytes(size_bytes):
+                return
+            self._waiting.popleft()
+            self._flying_bytes += size_bytes
+            admitted(Done())
