@@ -22,6 +22,8 @@ from dynamo_py.wire.levels import RELEASES, common_level, encode_terms
 from dynamo_py.wire.messages import Hello, Welcome
 from dynamo_py.wire.peer.membership import AccessEntry
 
+CONNECT_AGAIN = "connect again to use it"
+"""Ends the rejection of a client that has used another cluster. Clients rely on this wording."""
 HANDSHAKE_S = 10.0
 """How long each side waits for the handshake to complete."""
 
@@ -174,7 +176,7 @@ def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
         if hello.role == CLIENT:
             raise WrongState(
                 f"node {identity.name} belongs to another cluster {identity.cluster!r} than the one"
-                " that this client has used: connect again to use it"
+                f" that this client has used: {CONNECT_AGAIN}"
             )
         raise WrongState(
             f"node {identity.name} belongs to another cluster than {hello.name},"

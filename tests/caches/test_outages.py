@@ -92,3 +92,13 @@ def test_an_outage_is_forgotten_once_it_is_no_longer_checked(site):
     start_outage(site)
     site.now_s += outages.UNUSED_S_MAX + 1
     site.breaker.admit()
+
+
+@pytest.mark.slow
+def test_a_cluster_that_was_recreated_between_two_calls_costs_no_timeout(site):
+    site.store.low_level.requests.default_timeout.set(float("inf"))
+    site.node.close()
+    site.start(site.address)
+    with pytest.raises(NodeUnavailable, match="another cluster"):
+        site.cache.get("a")
+    assert site.cache.add("a", "new")

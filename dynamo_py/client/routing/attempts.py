@@ -17,6 +17,7 @@ from dynamo_py.errors import (
     with_final_outcome,
 )
 from dynamo_py.wire.client.values import repeated
+from dynamo_py.wire.handshake import CONNECT_AGAIN
 from dynamo_py.wire.key_requests import AGED
 from dynamo_py.wire.messages import Message, changes_state
 from dynamo_py.wire.reasons.kinds import Cause
@@ -53,6 +54,11 @@ def are_final(errors: Sequence[DynamoError]) -> bool:
     return bool(answers) and all(
         isinstance(error, QuorumNotMet) and error.down for error in answers
     )
+
+
+def is_of_other_cluster(error: DynamoError) -> bool:
+    """Return whether an attempt has failed because its address now leads to another cluster."""
+    return isinstance(error, NodeUnavailable) and CONNECT_AGAIN in error.message
 
 
 def more_informative(one: DynamoError | None, other: DynamoError) -> DynamoError:

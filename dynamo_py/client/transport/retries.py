@@ -9,7 +9,13 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Sequence
 
-from dynamo_py.client.routing.attempts import are_final, as_attempt, concluded, more_informative
+from dynamo_py.client.routing.attempts import (
+    are_final,
+    as_attempt,
+    concluded,
+    is_of_other_cluster,
+    more_informative,
+)
 from dynamo_py.client.routing.detours import return_to_skipped
 from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.pacing import WAIT_SHARE_MAX
@@ -243,6 +249,9 @@ class Retrier:
         if self._session.denials and self._is_denied(errors):
             # The credential is no longer valid, for example because the user was removed.
             return self._session.why_no_node(self._session.denials)
+        # The cluster was recreated. The delay keeps a caller's own retry loop from spinning.
+        if age_s > ATTEMPT_S_MIN and all(map(is_of_other_cluster, errors)):
+            return errors[-1]
         too_old = _only_too_old(errors, message)
         if too_old is not None:
             # A node that is still being dialled may run a newer release.
