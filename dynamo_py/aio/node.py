@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
@@ -162,16 +161,9 @@ def open_node(
             config = shared_config(data_dir, seeds, fields)
             return await _open_shared(SharedDirectory(config, is_guest=False), codec)
         node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
-
-        async def connect(address: str) -> socket.socket:
-            # This only creates a socket pair, so it does not block and ignores its timeout of 0.
-            to_node = node.connect(address, 0)
-            to_node.setblocking(False)
-            return to_node
-
         try:
             await _in_thread(node.wait_started)
-            runtime = AsyncioRuntime(client_environment(node.node), as_given, connect)
+            runtime = AsyncioRuntime(client_environment(node.node), as_given, node.connect_async)
             connector = OwnNodeConnector(node.data_dir)
             requests = StoreClient(runtime, connector, partial(InlineReader, node.source))
             await connected(requests, codec)

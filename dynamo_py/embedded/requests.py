@@ -25,7 +25,8 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.values import Get
-from dynamo_py.wire.messages import DECLARED, Message
+from dynamo_py.wire.key_requests import PACED
+from dynamo_py.wire.messages import Message
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.released import has_cause
 
@@ -172,11 +173,7 @@ class EmbeddedRequests:
             raise opened_before_fork()
         pacing = self.writes.pacing
         is_crowded = pacing.in_flight >= pacing.unpaced_max
-        if (
-            is_crowded
-            and DECLARED[type(message)].delivery.is_paced
-            and pacing.needs_slot(timeout_s)
-        ):
+        if is_crowded and type(message) in PACED and pacing.needs_slot(timeout_s):
             return await pacing.send(message, partial(self.ask, message), timeout_s)
         # An earlier put to this key has an unknown outcome. Resolve that put first, so that it
         # cannot take effect after this request.

@@ -106,6 +106,12 @@ class NodeThread:
             raise NodeUnavailable(f"the node has ended: {self._failure or 'closed'}") from None
         return ours
 
+    async def connect_async(self, address: str) -> socket.socket:
+        """Like `connect`, for an event loop. Creating a socket pair does not block."""
+        connected = self.connect(address, 0)
+        connected.setblocking(False)
+        return connected
+
     def _hand_over(self, connected: socket.socket) -> None:
         try:
             self._arrived.send_nowait(connected)

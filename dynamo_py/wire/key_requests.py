@@ -68,6 +68,7 @@ COORDINATED: tuple[type[Message], ...] = _declared(lambda about: about.is_coordi
 ROUTED: tuple[type[Routed], ...] = _declared(lambda about: about.is_routed)
 AGED: tuple[type[Aged], ...] = _declared(lambda about: about.is_aged)
 """The requests that `dynamo_py.wire.client.values.repeated` accepts."""
+PACED = frozenset(kind for kind, declared in DECLARED.items() if declared.delivery.is_paced)
 
 
 def completes_a_call(message: Message) -> bool:

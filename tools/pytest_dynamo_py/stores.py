@@ -51,12 +51,8 @@ class MemoryNode:
 
     async def connect_async(self, address: str) -> socket.socket:
         """Return a new connection for an asyncio client."""
-        if self.address:
-            return await asyncio_links.connect_tcp(address)
-        # The node has no port, so this returns one end of a socket pair.
-        connected = self.thread.connect(address, 0)
-        connected.setblocking(False)
-        return connected
+        connect = asyncio_links.connect_tcp if self.address else self.thread.connect_async
+        return await connect(address)
 
     def advance_clock(self, seconds: float | timedelta) -> None:
         """Move the clocks of the node and its clients forward."""

@@ -31,7 +31,6 @@ from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import ClockAndRandom, LookUp
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.messages import Message
-from dynamo_py.wire.reasons.sentences import no_answer_within
 
 
 class _Answer:
@@ -117,21 +116,8 @@ class AsyncioRuntime:
         return self._links
 
     async def connect(self) -> None:
-        """Wait until any of the given addresses is connected, and then fetch the ring.
-
-        Raises `NodeUnavailable` if no node replies.
-        """
-        timeout_s = self.session.default_timeout.call_s
-        reasons = dict.fromkeys(self.session.connector.addresses, no_answer_within(timeout_s))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self.session.default_timeout.given_s):
-                reasons = await self._links.wait_first(self.session.connector.addresses)
-        if reasons:
-            raise self.session.why_no_node(reasons)
-        await self.session.fetch_first_ring(self.monotonic())
-        # Start the periodic fetches, which notice when the node is back.
-        if self.session.router.has_down:
-            self.on_stale_ring()
+        """See `ClientSession.connect`."""
+        await self.session.connect(self._links.wait_first)
 
     async def aclose(self) -> None:
         """Close all connections. Safe to call more than once."""

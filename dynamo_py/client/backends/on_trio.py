@@ -23,7 +23,6 @@ from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.outside_trio import wrong_loop
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.reasons.sentences import no_answer_within
 
 
 class TrioRuntime(TrioTasks):
@@ -95,19 +94,8 @@ class TrioRuntime(TrioTasks):
         return self._process == process_id() and get_ident() == self._thread
 
     async def connect(self) -> None:
-        """Wait until any of the given addresses is connected, and then fetch the ring.
-
-        Raises `NodeUnavailable` if no node replies.
-        """
-        timeout_s = self.session.default_timeout.instead_of(math.inf)
-        reasons = dict.fromkeys(self.session.connector.addresses, no_answer_within(timeout_s))
-        with trio.move_on_after(timeout_s):
-            reasons = await self._links.wait_first(self.session.connector.addresses)
-        if reasons:
-            raise self.session.why_no_node(reasons)
-        await self.session.fetch_first_ring(self.monotonic())
-        if self.session.router.has_down:
-            self._stale.set()  # `_refresh` started to wait before a node was known to be down.
+        """See `ClientSession.connect`."""
+        await self.session.connect(self._links.wait_first)
 
     async def _refresh(self) -> None:
         """Fetch the ring whenever it is stale, and periodically while a node is down."""

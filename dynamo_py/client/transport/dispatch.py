@@ -17,7 +17,8 @@ from dynamo_py.client.transport.retries import Retrier, attempt_s
 from dynamo_py.client.transport.session import DIAL_POLL_S, ClientSession
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, WrongState, with_cause
 from dynamo_py.wire.client.values import Get
-from dynamo_py.wire.messages import DECLARED, Message
+from dynamo_py.wire.key_requests import PACED
+from dynamo_py.wire.messages import Message
 from dynamo_py.wire.reasons.kinds import Cause
 
 
@@ -48,8 +49,7 @@ class Dispatcher:
             raise no_timeout(timeout_s) from None
         session, retrier, direct, pacing = self._session, self._retrier, self._direct, self._pacing
         is_crowded = pacing.in_flight >= pacing.unpaced_max
-        is_paced = is_crowded and DECLARED[type(message)].delivery.is_paced
-        if is_paced and pacing.needs_slot(timeout_s):
+        if is_crowded and type(message) in PACED and pacing.needs_slot(timeout_s):
             return await pacing.send(message, partial(self.ask, message), timeout_s)
         if now >= session.reports.due_s:
             session.reports.send()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 from dynamo_py.client.problems.delays import Delays
@@ -41,6 +41,8 @@ DIAL_POLL_S = 0.005
 """Interval at which the check of regions looks for addresses that are still being dialled."""
 RING_S = 5.0
 """Timeout for fetching the ring."""
+
+WaitFirst = Callable[[Iterable[str], float], Awaitable[dict[str, str]]]
 
 
 class ClientSession:
@@ -106,6 +108,14 @@ class ClientSession:
         self.writes.lanes.observe_time(ring.now_ms)
         self.learn(ring)
         return ring
+
+    async def connect(self, wait_first: WaitFirst) -> None:
+        """Wait in an event loop for a link, and fetch the ring. Raises if no node replies."""
+        if reasons := await wait_first(self._given, self.default_timeout.instead_of(math.inf)):
+            raise self.why_no_node(reasons)
+        await self.fetch_first_ring(self.monotonic())
+        if self.router.has_down:
+            self.runtime.on_stale_ring()  # Periodic fetches notice when the node is back.
 
     async def fetch_first_ring(self, connected_s: float) -> None:
         """Fetch the ring, and raise `WrongState` if a given address is in the wrong region.

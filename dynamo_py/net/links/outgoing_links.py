@@ -40,6 +40,7 @@ from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import LookUp
 from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.reasons.sentences import no_answer_within
 
 SWEEP_S = 0.02
 """Minimum pause between two checks for timeouts, so a timeout can fire this much too late. Checking
@@ -390,11 +391,12 @@ class OutgoingLinks(Generic[L]):
         if (reason := destination.reason) is not None:
             raise NodeUnavailable(reason, reasons={address: reason}, outcome="not_applied")
 
-    async def wait_first(self, addresses: Iterable[str]) -> dict[str, str]:
+    async def wait_first(self, addresses: Iterable[str], wait_s: float) -> dict[str, str]:
         """Wait until there is a link to any of ``addresses``, and return an empty dict.
 
-        If all attempts fail, return the reason for each address instead.
+        If all attempts fail or ``wait_s`` passes, return the reason for each address instead.
         """
+        ends_s = self._monotonic() + wait_s
         found = [self._destination(address) for address in addresses]
         for destination in found:
             self._open(destination)
@@ -402,7 +404,9 @@ class OutgoingLinks(Generic[L]):
             # `is_new` is True until the first attempt to connect has ended.
             if not any(each.is_new for each in found):
                 return {each.address: str(each.reason) for each in found}
-            await self._changed.wait()
+            if (left_s := ends_s - self._monotonic()) <= 0:
+                return {each.address: no_answer_within(wait_s) for each in found}
+            await self._wait(self._changed, left_s)
         return {}
 
     def _destination(self, address: str) -> Destination[L]:
