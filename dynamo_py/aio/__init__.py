@@ -270,7 +270,9 @@ def connect(
     timeout_s = checked_timeout(timeout)
 
     async def open_it() -> Store:
-        connector = Connector(addresses, access, cluster=cluster, region=required)
+        connector = Connector(
+            addresses, access, cluster=cluster, region=required, defers_links=True
+        )
         requests = StoreClient(AsyncioRuntime(clock_and_random()), connector)
         requests.default_timeout.set(timeout_s)
         return await connected(requests, codec)

@@ -91,8 +91,10 @@ async def connect_in(
     stats: NodeStats | None = None,
 ) -> AsyncIterator[Store]:
     """Connect like `connect`, but use the clock and network of ``environment``."""
-    connector = Connector(addresses, access, cluster=cluster, region=region)
-    if not isinstance(environment.transport, TcpTransport):
+    is_real = isinstance(environment.transport, TcpTransport)
+    # A simulation stands for long-lived clients, whose routing its first requests should show.
+    connector = Connector(addresses, access, cluster=cluster, region=region, defers_links=is_real)
+    if not is_real:
         connector.why_private = (
             "other processes cannot connect to a simulated cluster: use scan(values=True)"
         )

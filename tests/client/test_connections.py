@@ -95,7 +95,7 @@ def test_a_node_that_comes_back_at_another_address_of_its_name_is_found(
 
 
 def test_a_store_that_is_closed_while_it_dials_leaves_nothing_open(run, cluster, silent, caplog):
-    run(get, *cluster.addresses, f"127.0.0.9:{silent.getsockname()[1]}")
+    run(get, f"127.0.0.9:{silent.getsockname()[1]}", *cluster.addresses)
     assert_all_are_closed(silent, 1)
     gc.collect()
     assert [each for each in caplog.records if each.levelname == "ERROR"] == []

@@ -173,12 +173,20 @@ class ThreadRuntime:
             except NodeUnavailable as error:
                 outcomes.put(error)
 
-        threads = [in_background(partial(try_one, address)) for address in given]
-        for address, thread in zip(given, threads, strict=True):
+        def start(address: str) -> threading.Thread | None:
+            thread = in_background(partial(try_one, address))
             if thread is None:  # No thread could be started.
                 try_one(address)
+            return thread
+
         timeout_s = min(timeout_s, self.session.default_timeout.instead_of(timeout_s))
         ends_s = self.monotonic() + timeout_s
+        threads = [start(given[0])]
+        head_start_s = self.session.head_start_s
+        if threads[0] is not None:
+            threads[0].join(head_start_s)
+        if not (head_start_s and self._pool.is_connected(given[0])):
+            threads += map(start, given[1:])
         reasons = dict.fromkeys(given, no_answer_within(timeout_s))
         for _ in given:
             try:

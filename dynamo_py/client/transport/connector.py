@@ -27,6 +27,7 @@ class Connector:
         cluster: str | None = None,
         region: str = "",
         cluster_id: bytes | None = None,
+        defers_links: bool = False,
     ) -> None:
         """The nodes must have the ``cluster`` name, ``region`` and ``cluster_id``, if given."""
         self.addresses = addresses
@@ -34,6 +35,8 @@ class Connector:
         self.cluster = required_cluster(cluster)
         self.region = region
         self.cluster_id = cluster_id
+        self.defers_links = defers_links
+        """Whether the client starts with one link. See `first_link`."""
 
     def location(self, cluster: str) -> str:
         """Return where the store's data is, for a repr."""

@@ -112,4 +112,6 @@ class DirectGets:
             self._router.stop_hedging()  # Two of three replicas would send the large value.
         elif ended - now >= PAUSED_S:
             self._router.start_hedging(ended)
+        if not self._session.delays.noted_from_s:  # The share of delays is one of all requests.
+            self._session.note_duration(copies[0], get, now, 0.0)
         return found

@@ -12,6 +12,7 @@ from dynamo_py.client.routing.many_gets import GetWindow, ManyGets, SentGets, Wa
 from dynamo_py.client.routing.requests import no_timeout
 from dynamo_py.client.timeouts import Patience
 from dynamo_py.client.transport.direct_gets import DirectGets
+from dynamo_py.client.transport.first_link import FirstLink
 from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.client.transport.retries import Retrier, attempt_s
 from dynamo_py.client.transport.session import DIAL_POLL_S, ClientSession
@@ -33,6 +34,7 @@ class Dispatcher:
         self._pacing = session.writes.pacing
         self._writes = session.writes
         self._nodes = NodeOrder(session)
+        self._first_link = FirstLink(session)
         self._direct = DirectGets(session)
         self._retrier = Retrier(session, self._nodes)
 
@@ -58,7 +60,11 @@ class Dispatcher:
         if self._writes.unsettled and self._writes.must_settle_before(message):
             await self._writes.settle(self.ask, self._runtime.in_parallel, message, timeout_s)
             started = now = self._monotonic()
-        if sole_order := self._router.sole_order:
+        fixed = self._router.sole_order
+        if session.defers_links:
+            fixed = await self._first_link.order(message, timeout_s)
+            now = self._monotonic()
+        if fixed:
             partition = measured = None
         else:
             partition = self._nodes.partition(message)
@@ -68,13 +74,11 @@ class Dispatcher:
         ):
             # Read the replicas directly. If they disagree, continue with a coordinator.
             if fetched := await direct.compare_copies(message, copies, timeout_s, now):
-                if not session.delays.noted_from_s:  # The share of delays is one of all requests.
-                    session.note_duration(copies[0], message, now, 0.0)
                 return fetched
             now = self._monotonic()
         if not now < deadline:
             raise retrier.concluded(timed_out(timeout_s), message, attempts=0)
-        order = sole_order or self._nodes.order(message, partition, measured, now)
+        order = fixed or self._nodes.order(message, partition, measured, now)
         # In a large cluster, a node with an open link may be a better start than a new dial.
         if self._router.link_limits is not None:
             order = session.detours.order(session.links, order, now)
@@ -123,6 +127,8 @@ class Dispatcher:
 
     async def get_each(self, gets: ManyGets) -> None:
         """See `Requests.get_each`."""
+        if self._session.defers_links:
+            await self._first_link.open_others(gets.left())
         await GetWindow(gets, self._send_gets, self._runtime.answer).run(self._runtime.in_parallel)
 
     def _send_gets(self, window: GetWindow, keys: Sequence[WantedKey]) -> None:

@@ -41,6 +41,10 @@ DIAL_POLL_S = 0.005
 """Interval at which the check of regions looks for addresses that are still being dialled."""
 RING_S = 5.0
 """Timeout for fetching the ring."""
+HEAD_START_S = 0.1
+"""How long a new client waits for its first address, before it also dials the others."""
+FIRST_LINK_S = 1.0
+"""Maximum time for which a new client defers its other links."""
 
 WaitFirst = Callable[[Iterable[str], float], Awaitable[dict[str, str]]]
 
@@ -77,6 +81,8 @@ class ClientSession:
         repeat = runtime.repeat if runtime.has_event_loop else None
         self.delays = Delays(monotonic, self.reports, repeat)
         self._is_reporting = not connector.is_embedded
+        self.defers_links = connector.defers_links
+        self.links_due_s = monotonic() + FIRST_LINK_S
         self.is_closed = False
         self.links = runtime.attach(self)
 
@@ -111,11 +117,31 @@ class ClientSession:
 
     async def connect(self, wait_first: WaitFirst) -> None:
         """Wait in an event loop for a link, and fetch the ring. Raises if no node replies."""
-        if reasons := await wait_first(self._given, self.default_timeout.instead_of(math.inf)):
+        timeout_s = self.default_timeout.instead_of(math.inf)
+        if head_start_s := self.head_start_s:
+            await wait_first(self._given[:1], head_start_s)
+            timeout_s -= head_start_s
+        if not self.links.connected() and (reasons := await wait_first(self._given, timeout_s)):
             raise self.why_no_node(reasons)
         await self.fetch_first_ring(self.monotonic())
         if self.router.has_down:
             self.runtime.on_stale_ring()  # Periodic fetches notice when the node is back.
+        if self.defers_links:
+            self.runtime.repeat(self.open_links, FIRST_LINK_S)
+
+    @property
+    def head_start_s(self) -> float:
+        """How long only the first address is dialed. Most of the timeout is left for the others."""
+        is_staggered = self.defers_links and len(self._given) > 1
+        return min(HEAD_START_S, self.default_timeout.call_s / 4) if is_staggered else 0.0
+
+    async def open_links(self) -> None:
+        """Start to dial the nodes whose links were deferred."""
+        if self.defers_links and self.ring is not None:
+            self.defers_links = False
+            self.learn(self.ring)
+            for address in self._given:
+                self.links.open(address)
 
     async def fetch_first_ring(self, connected_s: float) -> None:
         """Fetch the ring, and raise `WrongState` if a given address is in the wrong region.
@@ -133,6 +159,10 @@ class ClientSession:
         # The ring lists this region's nodes. Any other given address may lead to another region, so
         # wait briefly for its handshake.
         unlisted = set(self._given) - {node.client_address for node in ring.nodes}
+        if ring.has_other_regions and unlisted and self.connector.defers_links:
+            connected_s = self.monotonic()  # The other dials may start only now.
+            for address in self._given:
+                self.links.open(address)
         deadline = connected_s + min(check_timeout_s(ring), self.default_timeout.call_s)
         while self.monotonic() < deadline:
             # Once there is a mismatch, wait for all addresses, so that the error names them all.
@@ -153,7 +183,10 @@ class ClientSession:
         self.router.learn(ring)
         self._ring_due_s = self.monotonic() + RING_AGE_S_MAX
         members = [node.client_address for node in ring.nodes if node.client_address]
-        self.links.keep(members, self.router.link_limits, spare=self._given)
+        if self.router.link_limits is not None or self.router.sole_order:
+            self.defers_links = False  # Links open on demand anyway, or there is only one.
+        if not self.defers_links:
+            self.links.keep(members, self.router.link_limits, spare=self._given)
         kept = set(self.router.addresses)
         self.region.keep(kept)
         for address in set(self.denials) - kept:

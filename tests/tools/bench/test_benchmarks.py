@@ -17,6 +17,7 @@ SMALL_LOAD = f"--records=50 --in-flight=1 --warm-up=0 {ONE_TURN}"
 TINY_RUNS = {
     "bench.changes": ("--part=delay --seconds=0.1", ["delay: p50"]),
     "bench.clients": (f"--part=get --client=trio {ONE_TURN}", ["trio", "1.000"]),
+    "bench.connecting": ("--turns=1", ["plain: ", "TLS and a token: "]),
     "bench.encryption": (SMALL_LOAD, ["put: ", "get: "]),
     "bench.joins": ("--part=spread --records=100 --seconds=0.1", ["n2 received"]),
     "bench.read_only_transactions": ("--turns=1 --seconds=0.1", ["sums of 12 accounts"]),
