@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol
 from dynamo_py.client.routing.router import Router
 from dynamo_py.client.routing.writes import Ask, InParallel
 from dynamo_py.errors import DynamoError
+from dynamo_py.net.links.latencies import SLOW_S
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
 from dynamo_py.wire.messages import Done, Message
 
@@ -195,6 +196,8 @@ class SentGets:
         if not self._unanswered % REPLIES_PER_MEASUREMENT:
             self._measure(is_answered=True)
             self._router.answered(self._address)
+            if (now := self._monotonic()) - self._sent_s >= SLOW_S:
+                self._router.note_slow_reply(reply, now)
         self._window.on_reply(key, reply)
 
     def _measure(self, *, is_answered: bool) -> None:

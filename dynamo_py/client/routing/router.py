@@ -35,7 +35,7 @@ from dynamo_py.wire.client.buckets import (
     properties_in,
 )
 from dynamo_py.wire.client.cluster import Ring
-from dynamo_py.wire.client.values import Get, Put
+from dynamo_py.wire.client.values import Fetched, Get, Put
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
 
@@ -45,6 +45,8 @@ HEDGED_S = 1.0
 """How long direct gets query a third primary after a primary has stalled."""
 BUSY_S = 0.1
 """How long gets use a coordinator instead of direct reads after a node was busy or failed."""
+PROBED_BYTES_MAX = 16 * 1024
+"""Maximum size of values for which a second get is a cheap way to measure latency."""
 MEASURING_IN_FLIGHT_MAX = 4
 """A store with more requests in flight does not measure the usual coordinator of snapshots. Its own
 load would make that node look slow, and the cuts of two coordinators make each other fail."""
@@ -221,6 +223,9 @@ class Routing:
 
 class Router:
     """Orders the nodes for each request, using the current ring and the nodes' measured stats."""
+
+    unprobed_until_s = 0.0
+    """See `note_slow_reply`."""
 
     def __init__(self, addresses: tuple[str, ...], stats: NodeStats | None = None) -> None:
         """``stats`` may be shared with other clients. Threads may share a router."""
@@ -419,6 +424,11 @@ class Router:
     def start_hedging(self, now: float) -> None:
         """Make direct gets query three primaries for `HEDGED_S`, because a primary has stalled."""
         self._stats.hedged_until_s = now + HEDGED_S
+
+    def note_slow_reply(self, reply: object, now: float) -> None:
+        """Pause the gets that only measure latency, if they would repeat a large download."""
+        if isinstance(reply, Fetched) and len(reply.record or b"") > PROBED_BYTES_MAX:
+            self.unprobed_until_s = now + STALE_S
 
     def stop_hedging(self) -> None:
         """Undo `start_hedging`, so that direct gets query two primaries again."""

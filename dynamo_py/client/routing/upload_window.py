@@ -47,10 +47,10 @@ class UploadWindow:
         # A large value has only one attempt.
         attempt_s = left_s if size_bytes >= LARGE_VALUE_BYTES else left_s * ATTEMPT_SHARE
         measured = self._bytes_per_s * min(QUEUE_S_MAX, max(ATTEMPT_S_MIN, attempt_s) / 2)
-        if type(left_s) is Patience:
+        if type(left_s) is Patience or self._delivered_bytes:
             return measured
-        # With a deadline, caution costs too many round trips. If the link cannot carry this share
-        # within one attempt, the call fails anyway.
+        # With a deadline, a slow start costs too many round trips. If the link cannot carry this
+        # share within one attempt, the call fails anyway.
         return max(measured, self._unfinished_bytes * ATTEMPT_SHARE)
 
     @asynccontextmanager

@@ -20,6 +20,7 @@ from dynamo_py.client.transport.connector import Connector
 from dynamo_py.client.transport.interfaces import ClientRuntime, ClosedLinks
 from dynamo_py.errors import DynamoError, PermissionDenied, WrongState
 from dynamo_py.net.links.handshake import Handshake
+from dynamo_py.net.links.latencies import SLOW_S
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.wire.client.cluster import GetRing, Ring
 from dynamo_py.wire.client.values import Get, Put
@@ -270,7 +271,10 @@ class ClientSession:
 
         def measure(reply: Message | DynamoError) -> None:
             is_answered = not isinstance(reply, DynamoError)
-            measured.end(address, now, self.monotonic(), is_answered=is_answered)
+            ended = self.monotonic()
+            measured.end(address, now, ended, is_answered=is_answered)
+            if ended - now >= SLOW_S:
+                self.router.note_slow_reply(reply, ended)
             on_reply(reply)
 
         measured.sent(address, now)
@@ -278,7 +282,8 @@ class ClientSession:
 
     def probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
         """Send a request only to measure the node's latency, and ignore the reply."""
-        self.runtime.detach(partial(self.request, address, message, PROBE_S, now, measured))
+        if type(message) is not Get or now >= self.router.unprobed_until_s:
+            self.runtime.detach(partial(self.request, address, message, PROBE_S, now, measured))
 
     # --- reporting problems --------------------------------------------------------------------
 

@@ -243,7 +243,7 @@ async def test_an_embedded_node_reads_many_keys_together():
             await bucket.overwrite_many({key: key.encode() for key in KEYS[:3]})
             found = await bucket.get_many(KEYS)
             assert [each.one() for each in found.values()] == [b"0", b"1", b"2", *[None] * 97]
-        refused = await node.store.bucket("b").get_many(KEYS[:2], r=2)
+        refused = await node.store.bucket("b").get_many(KEYS[:2], r=0)
         assert [type(each) for each in refused.values()] == [InvalidRequest] * 2
     with pytest.raises(WrongState, match="closed"):
         await bucket.get_many(KEYS)

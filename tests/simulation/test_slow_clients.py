@@ -1,0 +1,126 @@
+"""Bulk calls finish on a slow link in about the time that their bytes need, so without retries."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+import pytest
+import trio
+
+from dynamo_py import DeadlineExceeded, SomeFailed
+from dynamo_py.testing import Simulation
+from dynamo_py.testing.simulation import USER
+
+
+def throttle(sim, bytes_per_s, round_trip_s=0.0):
+    up = [(USER, f"n{k}") for k in sim.nodes]
+    for pairs in up, [pair[::-1] for pair in up]:
+        sim.overlaps.throttle(pairs, bytes_per_s)
+        sim.overlaps.slow(dict.fromkeys(pairs, round_trip_s / 2))
+
+
+def documents(keys, size_bytes):
+    return {f"k{number}": {"kind": 1, "text": "x" * size_bytes} for number in range(keys)}
+
+
+def values_in(found):
+    return {key: each.one() for key, each in found.items()}
+
+
+@contextmanager
+def within(seconds):
+    began_s = trio.current_time()
+    yield
+    assert trio.current_time() - began_s < seconds
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "keys", "size_bytes", "bytes_per_s", "round_trip_s"),
+    [
+        ("b", 10, 300_000, 400_000, 0.001),
+        ("b", 80, 5_000, 50_000, 0.001),
+        ("strong/b", 60, 100_000, 625_000, 0.3),
+    ],
+)
+def test_bulk_calls_move_their_bytes_once(name, keys, size_bytes, bytes_per_s, round_trip_s):
+    async def main(sim):
+        bucket, values = sim.store.bucket(name, codec="json"), documents(keys, size_bytes)
+        await bucket.ensure_index("kind")
+        throttle(sim, bytes_per_s, round_trip_s)
+        once_s = 1.2 * keys * size_bytes / bytes_per_s
+        with within(once_s + 3 * keys * round_trip_s):
+            await bucket.overwrite_many(values)
+        with within(2 * once_s + 3 * keys * round_trip_s):  # It reads the old values.
+            await bucket.overwrite_many(values)
+        for timeout in None, once_s:
+            with within(once_s):
+                assert values_in(await bucket.get_many(values, timeout=timeout)) == values
+        for items in bucket.scan(values=True), bucket.find("kind", 1), bucket.changes(follow=False):
+            with within(once_s):
+                assert {each.key async for each in items} == values.keys()
+        with within(once_s):
+            async with sim.store.snapshot(name) as snapshot:
+                found = await snapshot.bucket(bucket).get_many(values)
+        assert values_in(found) == values
+        with within(once_s):
+            await bucket.delete_many(values)
+        await bucket.overwrite_many(values, timeout=once_s + 10 * round_trip_s)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_a_timeout_ends_a_call_although_bytes_keep_arriving():
+    async def main(sim):
+        bucket, values = sim.store.bucket("b", codec="json"), documents(8, 100_000)
+        await bucket.overwrite_many(values)
+        throttle(sim, 50_000)
+        with within(7.1):
+            found = await bucket.get_many(values, timeout=7)
+        assert DeadlineExceeded in map(type, found.values())
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+def test_a_transaction_can_spend_most_of_its_timeout_on_its_reads():
+    async def main(sim):
+        values = documents(40, 9_000)
+        bucket = sim.store.bucket("strong/b", codec="json")
+        await bucket.overwrite_many(values)
+        throttle(sim, 125_000)
+
+        async def read(transaction):
+            found = await transaction.read_many(bucket, values)
+            transaction.write(bucket, "count", len(found))
+            return found
+
+        assert (await sim.store.transaction(read)).keys() == values.keys()
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("fault", [Simulation.crash, Simulation.pause])
+def test_gets_move_to_another_node_late_in_a_transfer(fault):
+    async def main(sim):
+        bucket, values = sim.store.bucket("b", codec="json"), documents(30, 30_000)
+        await bucket.overwrite_many(values)
+        throttle(sim, 50_000)
+
+        async def fail():
+            await trio.sleep(7)
+            fault(sim, 1)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail)
+            assert values_in(await bucket.get_many(values)) == values
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_uploads_to_a_silent_node_time_out_together():
+    async def main(sim):
+        sim.pause(1)
+        with within(11), pytest.raises(SomeFailed):
+            await sim.store.bucket("b", codec="json").overwrite_many(documents(20, 100_000))
+
+    Simulation(nodes=1, partitions=4).run(main)
