@@ -256,7 +256,8 @@ class Pool:
     ) -> None:
         """Send a request like `Links.request`, on a link that the current call has borrowed."""
         call = current_call.get()
-        link = self._borrowed(call, address)
+        is_first_use = call.pool is self and address not in call.links
+        link = None if is_first_use else self._borrowed(call, address)
         if link is None:
             # Prefer a link that other threads already share. Otherwise, borrow one from the pool.
             is_shared = call.may_share(message) and self.monotonic() >= self._unshared_until_s

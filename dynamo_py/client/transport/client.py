@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Generic, NoReturn, TypeVar
 
 from dynamo_py.client.arguments import ClusterContact
@@ -21,6 +22,9 @@ R = TypeVar("R", bound=ClientRuntime)
 
 class StoreClient(Generic[R]):
     """Composes a client. Its owner connects and closes it through `runtime`."""
+
+    # Every get or put reads this, and `attrgetter` needs no Python call.
+    ring_digest = property(attrgetter("_router.digest"))
 
     def __init__(
         self,
@@ -82,11 +86,6 @@ class StoreClient(Generic[R]):
         routing = self._router.routing
         assert routing is not None, "connected first"
         return routing.partitions
-
-    @property
-    def ring_digest(self) -> int:
-        """The digest of the ring that this client knows, or 0 before it has fetched a ring."""
-        return self._router.digest
 
     @property
     def has_other_regions(self) -> bool:

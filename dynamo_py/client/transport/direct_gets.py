@@ -50,8 +50,8 @@ class DirectGets:
             return ()
         if self._router.link_limits is not None and not self._has_links(copies):
             return ()
-        measured = self._router.measured(get)
-        if measured is not None and now >= measured.next_trial_s:
+        measured = self._runtime.stats.gets
+        if now >= measured.next_trial_s:
             # The farther of the two replicas determines the latency. The third replica may be
             # nearer, so measure it occasionally with an extra request.
             farther = max(copies, key=measured.floor_s)
@@ -81,7 +81,7 @@ class DirectGets:
         ``copies`` has three addresses, so that another stall does not delay the get.
         """
         answer = self._runtime.answer()
-        measured = self._router.measured(get)
+        measured = self._runtime.stats.gets
         comparison = FirstTwoEqual(len(copies), answer)
         wait_s = min(timeout_s, COPIES_S)
         for at, address in enumerate(copies):
@@ -97,7 +97,7 @@ class DirectGets:
             if isinstance(error, DeadlineExceeded):
                 self._router.start_hedging(self._monotonic())
             return None
-        if not self._hedges and measured is not None and self._monotonic() - now >= SLOW_S:
+        if not self._hedges and self._monotonic() - now >= SLOW_S:
             # This get was slow and cannot be hedged, so the next gets will use a coordinator. A far
             # node takes twice as long to coordinate as to return its own replica, so the latency
             # that was just measured would make it look too near.

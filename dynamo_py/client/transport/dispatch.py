@@ -49,7 +49,7 @@ class Dispatcher:
             deadline = started + timeout_s
         except (TypeError, OverflowError):
             raise no_timeout(timeout_s) from None
-        session, retrier, direct, pacing = self._session, self._retrier, self._direct, self._pacing
+        session, retrier, pacing = self._session, self._retrier, self._pacing
         is_crowded = pacing.in_flight >= pacing.unpaced_max
         if is_crowded and type(message) in PACED and pacing.needs_slot(timeout_s):
             return await pacing.send(message, partial(self.ask, message), timeout_s)
@@ -70,10 +70,10 @@ class Dispatcher:
             partition = self._nodes.partition(message)
             measured = self._router.measured(message)
         if type(message) is Get and (
-            copies := direct.comparable(message, partition, now, timeout_s)
+            copies := self._direct.comparable(message, partition, now, timeout_s)
         ):
             # Read the replicas directly. If they disagree, continue with a coordinator.
-            if fetched := await direct.compare_copies(message, copies, timeout_s, now):
+            if fetched := await self._direct.compare_copies(message, copies, timeout_s, now):
                 return fetched
             now = self._monotonic()
         if not now < deadline:

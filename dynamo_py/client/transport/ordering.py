@@ -24,10 +24,11 @@ class NodeOrder:
     def partition(self, message: Message) -> int | None:
         """Return the partition by which ``message`` is routed, or None if any node will do."""
         routing = self._router.routing
-        by = DECLARED[type(message)].delivery.by
-        if routing is None or not by:
+        if routing is None:
             return None
-        target: bytes | int | None = getattr(message, by)
+        if type(message) is Get or type(message) is Put:  # Spare them the lookup.
+            return routing.partition_of(message.key)
+        target: bytes | int | None = getattr(message, DECLARED[type(message)].delivery.by, None)
         return routing.partition_of(target) if isinstance(target, bytes) else target
 
     def order(
@@ -46,9 +47,7 @@ class NodeOrder:
         order = self._router.order(partition, now, measured)
         if partition is None:
             return order
-        to = DECLARED[type(message)].delivery.to
-        if to == "nearest":
-            assert type(message) is Get or type(message) is Put
+        if type(message) is Get or type(message) is Put:  # These declare "nearest".
             is_change = type(message) is Put and message.data_type
             # Under overload, changes that avoid a slow arbiter would add merges to its work.
             if message.needs_arbiter or (is_change and self._pacing.is_overloading(message.key)):
@@ -60,7 +59,7 @@ class NodeOrder:
                 order = self._around_slow(message, partition, order, measured, now)
             if measured is not None and now >= measured.next_trial_s:
                 return self._with_trial(message, partition, order, measured, now)
-        elif to == "fast arbiter":
+        elif (to := DECLARED[type(message)].delivery.to) == "fast arbiter":
             return self._for_snapshot(partition, order, now)
         elif to == "arbiter":
             return self._router.arbiter_first(partition, order)
