@@ -289,6 +289,8 @@ class ClusterView:
     """A cache of `route`, by partition."""
     _client_digest: list[int] = field(default_factory=list, init=False, compare=False, repr=False)
     """A cache of `client_digest`, which every reply needs."""
+    is_single_node: bool = field(init=False, compare=False, repr=False)
+    """Whether the cluster has no other member in any region, which allows many shortcuts."""
     standalone_replicas: int = field(init=False, compare=False, repr=False)
     """The configured N if this is the only node and has no port for peers, and otherwise 0."""
     _lowest_level: int = field(init=False, compare=False, repr=False)
@@ -313,7 +315,8 @@ class ClusterView:
         levels = {seen.level for seen in self.nodes.values()}
         object.__setattr__(self, "_lowest_level", min(levels, default=0))
         object.__setattr__(self, "_lowest_known_level", min(levels - {UNKNOWN_LEVEL}, default=0))
-        own = self.nodes.get(self.me) if len(self.nodes) == 1 else None
+        object.__setattr__(self, "is_single_node", len(self.nodes) == 1)
+        own = self.nodes.get(self.me) if self.is_single_node else None
         is_standalone = own is not None and own.peer_address == f"{own.name}:0"
         object.__setattr__(self, "standalone_replicas", self.ring.replicas if is_standalone else 0)
 

@@ -253,7 +253,7 @@ class ChangeCoordinator:
             self._blocking[target] = rounds[-1]
             if large_bytes:
                 self._timers.set(LARGE_S_MAX, partial(self._release_share, rounds[-1]))
-        self._run(self._write if len(self._view().nodes) == 1 else self._read, rounds)
+        self._run(self._write if self._view().is_single_node else self._read, rounds)
 
     def _read(self, view: ClusterView, rounds: Sequence[_Round]) -> None:
         gets = []

@@ -128,7 +128,7 @@ class PutCoordinator:
         accepted = self._accepted(view, puts, answer, is_primary=stands_in_for is None)
         if not accepted:
             return
-        if len(view.nodes) == 1 and not view.remote:
+        if view.is_single_node and not view.remote:
             sole = SolePuts(self._dependencies, view, self._is_voting, answer)
             sole.wait(accepted, self._store(accepted, sole.on_commit, None, is_sent=False), wait_s)
             return

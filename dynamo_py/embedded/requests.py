@@ -94,7 +94,7 @@ class EmbeddedRequests:
     @property
     def is_single_node(self) -> bool:
         """See `Requests.is_single_node`."""
-        return len(self._node.view.nodes) == 1
+        return self._node.view.is_single_node
 
     def contact(self) -> NoReturn:
         """See `Requests.contact`."""

@@ -24,7 +24,7 @@ def may_have_regions(config: NodeConfig, view: ClusterView) -> bool:
 
     The nodes of a new region join through the peer port of this node or of another member.
     """
-    return config.peer_listen is not None or len(view.nodes) > 1 or len(view.regions) > 1
+    return config.peer_listen is not None or not view.is_single_node or len(view.regions) > 1
 
 
 class RegionReplication(OtherRegions, Protocol):

@@ -85,7 +85,7 @@ def _is_ordinary(node: Node) -> bool:
     """Return whether the node would answer each default get with just its own record."""
     view = node.view
     return (
-        len(view.nodes) == 1
+        view.is_single_node
         and not (view.remote or view.drained or view.why_closed or view.hinted)
         and len(node.in_sync_replicas.voting()) == view.ring.partitions
         and not (node.is_damaged or node.replica.hints.may_hold_any)

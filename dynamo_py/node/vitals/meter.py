@@ -215,7 +215,7 @@ class VitalsMeter:
         If the address is new, the other members cannot report that: they still probe the old one.
         """
         view = self._membership.view
-        if view.others_up or len(view.nodes) == 1 or not (reason := self._why_rejected()):
+        if view.others_up or view.is_single_node or not (reason := self._why_rejected()):
             return []
         host = view.address_of(view.me).rpartition(":")[0].strip("[]")
         return [RejectedPeer(view.name_of(view.me), reason, host)]

@@ -50,7 +50,7 @@ class PurgePacing:
         # Only a full batch of purges may spend credit. Trims always wait for the throttle.
         if kind == DELETED and batch.is_full and self._spend_credit(batch.keys):
             await trio.lowlevel.checkpoint()
-        elif len(self._view().nodes) > 1:
+        elif not self._view().is_single_node:
             await self.pay(read_permits + BATCH_PERMITS)
         else:  # A single node needs no rounds, so it pays by the key: two permits per full batch.
             await self.pay(read_permits + 2 * batch.keys / batches.KEYS_MAX)

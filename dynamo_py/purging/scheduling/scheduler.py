@@ -106,7 +106,7 @@ class PurgeScheduler:
                 await trio.lowlevel.checkpoint()
             await self._due.prefetch.run(partial(self._due.discover, partition))
             view = self._view()
-            is_alone = len(view.nodes) == 1 and is_collector(view, partition)
+            is_alone = view.is_single_node and is_collector(view, partition)
             if is_alone and partition in self._due.queues:
                 with suppress(StorageError):  # The regular visits will retry.
                     await self._visits.purge_first_pages(partition)
@@ -152,7 +152,7 @@ class PurgeScheduler:
         view = self._view()
         if kind != DELETED:
             return WATCHES_MAX if view.remote else 1
-        return WATCHES_MAX if len(view.nodes) > 1 or self.backlog.overdue_s() else 1
+        return WATCHES_MAX if not view.is_single_node or self.backlog.overdue_s() else 1
 
     def _ready(self, kind: bytes) -> list[int]:
         """Return the partitions that need a visit now."""

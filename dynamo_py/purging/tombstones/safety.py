@@ -202,7 +202,7 @@ def assert_may_confirm(
 
 def assert_only_member(view: ClusterView) -> None:
     """Check a purge, a trim or the folding of a CRDT for which no other node was asked."""
-    assert len(view.nodes) == 1, "P9: a node with other members has skipped the rounds"
+    assert view.is_single_node, "P9: a node with other members has skipped the rounds"
 
 
 def assert_may_collect_alone(

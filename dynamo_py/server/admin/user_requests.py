@@ -89,7 +89,7 @@ class UserRequests:
             restored = RestoredUsers(known, saved, source)
             if restored.entries:
                 self._refuse_older_nodes()
-                if len(membership.view.nodes) > 1 and not agreement.has_current_users:
+                if not membership.view.is_single_node and not agreement.has_current_users:
                     raise NodeUnavailable(
                         "this node's users are not in sync with a majority of the members, so it"
                         " may have missed a removal: restore again once they are up",

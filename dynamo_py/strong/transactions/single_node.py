@@ -62,7 +62,7 @@ class SingleNodeCommits:
         Raises if the batch fails or times out. It may still be applied then, but only as a whole.
         """
         view = self._view()
-        if len(view.nodes) > 1:
+        if not view.is_single_node:
             return False
         steps = [(view.partition_of(step.key), step) for step in (plan.decision, *plan.holds)]
         try:
@@ -92,7 +92,7 @@ class SingleNodeCommits:
     ) -> list[ReplicaPut] | None:
         """Return the records that the transaction has to store, or None if there is an obstacle."""
         view, wait_s = self._view(), deadline - self._monotonic()
-        if len(view.nodes) > 1 or wait_s <= 0:
+        if not view.is_single_node or wait_s <= 0:
             return None
         puts = []
         for partition, step in steps:

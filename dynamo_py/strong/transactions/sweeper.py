@@ -160,7 +160,7 @@ class TransactionSweeper:
         """
         view = self._coordinator.view
         addresses = set(proposals.undecided())
-        if len(view.nodes) > 1 or not view.members.has_transactions:
+        if not view.is_single_node or not view.members.has_transactions:
             return
         with trio.move_on_after(FINISH_S), suppress(DynamoError):  # The sweeps try again.
             # An intent is in an undecided proposal, or in a record. The due index lists such

@@ -34,7 +34,9 @@ class Cluster:
         control: Any = SimpleNamespace(users=self.users, authentication=authentication)
         self.state = SimpleNamespace(access=NOBODY, decide=self._decide)
         membership: Any = SimpleNamespace(
-            view=SimpleNamespace(nodes={}, require_support=lambda level, feature, if_unknown: None),
+            view=SimpleNamespace(
+                is_single_node=True, require_support=lambda level, feature, if_unknown: None
+            ),
             state=self.state,
             purge_deleted=trio.lowlevel.checkpoint,
             fetch_state=trio.lowlevel.checkpoint,

@@ -26,7 +26,9 @@ from dynamo_py.wire.client.transactions import Commit, CommitPart
 
 NOW_MS = 1_700_000_000_000
 A, B, C = KEYS = [b"strong/b\0" + name for name in (b"a", b"b", b"c")]
-VIEW = SimpleNamespace(me=b"n", nodes={}, require_support=lambda level, feature, if_unknown: None)
+VIEW = SimpleNamespace(
+    me=b"n", nodes={}, is_single_node=True, require_support=lambda level, feature, if_unknown: None
+)
 
 
 def write_id(lane):
