@@ -28,6 +28,7 @@ from dynamo_py.wire.messages import (
     FIELDS_BEFORE,
     AboutKeys,
     Declaration,
+    Delivery,
     FieldTest,
     Message,
     Request,
@@ -46,7 +47,7 @@ PAGES = {
         region_entries,
     ],
 }
-NO_MESSAGES = (Message, Request, AboutKeys, FieldTest, Declaration)
+NO_MESSAGES = (Message, Request, AboutKeys, Delivery, FieldTest, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
 HEADING = "\n## Messages\n"
 NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [

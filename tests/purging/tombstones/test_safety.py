@@ -23,6 +23,7 @@ async def test_the_checks_of_a_batch_do_not_multiply_participants_by_partitions(
         members=Mock(digest=1),
         roster=Mock(digest=0),
         nodes=dict.fromkeys(nodes),
+        is_single_node=False,
         holders=lambda partition: frozenset(nodes),
     )
     parts = [BatchPart(each, {b"b\0k": 7}, frozenset(nodes)) for each in range(10)]
