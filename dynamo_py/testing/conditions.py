@@ -1,5 +1,5 @@
 """The conditions of a standard run, which its seed selects before the cluster starts: permanent
-latencies, zones, delayed steps, a rush and a scenario.
+latencies, zones, delayed steps, a rush, narrow links and a scenario.
 
 A run with every condition would be slow, and one condition would hide the effects of another. So
 each seed selects only a few (Groce et al. 2012, "Swarm testing"). A condition that ``faults`` names
@@ -25,6 +25,8 @@ STEPS = "steps"
 """The condition that uses `dynamo_py.testing.step_delays`."""
 RUSH = "rush"
 """The condition that uses `dynamo_py.testing.spikes.rush`."""
+NARROW = "narrow"
+"""The condition that uses `dynamo_py.testing.spikes.narrow`."""
 
 DISTANCES_S = (0.01, 0.04, 0.04, 0.06, 0.075)
 """The possible one-way latencies, for round trips of up to 150 ms. Gossip expects a round trip to
@@ -34,6 +36,7 @@ FAR_SHARE_IF_NEEDED = 0.9
 ZONES_SHARE = 0.2
 STEPS_SHARE = 0.8
 RUSH_SHARE = 0.4
+NARROW_SHARE = 0.2
 SCENARIO_SHARE = 0.7
 """The share of eligible runs that play a scenario."""
 DRILLED_S_MIN = 20.0
@@ -74,6 +77,7 @@ class Conditions:
     drills: tuple[str, ...] = ()
     delays_steps: bool = False
     has_rush: bool = False
+    is_narrow: bool = False
 
     @property
     def is_large(self) -> bool:
@@ -122,7 +126,10 @@ def draw_conditions(
         zones = THREE_ZONES
     delays_steps = is_in_force(STEPS, STEPS_SHARE)
     has_rush = is_in_force(RUSH, RUSH_SHARE)
-    return Conditions(nodes, duration_s, scenario, distance, zones, drills, delays_steps, has_rush)
+    is_narrow = is_in_force(NARROW, NARROW_SHARE)
+    return Conditions(
+        nodes, duration_s, scenario, distance, zones, drills, delays_steps, has_rush, is_narrow
+    )
 
 
 def _draw_distance(generator: random.Random, nodes: int) -> Distance:

@@ -42,7 +42,15 @@ from dynamo_py.testing.checkers.cluster import (
     check_zones,
 )
 from dynamo_py.testing.checkers.purging import check_purging
-from dynamo_py.testing.conditions import FAR, RUSH, STEPS, ZONES, Conditions, draw_conditions
+from dynamo_py.testing.conditions import (
+    FAR,
+    NARROW,
+    RUSH,
+    STEPS,
+    ZONES,
+    Conditions,
+    draw_conditions,
+)
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import COPY, CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
@@ -75,6 +83,7 @@ from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.small_bounds import MANY_CUTS, SAVED_TREES, SMALL_CACHE, small_bounds
+from dynamo_py.testing.spikes.narrow import narrow
 from dynamo_py.testing.spikes.rush import rush
 from dynamo_py.testing.step_delays import delayed_steps
 from dynamo_py.testing.topology import (
@@ -157,7 +166,7 @@ TLS = "tls"
 SMALL = "small"
 """A condition rather than a fault: runs that name it use `dynamo_py.testing.small_bounds`."""
 
-CONDITIONS = (TLS, SMALL, STEPS, RUSH, FAR, ZONES)
+CONDITIONS = (TLS, SMALL, STEPS, RUSH, NARROW, FAR, ZONES)
 FAULT_KINDS = (*KINDS, FOUNDING, *CONDITIONS, *SCENARIOS, *DRILLS, *MACHINE_KINDS)
 """All names that `StandardRun.faults` may list."""
 MACHINE_SCENARIOS = [name for name, scenario in SCENARIOS.items() if scenario.needs_machines]
@@ -203,7 +212,9 @@ def run_standard(run: StandardRun) -> Report:
         kinds = [kind for kind in kinds if kind != OLDER]
     if not has_data_types or (is_mix and not _is_broad(run)):
         conditions = replace(conditions, has_rush=False)
-    if conditions.has_rush:
+    if is_mix and not _is_broad(run):
+        conditions = replace(conditions, is_narrow=False)
+    if conditions.has_rush or conditions.is_narrow:
         kinds = [kind for kind in kinds if kind != COPY]  # A copy needs nodes that respond.
     sim = _simulation(run, kinds, conditions, topology)
     mix = _workloads(run, topology, has_data_types=has_data_types, is_mix=is_mix)
@@ -249,7 +260,7 @@ def _allows_scenario(run: StandardRun, *, has_data_types: bool) -> bool:
 
 
 def _is_broad(run: StandardRun) -> bool:
-    """Return whether a preset may add transactions and a rush to the run.
+    """Return whether a preset may add transactions, a rush and narrow links to the run.
 
     A run that is short or fixes its topology looks for particular bugs, and these additions would
     take steps away from its workloads.
@@ -467,6 +478,9 @@ class _Execution:
             tasks.append(partial(self._lose_region, self.loss))
         if self.conditions.has_rush and clients:
             tasks.append(partial(rush, self.sim, clients[-1].store, duration_s, self._record_event))
+        if self.conditions.is_narrow:
+            names = [client.name for client in clients]
+            tasks.append(partial(narrow, self.sim, names, duration_s, self._record_event))
         if self.topology.adds_third and clients:
             tasks.append(partial(self._run_late_client, end_s))
 

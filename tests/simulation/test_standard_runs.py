@@ -24,7 +24,7 @@ ALONE = [kind for kind in FAULT_KINDS if kind not in (SKEW, TLS, SMALL, RUSH, *W
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 TRANSIENT = {
     *("split", "one-way", "isolation", "majorities", "cut", "replies", "loss", "delay", "firewall"),
-    *("slow", "reads", "cpu", "pause", "stall", "memory", "founding", "far", "zones"),
+    *("slow", "reads", "cpu", "pause", "stall", "memory", "founding", "far", "zones", "narrow"),
 }
 """The kinds that only delay or refuse messages and work. They get a short run, because a longer run
 repeats the same situation. The effects of faults of disks, clocks and members add up instead."""
@@ -53,6 +53,7 @@ FEW_KINDS = [
     (26, "jump"),
     (1, "skew,crash"),
     (1, "rush,crash,split"),
+    (1, "narrow,wipe,join"),
     (23, "founding,wipe,rollback,isolation,rescue"),
 ]
 ALL_KINDS = [(1, "bounded"), (3, "unbounded")]
