@@ -9,6 +9,7 @@ import msgspec
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.net.links.intake import Intake
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import Clock
 
@@ -25,6 +26,7 @@ class BackgroundContext(msgspec.Struct, frozen=True, kw_only=True):
     view: Callable[[], ClusterView]
     """Returns the current view of the cluster, which can change at every `await`."""
     throttle: Throttle
+    intake: Intake
     clock: Clock
     slowdown: Callable[[], float]
     """Returns the factor by which gossip has extended its timeouts because nodes are slow."""

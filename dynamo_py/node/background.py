@@ -85,6 +85,7 @@ class Background:
         self.context = BackgroundContext(
             replica=local.copies.replica,
             peers=peers,
+            intake=local.connections.incoming_links.intake,
             view=self._view,
             throttle=self.throttle,
             clock=local.clock,

@@ -115,6 +115,7 @@ class Connections:
             # This probe is answered from memory, so it adds no work to an overloaded node.
             probe=AskProgress(me),
             slowdown=lambda: self._membership.slowdown() if self._membership else 1.0,
+            on_slow_input=self.incoming_links.record_slow_input,
             on_unexpected=self._on_unexpected,
         )
         return Links(
@@ -174,7 +175,8 @@ class Connections:
         elif listening is not None:
             owner = self._owner_of_incoming_links(handle, refusal)
             if role != CLIENT:
-                owner = owner._replace(loop=self.environment.phases())
+                record = self.incoming_links.record_slow_input
+                owner = owner._replace(loop=self.environment.phases(), on_slow_input=record)
             self._listeners[role] = self._listener_for(role, listening, owner)
             nursery.start_soon(self._listeners[role].run)
 

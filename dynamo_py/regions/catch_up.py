@@ -30,13 +30,14 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError
+from dynamo_py.net.links.intake import DEFERRED_S_MAX
 from dynamo_py.regions.backlog import RegionBacklog
 from dynamo_py.regions.missed_writes import Digests, MissedWrites
 from dynamo_py.regions.pulls import Pulls
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.lifetimes import for_each
-from dynamo_py.wire.peer.regions import PullPartition
+from dynamo_py.wire.peer.regions import STREAM_SUFFIX, GetRegionReport, PullPartition
 
 POLL_S = 0.5
 """Pause between two rounds."""
@@ -58,6 +59,11 @@ LISTS_PAUSE_S = 2.0
 those writes, the trees differ, and comparing them would scan both replicas."""
 LISTS_WAIT_S_MAX = 120.0
 """Maximum duration of that wait."""
+STREAM_LAG_MS = 1000
+"""A check is postponed while a local node's stream lags by more than this, because the other region
+would fetch the records that are already on their way."""
+REPORT_S = 1.0
+"""Timeout for a node's report on its stream. Without the report, the check goes ahead."""
 
 
 class CatchUp:
@@ -95,7 +101,7 @@ class CatchUp:
         while (view := self._view()).regions[view.region].state == FILLING:
             await trio.sleep(POLL_S)
             self._backlog.postpone(trio.current_time())
-        checked_s = trio.current_time()
+        checked_s = compared_s = trio.current_time()
         while True:
             await trio.sleep(self._backoff.pause_s)
             self._listed.clear()
@@ -116,7 +122,10 @@ class CatchUp:
             # While this node is catching up, a check would scan its replicas without any result.
             intervals = POSTPONED_INTERVALS_MAX if self._pulls.is_busy else 1
             if trio.current_time() >= checked_s + intervals * self._interval_s():
-                await self._run_check(self._view())
+                is_optional = trio.current_time() < compared_s + DEFERRED_S_MAX
+                if not (is_optional and await self._is_stream_lagging(self._view())):
+                    await self._run_check(self._view())
+                    compared_s = trio.current_time()
                 checked_s = trio.current_time()
 
     async def _wait_reconnected(self) -> None:
@@ -194,6 +203,20 @@ class CatchUp:
             send = partial(self._request_pull, node, partition)
             await self._missed_writes.offer(partition, period_s, send)
             self._listed.add(partition)
+
+    async def _is_stream_lagging(self, view: ClusterView) -> bool:
+        """Return whether a primary of this node's partitions is behind with its stream."""
+        lags_ms = [0]
+
+        async def ask_lag(node: bytes) -> None:
+            with suppress(DynamoError):
+                report = await ask(self._peers, view, node, GetRegionReport(), wait_s=REPORT_S)
+                lags_ms.append(report.lags_ms.get(self._region + STREAM_SUFFIX, 0))
+
+        own = view.placement.partitions_of(view.me)
+        nodes = {node for at in own for node in view.preference_list(at).primaries}
+        await for_each(sorted(nodes & view.up), ask_lag, at_once=PEERS_MAX)
+        return max(lags_ms) > STREAM_LAG_MS
 
     async def _run_check(self, view: ClusterView) -> None:
         """Compare the partitions for which it is this node's turn. Failures enter the backlog."""

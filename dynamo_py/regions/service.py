@@ -30,6 +30,7 @@ from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.regions import (
+    STREAM_SUFFIX,
     Delivered,
     GetDelivered,
     PullPartition,
@@ -254,6 +255,9 @@ class RegionService:
     def report(self) -> RegionReport:
         """Return this node's contribution to the list of regions."""
         lags_ms = {region: int(lag_s * 1000) for region, lag_s in self.lags_s().items()}
+        for region, remote in self._remotes.items():
+            if (age_s := trio.current_time() - remote.stream.behind_since_s) > 0:
+                lags_ms[region + STREAM_SUFFIX] = int(age_s * 1000)
         return RegionReport(lags_ms, self.waiting_nodes.requests(), dict(self._lifecycle.blocked))
 
     def metrics(self) -> dict[str, float]:

@@ -17,6 +17,7 @@ from dynamo_py.client.transport.client import StoreClient
 from dynamo_py.client.transport.connector import Connector
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cuts.gate import ReplyGate
+from dynamo_py.net.links.intake import Intake
 from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import HandshakeChecks, Listener
@@ -59,7 +60,8 @@ def is_removal(change: RowChange) -> bool:
 def build_context(**given: Any) -> BackgroundContext:
     """Return a context with its own throttle. Using another omitted collaborator fails."""
     stand_ins = {"replica": None, "peers": None, "view": None, "clock": None}
-    return BackgroundContext(**stand_ins | {"throttle": Throttle(), "slowdown": lambda: 1} | given)
+    idle = {"throttle": Throttle(), "intake": Intake(), "slowdown": lambda: 1}
+    return BackgroundContext(**stand_ins | idle | given)
 
 
 def _take(given: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:

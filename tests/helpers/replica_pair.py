@@ -29,6 +29,7 @@ from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import UP, ClusterView, NodeView, Placement
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, StorageError
+from dynamo_py.net.links.intake import Intake
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.repair.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
 from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
@@ -104,6 +105,7 @@ class Side:
         self.context = BackgroundContext(
             replica=self.replica,
             peers=pair,
+            intake=Intake(),
             view=lambda: self.view,
             throttle=self.throttle,
             clock=clock,

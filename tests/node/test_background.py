@@ -13,6 +13,7 @@ from discards import evidence
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import StorageError
+from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.node.background import Background
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.recovery.discard import discard_all
@@ -86,6 +87,7 @@ class World:
         )
         progress = OwnProgress(store)
         connections = SimpleNamespace(
+            incoming_links=IncomingLinks(),
             environment=SimpleNamespace(random=random.Random(1), offload=None),
             links=None,
             handshakes=SimpleNamespace(answering_at=lambda address: None),

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from weakref import WeakSet
 
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, Overloaded
 
@@ -44,6 +45,8 @@ class InFlight:
         event."""
         self._read_all: dict[bytes, None] = {}
         """The nodes that are known to have read all messages. The dict serves as a set."""
+        self._unfit_links: WeakSet[object] = WeakSet()
+        """The main links whose bulk links may have unread messages."""
 
     # --- work ---------------------------------------------------------------------------------
 
@@ -103,15 +106,25 @@ class InFlight:
 
     # --- unread messages -----------------------------------------------------------------------
 
-    def record_reply(self, node: bytes, answer: object) -> None:
+    def record_reply(self, node: bytes, answer: object, beside: object = None) -> None:
         """Record the reply or the error after sending a record or a put to ``node``.
 
         If the error means that the node did not answer, the message may still be unread there.
+        If it was sent on a bulk link, ``beside`` is the main link.
         """
         if isinstance(answer, _SILENCE) and answer.outcome == "unknown":
             self._last_unsure += 1
             self._unsure_since[node] = self._last_unsure
             self._read_all.pop(node, None)
+            if beside is not None:
+                self._unfit_links.add(beside)
+
+    def can_flush(self, link: object) -> bool:
+        """Return whether a `Flush` on ``link`` would cover all unanswered messages to its node.
+
+        It covers only that link and older ones, but a bulk link is newer than its main link.
+        """
+        return link not in self._unfit_links
 
     def has_left_unanswered(self, node: bytes) -> bool:
         """Return whether ``node`` may have unread messages from this process."""

@@ -10,10 +10,13 @@ this node therefore fetches the replica's cluster state before the caller restar
 
 Records leave this node only if it is admitted to their partitions. Otherwise a repair becomes an
 `OfferRecords`, and any other request fails (docs/design/neighbourhoods.md).
+
+Large records for which no client waits use a `BulkLink` (docs/design/timeouts.md).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -25,17 +28,22 @@ from msgspec.structs import replace
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.net.links.bulk_link import BulkLink
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.replica.roster.gate import PartitionGate
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.anti_entropy import GetRecords
 from dynamo_py.wire.peer.membership import GetTable, Table, TableEntry
 from dynamo_py.wire.peer.regions import RegionPuts
-from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement, ReplicaPuts
+from dynamo_py.wire.peer.replicas import GetPage, HandOff, OtherPlacement, ReplicaPuts
 from dynamo_py.wire.peer.roster import LinkChallenge, LinkEcho, OfferRecords
+from dynamo_py.wire.peer.tombstones import Flush
 
 STATE_S = 1.0
 """Timeout for fetching the cluster state of a replica that knows a newer placement."""
+BULK_BYTES_MIN = 8 * 1024
+"""Minimum size of the records in a request for which a bulk link is used."""
 ECHOES_MAX = 3
 """Maximum number of challenges after which a request is repeated."""
 
@@ -89,10 +97,14 @@ class _Asked(NamedTuple):
     ticket: int | None
     """If the message carries records, the `InFlight` ticket that it holds until the reply."""
     echoes: int = 0
+    bulk: BulkLink | None = None
 
 
 class Peers:
     """Sends this node's requests to the replicas on any node of the cluster."""
+
+    background_s = math.inf
+    """Minimum timeout that marks a request as one for which no client waits."""
 
     def __init__(
         self,
@@ -135,15 +147,29 @@ class Peers:
             return
         # A message with records holds a ticket, so that tombstone collection waits for its reply. A
         # ticket for None covers all partitions.
-        ticket = None
+        ticket, is_background = None, wait_s >= self.background_s
         if isinstance(message, ReplicaPuts):
             put, *others = message.puts
+            is_background |= put.is_repair
             ticket = self.in_flight.register(None if others else put.partition)
         elif isinstance(message, HandOff):
             ticket = self.in_flight.register(message.partition)
         elif isinstance(message, RegionPuts):
             ticket = self.in_flight.register(None)
+        elif type(message) is Flush:
+            link = self._links.link_to(view.address_of(node))
+            if link and not self.in_flight.can_flush(link):
+                # This flush fails, and the next one uses a new link.
+                link.close(NodeUnavailable("a flush needs a new link"))
         asked = _Asked(view.address_of(node), message, wait_s, node, on_reply, ticket)
+        if is_background and _is_bulky(message):
+            self._links.with_bulk_link(asked.address, partial(self._request_in_bulk, asked))
+        else:
+            self._request(asked, is_repeated=False)
+
+    def _request_in_bulk(self, asked: _Asked, bulk: BulkLink | None) -> None:
+        if bulk and bulk.link.node == asked.node:
+            asked = asked._replace(bulk=bulk)
         self._request(asked, is_repeated=False)
 
     def _request(self, asked: _Asked, *, is_repeated: bool) -> None:
@@ -152,7 +178,7 @@ class Peers:
         Such a request fails. A read repair instead becomes an `OfferRecords`, which asks the
         receiver to fetch the records from the other primaries.
         """
-        address, message, wait_s, node, _, ticket, _ = asked
+        address, message, wait_s, node, _, ticket, _, bulk = asked
         # Only a message with a ticket carries records, and so has to pass the gate.
         is_gated = self.gate.is_active and ticket is not None
         if is_gated and (unadmitted := self.gate.lacking(_keys_in(message))):
@@ -163,7 +189,17 @@ class Peers:
             # A repetition must be an offer too, even if this node is admitted meanwhile.
             asked = asked._replace(message=message)
         on_reply = partial(self._answered, asked, is_repeated)
-        self._links.request(address, message, wait_s=wait_s, on_reply=on_reply, node=node)
+        if bulk is None:
+            self._links.request(address, message, wait_s=wait_s, on_reply=on_reply, node=node)
+        else:
+            bulk.request(message, _record_bytes(message), wait_s=wait_s, on_reply=on_reply)
+
+    def _tell_before(self, asked: _Asked, message: Message) -> None:
+        """Send a one-way message on the link that will carry the repetition of ``asked``."""
+        if asked.bulk is None:
+            self._links.tell(asked.address, message)
+        else:
+            asked.bulk.link.tell(message)
 
     def _answered(self, asked: _Asked, is_repeated: bool, reply: Message | DynamoError) -> None:
         """Pass a reply to the caller, unless the request has to be sent again.
@@ -176,7 +212,7 @@ class Peers:
         if type(reply) is not LinkChallenge:
             self._finish(asked, reply)
         elif asked.echoes < ECHOES_MAX:
-            self._links.tell(asked.address, LinkEcho(reply.number))
+            self._tell_before(asked, LinkEcho(reply.number))
             self._request(asked._replace(echoes=asked.echoes + 1), is_repeated=is_repeated)
         else:
             self._finish(asked, NodeUnavailable("the roster is changing", outcome="not_applied"))
@@ -192,7 +228,7 @@ class Peers:
         if not is_repeated:
             # Otherwise the other node may be behind, so send it this node's state and try once
             # more.
-            self._tell_state(asked.address)
+            self._tell_state(asked)
             self._request(asked, is_repeated=True)
         # The repeated request was rejected too, so the nodes may disagree on the number of
         # replicas. Fetch the other node's state, unless that is already under way.
@@ -211,16 +247,17 @@ class Peers:
             return False  # No change of N has ever been requested.
         return True
 
-    def _tell_state(self, address: str) -> None:
+    def _tell_state(self, asked: _Asked) -> None:
         """Send the whole state only once per link, however many requests the node has rejected."""
-        state, link = self._tables.message(), self._links.link_to(address)
+        state, address = self._tables.message(), asked.address
+        link = asked.bulk or self._links.link_to(address)
         # `_told` has the link on which each address got `_told_state`. A newer state has to be sent
         # again, and so does the same state after a reconnection.
         if (hashed := mmh3.hash128(encode(state))) != self._told_state:
             self._told_state, self._told = hashed, {}
         if link is None or self._told.get(address) is not link:
             self._told[address] = link
-            self._links.tell(address, state)
+            self._tell_before(asked, state)
 
     def _on_state(self, node: bytes, state: Message | DynamoError) -> None:
         """Merge the cluster state of ``node``, and finish the requests that have waited for it."""
@@ -236,7 +273,7 @@ class Peers:
         if asked.ticket is None:
             asked.on_reply(reply)
             return
-        self.in_flight.record_reply(asked.node, reply)
+        self.in_flight.record_reply(asked.node, reply, asked.bulk and asked.bulk.main)
         try:
             asked.on_reply(reply)
         finally:
@@ -254,6 +291,22 @@ class Peers:
     def tell(self, view: ClusterView, node: bytes, message: Message) -> None:
         """Send ``node`` a message without waiting for a reply. The message may be lost."""
         self._links.tell(view.address_of(node), message)
+
+
+def _is_bulky(message: Message) -> bool:
+    """Return whether a request has large records, or its reply may have them."""
+    if isinstance(message, GetPage):
+        return not message.bare
+    return isinstance(message, GetRecords) or _record_bytes(message) >= BULK_BYTES_MIN
+
+
+def _record_bytes(message: Message) -> int:
+    """Return the size of the records that a request would store."""
+    if isinstance(message, ReplicaPuts):
+        return sum(len(put.record) for put in message.puts)
+    if isinstance(message, RegionPuts):
+        return sum(len(record) for _, _, record in message.rows)
+    return len(message.record) if isinstance(message, HandOff) else 0
 
 
 def _keys_in(message: Message) -> list[tuple[int, bytes]]:

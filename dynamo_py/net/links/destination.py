@@ -22,6 +22,8 @@ class Destination(Dialer, Generic[L]):
     """The messages that wait for the current dial."""
     is_being_tested = False
     """Whether the link is being compared with a new connection, to see if it is dead."""
+    bulk_retry_s = -math.inf
+    """The earliest time for another attempt to open a bulk link, after one has failed."""
     changes = 0
     """A counter that rises whenever a link is established or lost, or an attempt to connect
     fails."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Set
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.net.links.intake import Intake
 from dynamo_py.net.links.trio_link import Link
 
 
@@ -22,6 +23,7 @@ class IncomingLinks:
     """The open links from other nodes, each with the id of the node that opened it."""
 
     def __init__(self) -> None:
+        self.intake = Intake()
         self._nodes: dict[Link, bytes] = {}
         self._echoes: dict[Link, int] = {}
         self._far: Set[bytes] = frozenset()
@@ -70,6 +72,16 @@ class IncomingLinks:
     def node_of(self, link: Link) -> bytes | None:
         """Return the id of the node that opened ``link``, or None if the link is unknown."""
         return self._nodes.get(link)
+
+    def record_slow_input(self, link: Link) -> None:
+        """Tell `intake` about a transfer on ``link``, which either side may have opened."""
+        self.intake.record(self._nodes.get(link, link.node))
+
+    def would_send_twice(self, link: Link) -> bool:
+        """Return whether a repair by the node of ``link`` might repeat another node's transfer."""
+        node = self._nodes.get(link, b"")
+        # The repairs of another region only fetch records.
+        return node not in self._far and self.intake.has_other_source(node)
 
     def close_older(self, link: Link) -> None:
         """Close all links that the same node opened before ``link``, and discard their unread

@@ -257,6 +257,8 @@ class LinkOwner(NamedTuple):
     """The event loop whose lag each reply reports."""
     slowdown: Callable[[], float] | None = None
     """Returns the factor by which a link may stay silent for longer, because nodes are slow."""
+    on_slow_input: Callable[[Any], None] = ignore
+    """Called with a link every `RECEIPT_S`, while its frames arrive slowly."""
 
 
 class LinkCore:
@@ -709,10 +711,12 @@ class LinkCore:
         """Record that a transfer is under way, and send a receipt if a request arrives slowly."""
         self._progress_s = now_s = self._monotonic()
         is_serving = self._next_id == 1  # Only one side of a link sends requests.
-        if is_serving and self._decoder.partial and self._lost is None:
+        if self._decoder.partial and self._lost is None:
             if now_s >= self._receipt_due_s:
                 self._receipt_due_s = math.inf
-                self._reply_to_all([0], Done())
+                self._owner.on_slow_input(self)
+                if is_serving:
+                    self._reply_to_all([0], Done())
             self._receipt_due_s = min(self._receipt_due_s, now_s + RECEIPT_S)
 
     def _receive_backlog(self, data: bytes | memoryview) -> None:

@@ -19,11 +19,12 @@ from msgspec.structs import replace
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.net.links.bulk_link import BulkLink
 from dynamo_py.net.links.destination import Destination
 from dynamo_py.net.links.dialing import DialFailure
 from dynamo_py.net.links.handshake import Handshake, shake_hands
 from dynamo_py.net.links.link import LinkOwner
-from dynamo_py.net.links.on_demand import Queued
+from dynamo_py.net.links.on_demand import FAILURE_S, Queued
 from dynamo_py.net.links.outgoing_links import Cancel, Event, OutgoingLinks
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import Connection, Environment
@@ -80,6 +81,9 @@ class Links(OutgoingLinks[Link]):
         """The nursery that `run` opens."""
         self._unstarted: list[Callable[[], Coroutine[Any, Any, None]]] = []
         """Tasks that were requested before `run` was called, and that it will start."""
+        self._bulk: dict[Link, BulkLink] = {}
+        """The bulk link of each main link that has one."""
+        self._bulk_waiters: dict[str, list[Callable[[BulkLink | None], None]]] = {}
 
     async def ask(
         self, address: str, message: Message, *, wait_s: float, node: bytes | None = None
@@ -104,6 +108,40 @@ class Links(OutgoingLinks[Link]):
         else:
             destination.usage.is_used = True
             destination.link.tell(message)
+
+    def with_bulk_link(self, address: str, use: Callable[[BulkLink | None], None]) -> None:
+        """Call ``use`` with the bulk link to ``address``, or with None if it cannot be opened."""
+        destination = self._destination(address)
+        main = destination.link
+        if main and (bulk := self._bulk.get(main)) and not (bulk.link.lost or main.lost):
+            use(bulk)
+        elif not self.is_reachable(address) or self._monotonic() < destination.bulk_retry_s:
+            use(None)
+        elif address in self._bulk_waiters:
+            self._bulk_waiters[address].append(use)
+        else:
+            self._bulk_waiters[address] = [use]
+            self._start(partial(self._run_bulk, destination))
+
+    async def _run_bulk(self, destination: Destination[Link]) -> None:
+        """Open a bulk link, pass it to the waiting callers, and run it until it is closed."""
+        bulk = None
+        with suppress(DynamoError):
+            await self.wait_connected(destination.address)
+            link, _ = await self._dial(destination, self._connect)
+            main = destination.link
+            if main and not main.lost and (main.node, main.process) == (link.node, link.process):
+                bulk = self._bulk[main] = BulkLink(link, main)
+            else:
+                self._discard(link)
+        if bulk is None:  # More handshakes would only slow down a busy node.
+            destination.bulk_retry_s = self._monotonic() + FAILURE_S
+        for use in self._bulk_waiters.pop(destination.address):
+            use(bulk)
+        if bulk:
+            await bulk.run(self._monotonic, destination.usage)
+            if self._bulk.get(bulk.main) is bulk:
+                del self._bulk[bulk.main]
 
     def watch_process(self, address: str) -> Callable[[], bool] | None:
         """Return a function that tells whether all replies from now on come from one process.
@@ -155,6 +193,8 @@ class Links(OutgoingLinks[Link]):
             if link is not None:
                 try:
                     check(link.connection)
+                    if bulk := self._bulk.get(link):
+                        check(bulk.link.connection)
                 except DynamoError as error:
                     link.close(NodeUnavailable(error.message))
                     # Wait until a new link has replaced the closed one.
@@ -213,4 +253,12 @@ class Links(OutgoingLinks[Link]):
         return Link(connection, incoming, self._owner)
 
     async def _run(self, link: Link) -> None:
-        await link.run()
+        try:
+            await link.run()
+        finally:
+            if (bulk := self._bulk.get(link)) and link.lost:
+                bulk.link.close(link.lost)
+
+    def _on_silent(self, silent: Link) -> None:
+        if not any(bulk.link is silent for bulk in self._bulk.values()):
+            super()._on_silent(silent)

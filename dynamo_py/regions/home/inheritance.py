@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dynamo_py.background.peer_calls import ANSWER_S
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.peers import Peers
@@ -20,6 +21,8 @@ class FenceInheritingPeers(Peers):
     A replica that inherits a vote has to inherit its fence. Otherwise it could form a majority with
     a node that has missed the move. The state is stored before the promises that follow it.
     """
+
+    background_s = ANSWER_S
 
     def __init__(
         self,

@@ -193,6 +193,10 @@ class AntiEntropy:
         )
         return await self._run(partition, exchange)
 
+    async def wait_for_other_sources(self, peer: bytes) -> None:
+        """Wait while another node than ``peer`` may be sending the records that are missing."""
+        await self._context.intake.wait_for_other_sources(peer)
+
     async def pull(self, partition: int, peer: bytes, puller: Puller) -> ExchangeOutcome:
         """Like `exchange`, but for a peer in another region, to which nothing is sent."""
         return await self._run(partition, self._new_pull(partition, peer, puller))

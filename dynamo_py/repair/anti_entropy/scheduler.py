@@ -45,6 +45,8 @@ announces that bootstrapping has finished."""
 SETTLE_S = 2.0
 """How long to wait before comparing new pairs of replicas. Tokens move one after another, and the
 delay lets a single round cover all of them."""
+HINTS_FIRST_S = 2.0
+"""Maximum head start of pending hints, whose records an exchange would send a second time."""
 
 log = get_logger(__name__)
 
@@ -218,6 +220,9 @@ class ExchangeScheduler:
             if await self._exchange(node, partition, pairs[partition]):
                 equal.add(partition)
 
+        with trio.move_on_after(HINTS_FIRST_S):
+            while todo and self._view().hinted & {node, self._view().me}:  # noqa: ASYNC110
+                await trio.sleep(HINTS_FIRST_S / 10)
         await for_each(todo, exchange, at_once=EXCHANGES_MAX)
         return len(equal) == len(pairs)
 
@@ -225,6 +230,7 @@ class ExchangeScheduler:
         """Run an exchange for one partition. Return True if the replicas were already equal."""
         started = trio.current_time()
         async with self._exchange_limit:
+            await self._anti_entropy.wait_for_other_sources(node)
             try:
                 outcome = await self._anti_entropy.exchange(partition, node)
             except DynamoError as error:

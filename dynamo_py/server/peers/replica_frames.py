@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dynamo_py.cuts.gate import ReplyGate
-from dynamo_py.errors import Damaged, DynamoError
+from dynamo_py.errors import Damaged, DynamoError, Overloaded
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
@@ -27,6 +27,7 @@ from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import process_name
 from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.anti_entropy import GetLeaves, Leaves
 from dynamo_py.wire.peer.regions import RegionPuts
 from dynamo_py.wire.peer.replicas import (
     HandOff,
@@ -139,6 +140,8 @@ class ReplicaFrames:
         reply: OnReply = partial(self._reply, link, frame, arrived_s)
         if is_single:
             reply = partial(_reply_single, reply)
+        elif type(message) is GetLeaves and not message.urgent:
+            reply = partial(self._reply_leaves, link, reply)
         answer: NodeHandler = self._replicas.answer
         if self._partition_gate.is_active and isinstance(message, _WITH_RECORDS):
             # Reject records that may have been sent before this node entered their partition,
@@ -148,6 +151,13 @@ class ReplicaFrames:
             self._deferred.answer(answer, message, reply, len(frame.body))
         else:
             answer(message, reply)
+
+    def _reply_leaves(self, link: Link, reply: OnReply, answer: Message | DynamoError) -> None:
+        """Keep the peer from pushing records that another node may already be sending."""
+        lacks_records = isinstance(answer, Leaves) and answer.unknown
+        if lacks_records and self._incoming_links.would_send_twice(link):
+            answer = Overloaded("records from another node are still arriving")
+        reply(answer)
 
     def _ask_unbatched(self, link: Link, frame: Frame, message: Message) -> None:
         """Handle an unbatched get or put as a batch of one.

@@ -77,13 +77,18 @@ class GetDelivered(Request[Delivered], frozen=True):
     more recently are ignored."""
 
 
+STREAM_SUFFIX = "/stream"
+"""See `RegionReport.lags_ms`."""
+
+
 @message(186, since=3)
 class RegionReport(Message, frozen=True):
     """The reply to `GetRegionReport`."""
 
     lags_ms: dict[str, Span]
     """For each other region's id, the age of the oldest write on this node that may not have
-    reached that region."""
+    reached that region. The id followed by ``/stream`` has the age of the oldest
+    write that is still on its way there, if there is one."""
     waiting: list[Join]
     """The `Join` requests that this node has received from nodes of a new region, which wait for
     `AddRegion`."""

@@ -222,6 +222,9 @@ class Links:
         self._sender = sender
         self._cluster = cluster
 
+    def link_to(self, address):
+        return None
+
     def request(
         self, address: str, message: Message, *, wait_s: float, on_reply: OnReply, node: bytes
     ) -> None:

@@ -49,6 +49,9 @@ class ScriptedAntiEntropy:
         equal = [p for p in partitions if p not in differing and p not in bootstrapping]
         return RootComparison(equal, differing, bootstrapping)
 
+    async def wait_for_other_sources(self, node):
+        pass
+
     async def exchange(self, partition, node):
         self.exchanged.append((trio.current_time(), partition, node))
         self.in_flight += 1
