@@ -62,7 +62,7 @@ LONG_PYTEST = $(PYTEST) --numprocesses=$(call processes,2)
 PYTHON = $(shell tools/fastest-python)
 
 .PHONY: bench bench-analysis bench-backups bench-compare bench-partitions bench-peers bench-regions \
-	bench-embedded \
+	bench-embedded bench-slow-links \
 	help demo shop test test-all test-rest test-long test-system tests check lint ruff types \
 	imports up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
 	test-lowest-client install-tests install-pythons install-client install-long \
@@ -158,6 +158,9 @@ bench-analysis: $(ANALYSIS_READY) ## compare reading a bucket into Dask with a s
 
 bench-backups: $(RUN_READY) ## measure backups, restores, exports and imports: OPTIONS=
 	@$(BIN)/python -m bench.backups $(OPTIONS)
+
+bench-slow-links: $(RUN_READY) ## run bulk calls and commands over a slow link: OPTIONS=
+	@$(BIN)/python -m bench.slow_links $(OPTIONS)
 
 bench-compare: $(RUN_READY) ## compare this tree's speed with the baseline or a commit: THAN= OPTIONS=
 	@$(BIN)/python -m bench.commits $(if $(THAN),--than $(THAN)) $(OPTIONS)
