@@ -123,7 +123,7 @@ class Demonstration:
         self._notices[device] = "Checking out …"
         self.updates.announce()
         try:
-            notice = await check_out(shopper.checkout)
+            notice = await check_out(shopper.checkout, before)
         finally:
             self._notices.pop(device, None)
         # A successful checkout empties the cart, which counts as a change by this device.

@@ -8,11 +8,12 @@ import msgspec
 import trio
 
 from dynamo_py import DynamoError
+from dynamo_py.carts import Cart
 from shopping_cart.checkout import Checkout, SoldOut
 from shopping_cart.web.shoppers import CUSTOMER
 
 SHELF = ("apples", "bread", "cheese", "tea")
-"""The items that the shop sells."""
+"""The items that the shop keeps in stock. Any other item is delivered for each order."""
 DELIVERY = 3
 """Number of units of each item in one delivery."""
 ORDERS_SHOWN = 5
@@ -45,9 +46,12 @@ async def read_sales(checkout: Checkout) -> Sales | None:
     return None
 
 
-async def check_out(checkout: Checkout) -> str:
+async def check_out(checkout: Checkout, cart: Cart) -> str:
     """Order the customer's cart, and return the message for the device's screen."""
     try:
+        for item, quantity in cart.contents().items():
+            if item not in SHELF:
+                await checkout.restock(item, quantity)
         order = await checkout.place_order(CUSTOMER)
     except SoldOut as error:
         return f"Sorry: {error}."

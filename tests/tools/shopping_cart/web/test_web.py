@@ -128,6 +128,16 @@ def test_the_page_checks_out_a_cart_and_reports_a_sold_out_item(shop):
         page.wait_for_selector("#orders li:has-text('Order 1')")
         assert page.locator("#orders li").all_text_contents() == ["Order 1: 4 apples, 1 bread"]
         page.wait_for_selector(".phone .empty")
+        page.fill(".phone input", "jam")
+        # All clicks happen before the first reply, and jam is not on the shelf.
+        page.evaluate("""() => {
+            const click = (selector) => document.querySelector(`.phone ${selector}`).click();
+            for (let count = 0; count < 5; count++) click(".shelf button:last-child");
+            click("form button");
+            click(".checkout");
+        }""")
+        order = page.wait_for_selector("#orders li:has-text('Order 2')")
+        assert order.text_content() == "Order 2: 1 jam, 5 tea"
 
 
 @pytest.mark.long

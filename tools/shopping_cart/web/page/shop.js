@@ -119,22 +119,26 @@ function makeSide(side) {
   find(".shelf").ariaLabel = `Add on the ${device}`;
   const input = find("input");
   input.ariaLabel = `Add something else on the ${device}`;
+  // Every click counts. Additions are sent in turn, so that the last reply shows them all.
+  let added = Promise.resolve();
+  const add = (item) => (added = added.then(() => ask(`${device}/add`, { item })).catch(() => false));
+  const afterAdditions = (...request) => added.then(() => press(...request));
   for (const item of SHELF) {
     const button = make("button", { type: "button" }, `+ ${item}`);
-    button.addEventListener("click", () => press(button, `${device}/add`, { item }));
+    button.addEventListener("click", () => add(item));
     find(".shelf").append(button);
   }
   find("form").addEventListener("submit", async (event) => {
     event.preventDefault();
-    if (await press(event.submitter ?? find("form button"), `${device}/add`, { item: input.value })) {
-      input.value = "";
-    }
+    const item = input.value;
+    input.value = "";
     input.focus();
+    if (!(await add(item))) input.value ||= item;
   });
   const checkout = find(".checkout");
   checkout.ariaLabel = `Check out on the ${device}`;
-  checkout.addEventListener("click", () => press(checkout, `${device}/checkout`, {}));
-  return { device, find, items: null };
+  checkout.addEventListener("click", () => afterAdditions(checkout, `${device}/checkout`, {}));
+  return { device, find, afterAdditions, items: null };
 }
 
 function showSide(side, state) {
@@ -161,7 +165,7 @@ function showSide(side, state) {
 function cartRow(side, item, count) {
   const remove = make("button", { type: "button", title: "Remove" }, "✕");
   remove.ariaLabel = `Remove ${item} on the ${side.device}`;
-  remove.addEventListener("click", () => press(remove, `${side.device}/remove`, { item }));
+  remove.addEventListener("click", () => side.afterAdditions(remove, `${side.device}/remove`, { item }));
   const isNew = side.items !== null && side.items[item] !== count;
   return make(
     "li",
