@@ -286,3 +286,42 @@ def test_a_child_avoids_a_failed_node_and_asks_again_if_it_gets_no_ring(run, add
             print(status(child(check)))
     """
     assert run(program, address) == "0\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", ["C code"], indirect=True)
+def test_copies_restored_from_one_memory_image_lose_no_write(run, address):
+    program = """
+        import gc, socket, time
+        from dynamo_py.client.routing.lanes import SUFFIX_AGE_S_MAX
+        from dynamo_py.sync import connect
+
+        store, parent = connect(sys.argv[2], codec="json", timeout=60), os.getpid()
+        plain, strong = store.bucket("plain"), store.bucket("strong/s")
+        writes = [
+            lambda: plain.counter("counter").add(1),
+            lambda: plain.update("update", lambda old: (old or 0) + 1),
+            lambda: plain.put("put", os.urandom(8).hex()),
+            lambda: strong.counter("counter").add(1),
+            lambda: store.transaction(
+                lambda tx: tx.write(strong, "tx", (tx.read(strong, "tx") or 0) + 1)
+            ),
+        ]
+
+        def restored(first):
+            os.getpid = lambda: parent
+            for write in writes[first:] + writes[:first]:
+                write()
+
+        restored(0)
+        for each in gc.get_objects():
+            if isinstance(each, socket.socket) and each.family == socket.AF_INET:
+                each.shutdown(socket.SHUT_RDWR)
+        time.sleep(SUFFIX_AGE_S_MAX)  # No image is saved and restored faster.
+        for first in sorted(2 * list(range(len(writes)))):
+            assert status(child(lambda: restored(first))) == 0
+        print(plain.counter("counter").value(), strong.counter("counter").value())
+        print(plain.get("update").one(), strong.get("tx").one(), len(plain.get("put").values))
+        store.close()
+    """
+    assert run(program, address).split() == ["11"] * 5

@@ -65,7 +65,7 @@ class ClientSession:
         self.router = Router(self._given, runtime.stats)
         self.detours = Detours(self.router, self._given)
         wakeup = runtime.wakeup if runtime.has_one_thread else None
-        self.writes = Writes(self.write_id, monotonic, wakeup, self._first_primary)
+        self.writes = Writes(self.write_id, monotonic, wakeup, self._first_primary, runtime.wall_ms)
         self.cluster_id = connector.cluster_id
         """The id of the first cluster that replied. Nodes of any other cluster are rejected."""
         self.cluster = ""
@@ -224,6 +224,7 @@ class ClientSession:
         terms = decode_terms(welcome.challenge)
         self._node_level = terms.level
         self.region.on_welcome(address, terms.region)
+        self.writes.lanes.abandon_all()  # This process may be a restored copy.
 
     def on_lost(self, address: str) -> None:
         now = self.monotonic()

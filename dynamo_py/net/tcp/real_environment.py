@@ -81,7 +81,7 @@ log = get_logger(__name__)
 
 
 def real_environment() -> Environment:
-    """Return the environment of this process. The operating system seeds its random generator."""
+    """Return the environment of this process."""
     own, transport = clock_and_random(), TcpTransport()
     return Environment(
         own.clock,

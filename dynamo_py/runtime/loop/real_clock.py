@@ -13,8 +13,9 @@ from dynamo_py.runtime.environment import ClockAndRandom
 
 
 def clock_and_random() -> ClockAndRandom:
-    """Return the real clock, and a random generator that the operating system has seeded."""
-    return ClockAndRandom(RealClock(), random.Random(random.SystemRandom().getrandbits(128)))
+    """Return the real clock, and the operating system's random generator."""
+    # A seeded generator would give the same ids to all processes restored from one memory image.
+    return ClockAndRandom(RealClock(), random.SystemRandom())
 
 
 def new_token() -> str:

@@ -128,7 +128,7 @@ def test_a_forked_process_takes_new_lanes(lanes, write, monkeypatch) -> None:
 
 
 def test_a_lane_ends_before_its_sequence_overflows(monkeypatch) -> None:
-    drawn = iter((b"\1" * LANE_BYTES + bytes(9), b"\2" * LANE_BYTES + bytes(9)))
+    drawn = (bytes([number]) * LANE_BYTES + bytes(9) for number in range(9))
     monkeypatch.setattr(lanes_module, "_SEQUENCE_MAX", 2)
     lanes = Lanes(lambda: next(drawn), float)
     lane = lanes.enter(b"key")
@@ -195,3 +195,29 @@ def test_without_a_usable_time_a_strong_id_has_no_lane(now_ms: int) -> None:
     lanes = Lanes(lambda: b"r" * 16, float)
     lanes.observe_time(now_ms)
     assert lanes.next_strong_id(lanes.enter(b"key"), b"key") == b"r" * 16
+
+
+def test_no_lane_outlives_a_new_connection(lanes, write) -> None:
+    idle, busy = lanes.take_whole(), lanes.take_whole()
+    before = [write(), *(lanes.next_strong_id(lane, b"key") for lane in (idle, busy))]
+    lanes.give_back(idle)
+    lanes.abandon_all()
+    lanes.give_back(busy)
+    after = [write(), *(lanes.next_strong_id(lanes.take_whole(), b"key") for _ in range(2))]
+    assert names(*before).isdisjoint(names(*after))
+
+
+def test_restored_copies_take_different_ids_before_they_connect() -> None:
+    def first_ids(copy: int) -> tuple[bytes, bytes]:
+        rng, clock, wall_ms = random.Random(0), Clock(), NOW_MS
+        lanes = Lanes(lambda: rng.randbytes(16), clock, lambda: wall_ms)
+        lanes.observe_time(NOW_MS)
+        lane = lanes.enter(b"key")
+        lanes.next_id(lane, is_change=False)
+        lanes.next_strong_id(lane, b"key")
+        rng.seed(copy)
+        clock.now_s += 0.05  # The monotonic clock has stood still in the image.
+        wall_ms += 60_000
+        return lanes.next_id(lane, is_change=False), lanes.next_strong_id(lane, b"key")
+
+    assert len({*first_ids(1), *first_ids(2)}) == 4
