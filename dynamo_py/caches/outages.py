@@ -5,9 +5,10 @@ one node down. The breaker therefore takes these steps:
 
 1. If a call gets no answer, and no other call has recently succeeded, a `_Check` starts. It pings
    several nodes concurrently. New calls wait for its verdict.
-2. Any answer ends the check. Only if the pings fail does the check open a new store, because
-   handshakes would add to the work of busy nodes.
-3. If that fails too, or if the nodes stay silent, the outage is known, and calls fail immediately.
+2. Any answer ends the check. Only if the pings fail or take `QUICK_S` does the check open a new
+   store, because handshakes would add to the work of busy nodes.
+3. If neither the call nor the new store could connect, or if the nodes stay silent, the outage is
+   known, and calls fail immediately.
 4. The check keeps trying both stores in the background. A new store replaces the old store, which
    would reject a recreated cluster. The old store closes when its last user drops it.
 
@@ -19,12 +20,13 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
 
 from dynamo_py.client.backends.in_threads import InterruptibleEvent, in_background
+from dynamo_py.client.routing.attempts import is_of_other_cluster
 from dynamo_py.client.timeouts import TIMEOUT_S
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, SomeFailed
 from dynamo_py.runtime.process_id import process_id
@@ -75,6 +77,9 @@ class _Check:
         self.process = process_id()
         self.verdict_s = verdict_s
         """The time from which silence counts as an outage."""
+        self.may_be_slow = any(isinstance(each, DeadlineExceeded) for each in _errors_in(error))
+        """Whether the call has timed out on an open link. A new store's failure then proves
+        nothing, because that store tries only the addresses that the user has given."""
         self.decided = InterruptibleEvent()
         self.used_s = now_s
         self.stale_s = max(now_s, verdict_s) + STALE_S
@@ -141,7 +146,8 @@ class CircuitBreaker:
                 self._start(_Check(error, now_s, now_s))
             return
         silence_s = min(SILENCE_S_MAX, store.low_level.requests.default_timeout.call_s)
-        if now_s - self._answered_s >= silence_s and _addresses_of(store):
+        is_silent = now_s - self._answered_s >= silence_s
+        if (is_silent or any(map(is_of_other_cluster, _errors_in(error)))) and _addresses_of(store):
             self._start(_Check(error, now_s, now_s + silence_s))
 
     def _start(self, check: _Check) -> None:
@@ -202,16 +208,19 @@ class CircuitBreaker:
             # Without a store, calls connect themselves, and so get a node's rejection unchanged.
             if _is_unanswered(error) or self.source.current is not None:
                 check.note(error)
-                check.verdict_s = self._monotonic()
-                check.decided.set()
+                if not check.may_be_slow:
+                    check.verdict_s = self._monotonic()
+                    check.decided.set()
                 return
         self._on_answer()
 
 
 def _is_unanswered(error: DynamoError) -> bool:
-    if isinstance(error, SomeFailed):
-        return all(map(_is_unanswered, error.errors.values()))
-    return isinstance(error, NodeUnavailable | DeadlineExceeded)
+    return all(isinstance(each, NodeUnavailable | DeadlineExceeded) for each in _errors_in(error))
+
+
+def _errors_in(error: DynamoError) -> Iterable[DynamoError]:
+    return error.errors.values() if isinstance(error, SomeFailed) else [error]
 
 
 def _addresses_of(store: Store) -> tuple[str, ...]:

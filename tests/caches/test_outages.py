@@ -49,7 +49,7 @@ def fail(site, error):
 
 def start_outage(site):
     site.node.close()
-    fail(site, DeadlineExceeded("no answer"))
+    fail(site, NodeUnavailable("no connection"))
     with pytest.raises(NodeUnavailable, match="fails immediately"):
         site.cache.get("a")
 
@@ -78,6 +78,20 @@ def test_a_slow_call_is_no_outage_and_opens_no_store(site):
     assert stores.store_at(site.url) is site.store
 
 
+def test_slow_nodes_are_no_outage_if_only_the_given_address_is_down(site, monkeypatch):
+    def refuse(timeout_s, is_wanted):
+        attempts.release()
+        raise NodeUnavailable("connection refused")
+
+    attempts = threading.Semaphore(0)
+    monkeypatch.setattr(site.breaker, "_ping", lambda *_: None)  # Its answer is on the way.
+    monkeypatch.setattr(site.breaker.source, "reopen", refuse)
+    fail(site, DeadlineExceeded("no answer"))
+    # At most two attempts run concurrently, so one has ended before the third.
+    assert all(attempts.acquire(timeout=60) for _ in range(3))
+    assert not site.breaker._check.decided.is_set()
+
+
 def test_rejections_and_timeouts_among_successes_start_no_check(site):
     site.node.close()  # A check would find an outage.
     fail(site, Overloaded("busy"))
@@ -97,6 +111,7 @@ def test_an_outage_is_forgotten_once_it_is_no_longer_checked(site):
 @pytest.mark.slow
 def test_a_cluster_that_was_recreated_between_two_calls_costs_no_timeout(site):
     site.store.low_level.requests.default_timeout.set(float("inf"))
+    site.cache.get("a")  # A recent success must not delay the check.
     site.node.close()
     site.start(site.address)
     with pytest.raises(NodeUnavailable, match="another cluster"):
