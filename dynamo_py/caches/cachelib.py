@@ -50,6 +50,8 @@ class DynamoPyCache(BaseCache):
 
     serializer: Any = RedisSerializer()
     """Pickles every value except numbers. You can assign another serializer."""
+    key_prefix: str | Callable[[], str] | None = ""
+    """The text that precedes each key in the bucket, or a function that returns it."""
 
     def __init__(
         self,
@@ -77,7 +79,9 @@ class DynamoPyCache(BaseCache):
             return
         if unknown := like_redis.keys() - _RedisOptions.__optional_keys__:
             raise TypeError(f"DynamoPyCache got an unexpected keyword argument {min(unknown)!r}")
-        self.key_prefix = like_redis.get("key_prefix") or ""
+        if prefix := like_redis.get("key_prefix"):  # Otherwise, keep the prefix of a subclass.
+            self.key_prefix = prefix
+        self.check_connection = like_redis.get("check_connection", False)
         self._apply_flask_config(_withheld_flask_config(self))
         self._is_endless = default_timeout is NEVER
         timeout = 0 if self._is_endless else default_timeout
@@ -91,7 +95,7 @@ class DynamoPyCache(BaseCache):
             loads=lambda data: self.serializer.loads(data),
             access={"tls": tls, "credential": credential, "region": region},
         )
-        if like_redis.get("check_connection"):
+        if self.check_connection:
             try:
                 self._entries.has("check_connection")
             except DynamoError as error:
@@ -173,7 +177,7 @@ class DynamoPyCache(BaseCache):
 
     def _name(self, key: Any) -> Any:
         """Return the key in the bucket."""
-        prefix = self.key_prefix() if callable(self.key_prefix) else self.key_prefix
+        prefix = self.key_prefix() if callable(self.key_prefix) else self.key_prefix or ""
         return prefix.encode() + key if isinstance(key, bytes) else f"{prefix}{key}"
 
     def _ttl(self, timeout: Timeout) -> float | Never | None:

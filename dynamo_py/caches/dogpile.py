@@ -60,26 +60,31 @@ class DynamoPyBackend(BytesBackend):
 
     def get_serialized(self, key: str) -> Any:
         """Return the value of ``key``, or ``NO_VALUE`` if it is not cached."""
-        return self._entries.get(key, NO_VALUE)
+        return self._entries.get(_name(key), NO_VALUE)
 
     def get_serialized_multi(self, keys: Iterable[str]) -> Sequence[Any]:
         """Return a list with the value of each key, and ``NO_VALUE`` for each missing key."""
-        wanted = list(keys)
+        wanted = list(map(_name, keys))
         found = self._entries.get_many(wanted)
         return [found.get(key, NO_VALUE) for key in wanted]
 
     def set_serialized(self, key: str, value: bytes) -> None:
         """Store a value, replacing any existing value."""
-        self._entries.set(key, value, self._ttl)
+        self._entries.set(_name(key), value, self._ttl)
 
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
         """Store many values."""
-        self._entries.set_many(mapping, self._ttl)
+        self._entries.set_many({_name(key): mapping[key] for key in mapping}, self._ttl)
 
     def delete(self, key: str) -> None:
         """Delete a key."""
-        self._entries.delete(key)
+        self._entries.delete(_name(key))
 
     def delete_multi(self, keys: Iterable[str]) -> None:
         """Delete many keys."""
-        self._entries.delete_many(list(keys))
+        self._entries.delete_many(list(map(_name, keys)))
+
+
+def _name(key: str | float) -> str:
+    """Return the key in the bucket. As with Redis, a number stands for its text."""
+    return str(key) if isinstance(key, int | float) else key

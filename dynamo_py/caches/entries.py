@@ -218,7 +218,8 @@ class CacheEntries:
         except SomeFailed as failed:
             if not all(isinstance(error, WrongState) for error in failed.errors.values()):
                 raise
-            for key in map(str, failed.errors):  # Counters that other clients have just added to.
+            # These keys are counters that other clients have just added to.
+            for key in values.keys() & failed.errors:
                 self.set(key, values[key], ttl)
 
     @_guarded
@@ -338,9 +339,10 @@ class CacheEntries:
         self._write_many(keys, partial(self._delete_many, keys))
 
     def _delete_many(self, keys: Collection[str]) -> None:
-        for key, deleted in self._bucket.delete_many(keys).items():
-            if deleted.siblings_count > 1:
-                self._delete_rest(str(key))
+        deleted = self._bucket.delete_many(keys)
+        for key in set(keys).intersection(deleted):
+            if deleted[key].siblings_count > 1:
+                self._delete_rest(key)
 
     def _delete_rest(self, key: str) -> None:
         """Reset and delete a counter that survived its delete because of concurrent additions.

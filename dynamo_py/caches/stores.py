@@ -17,9 +17,10 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.sync import Store, connect, open_store
 
-Nodes = str | Iterable[str] | Store
-"""The location of a cache: a URL for `open_store`, addresses as ``"host:port,host:port"`` or a
-list, or an open store."""
+Nodes = str | os.PathLike[str] | Iterable[str] | Store
+"""The location of a cache: a URL or path for `open_store`, addresses as ``"host:port,host:port"``
+or a list, or an open store."""
+_Place = str | os.PathLike[str] | tuple[str, ...]
 
 ACCESS = ("tls", "credential", "region")
 """The arguments of `connect` for TLS and authentication. Every backend accepts these options."""
@@ -72,7 +73,10 @@ def breaker_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -
         return _breakers.setdefault(
             id(nodes), CircuitBreaker(_GivenStore(nodes), RealClock.monotonic)
         )
-    source = _NamedStore(_url_or_addresses(nodes or _url_of_environment()), access)
+    if isinstance(nodes, os.PathLike):
+        source = _NamedStore(nodes, access)
+    else:
+        source = _NamedStore(_url_or_addresses(nodes or _url_of_environment()), access)
     return _breakers.setdefault(source.key, CircuitBreaker(source, RealClock.monotonic))
 
 
@@ -94,13 +98,13 @@ class _GivenStore:
 class _NamedStore:
     """The `StoreSource` for a URL or addresses."""
 
-    def __init__(self, place: str | tuple[str, ...], access: Mapping[str, Any]) -> None:
+    def __init__(self, place: _Place, access: Mapping[str, Any]) -> None:
         self.key = (place, *access.items())
         self._place = place
         self._access = access
-        url = parse_url(place) if isinstance(place, str) else ClusterUrl(place, {})
-        self.can_reopen = isinstance(url, ClusterUrl)
-        self._timeout_s = url.options.get("timeout")
+        url = parse_url(place) if isinstance(place, str) else None
+        self.can_reopen = isinstance(url, ClusterUrl) or isinstance(place, tuple)
+        self._timeout_s = url.options.get("timeout") if url else None
 
     @property
     def current(self) -> Store | None:
@@ -124,9 +128,9 @@ class _NamedStore:
             store.close()
 
     def _open(self, options: Mapping[str, Any]) -> Store:
-        if isinstance(self._place, str):
-            return open_store(self._place, **options)
-        return connect(*self._place, **options)
+        if isinstance(self._place, tuple):
+            return connect(*self._place, **options)
+        return open_store(self._place, **options)
 
 
 def _url_or_addresses(nodes: str | Iterable[str]) -> str | tuple[str, ...]:

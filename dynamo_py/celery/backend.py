@@ -11,6 +11,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import timedelta
 from functools import partial
 from math import ceil, inf
 from typing import Any, TypeVar
@@ -68,6 +69,7 @@ class ResultBackend(KeyValueStoreBackend):
     """
 
     key_t = str
+    is_async = True  # Its only effect is that a finished group runs its callbacks from ``then``.
     supports_autoexpire = True
     supports_native_join = True
     supports_result_compression = True
@@ -146,8 +148,6 @@ class ResultBackend(KeyValueStoreBackend):
             if member := pending.pop(task_id, None):
                 member._maybe_set_cache(meta)  # Celery's own backends complete a result this way.
             yield task_id, meta
-        if not result.on_ready.ready:
-            result.on_ready()
 
     def _reporter(
         self,
@@ -239,10 +239,10 @@ class ResultBackend(KeyValueStoreBackend):
         """Delete a result or a group."""
         self._breaker.watch(lambda: self._results.delete([key]))
 
-    def expire(self, key: str, value: float) -> bool:
+    def expire(self, key: str, value: float | timedelta) -> bool:
         """Make a result or a group expire in ``value`` seconds, and return whether it exists."""
-        if value > 0:
-            return self._breaker.watch(lambda: self._results.expire(key, value))
+        if (ttl_s := self.prepare_expires(value, float)) > 0:
+            return self._breaker.watch(lambda: self._results.expire(key, ttl_s))
         exists = self.get(key) is not None
         self.delete(key)
         return exists

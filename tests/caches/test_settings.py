@@ -8,7 +8,8 @@ import json
 import pytest
 from dogpile.cache import make_region
 
-from dynamo_py.caches import cachelib, django
+from dynamo_py.caches import cachelib, django, stores
+from dynamo_py.errors import SomeFailed, WrongState
 
 
 @pytest.fixture
@@ -98,3 +99,40 @@ def test_dogpile_takes_the_expiration_time_of_redis(store, bucket):
     arguments = {"nodes": store, "bucket": bucket.name, "redis_expiration_time": 600}
     make_region().configure("dynamo_py", arguments=arguments).set("a", 1)
     assert 0 < bucket.ttl("a") <= 600
+
+
+def test_a_subclass_keeps_its_own_prefix(store, bucket):
+    class NorthCache(cachelib.DynamoPyCache):
+        key_prefix = "north:"
+
+    NorthCache(store, bucket=bucket.name).set("a", 1)
+    assert list(bucket.scan()) == ["north:a"]
+
+
+def test_dogpile_takes_integers_as_keys(store, bucket):
+    region = make_region().configure("dynamo_py", arguments={"nodes": store, "bucket": bucket.name})
+    region.set(1, "a")
+    region.set_multi({2: "b"})
+    assert [region.get(2), *region.get_multi([1, "2"])] == ["b", "a", "b"]
+    region.delete(1)
+    region.delete_multi([2])
+    assert list(bucket.scan()) == []
+
+
+def test_a_location_can_be_a_path(tmp_path, monkeypatch):
+    monkeypatch.setattr(stores, "_stores", {})
+    path = tmp_path / "50%?"
+    with stores.store_at(path):
+        django.DynamoPyCache(path, {}).set("a", 1)
+        assert cachelib.DynamoPyCache(path).get(":1:a") == 1
+    assert path.is_dir()
+
+
+def test_a_bulk_write_retries_a_key_of_bytes_after_a_conflict(store, bucket, monkeypatch):
+    def conflict(self, values, ttl):
+        raise SomeFailed(dict.fromkeys(values, WrongState("the counter has changed")))
+
+    monkeypatch.setattr(type(bucket), "overwrite_many", conflict)
+    cache = cachelib.DynamoPyCache(store, bucket=bucket.name)
+    assert cache.set_many({b"n": 7}) == [b"n"]
+    assert cache.get(b"n") == 7

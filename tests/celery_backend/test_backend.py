@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from itertools import count
 from types import SimpleNamespace
 
@@ -460,10 +461,21 @@ def test_a_waiting_caller_gets_progress_and_runs_its_callbacks(app, is_group):
     assert seen == ["PROGRESS", "SUCCESS", "then"]
 
 
+@pytest.mark.parametrize("method", ["get", "join"])
+def test_a_group_runs_its_callback_even_if_its_last_task_has_failed(app, method):
+    seen = []
+    result = app.GroupResult("g", [app.AsyncResult("t")])
+    result.then(lambda _: seen.append("then"))
+    app.backend.mark_as_failure("t", KeyError("missing"))
+    with pytest.raises(KeyError):
+        getattr(result, method)(timeout=60)
+    assert seen == ["then"]
+
+
 def test_a_result_can_get_another_expiry_time(app, node, monkeypatch):
     monkeypatch.setattr(results, "PIECE_BYTES_MAX", 50)
     app.backend.mark_as_done("t", 1)
-    assert app.backend.expire("celery-task-meta-t", 3 * DAY_S)
+    assert app.backend.expire("celery-task-meta-t", timedelta(days=3))
     node.advance_clock(2 * DAY_S)
     assert app.AsyncResult("t").state == "SUCCESS"
     assert app.backend.expire("celery-task-meta-t", 0)
