@@ -15,6 +15,7 @@ from ports import free_ports
 ONE_TURN = "--turns=1 --seconds=0.5"
 SMALL_LOAD = f"--records=50 --in-flight=1 --warm-up=0 {ONE_TURN}"
 TINY_RUNS = {
+    "bench.cache_outages": ("--turns=1 --lookups=1 --timeout=0.5", ["frozen: ", "recreated: "]),
     "bench.changes": ("--part=delay --seconds=0.1", ["delay: p50"]),
     "bench.clients": (f"--part=get --client=trio {ONE_TURN}", ["trio", "1.000"]),
     "bench.connecting": ("--turns=1", ["plain: ", "TLS and a token: "]),
