@@ -115,7 +115,9 @@ class StepPreparation:
             return "has tokens to give away"
         if target.replicas > current.replicas:
             self._sender.check_may_move()
-            if left := self._copy_ahead(view):
+            # Each move changes which partitions to copy, and an unneeded copy blocks purges.
+            # The nodes that still have tokens to give away hold the step back meanwhile.
+            if self._sender.is_ring_settled and (left := self._copy_ahead(view)):
                 return left
         elif target.replicas < current.replicas and (left := await self._copy_logs(view)):
             return left

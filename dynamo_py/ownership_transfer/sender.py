@@ -184,6 +184,11 @@ class TransferSender:
         """Whether this node has no tokens to give away in the cluster's current state."""
         return not self.tokens_left and self._checked_state == self._state_digests()
 
+    @property
+    def is_ring_settled(self) -> bool:
+        """Whether all tokens of the region have their target owners, as far as this node knows."""
+        return self._target_ring.latest() == self._state.table.owners
+
     def blocked(self) -> dict[int, Obstacle]:
         """Return, for each token that the last round could not transfer, the reason."""
         return dict(self._blocked)

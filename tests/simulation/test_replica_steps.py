@@ -7,6 +7,7 @@ import random
 import pytest
 import trio
 
+from dynamo_py.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
@@ -49,3 +50,26 @@ def change_n_while_some_replicas_lag(seed, first, last):
         assert monitor.check() == []
 
     Simulation(seed, nodes=max(first, last), replicas=first, partitions=PARTITIONS).run(main)
+
+
+@pytest.mark.slow
+def test_a_step_up_copies_no_partition_that_moving_tokens_make_unnecessary(monkeypatch):
+    copied, prefetch = set(), TransferReceiver.prefetch
+
+    def record(receiver, partition, source):
+        copied.add((partition, receiver._view().me))
+        return prefetch(receiver, partition, source)
+
+    async def main(sim):
+        await sim.store.bucket("b").overwrite_many(dict.fromkeys(numbered("k", 32), b"x"))
+        sim.slow(1, delay_s=0.07)
+        sim.add()
+        await trio.sleep(1)
+        await sim.store.admin.set_replicas(3)
+        assert not sim.has_tokens_in_place()
+        await sim.wait_converged()
+        assert copied
+        assert all(sim.nodes[1].view.is_primary(*each) for each in copied)
+
+    monkeypatch.setattr(TransferReceiver, "prefetch", record)
+    Simulation(1, nodes=4, replicas=2, partitions=16).run(main)
