@@ -115,7 +115,7 @@ class Connections:
             # This probe is answered from memory, so it adds no work to an overloaded node.
             probe=AskProgress(me),
             slowdown=lambda: self._membership.slowdown() if self._membership else 1.0,
-            on_slow_input=self.incoming_links.record_slow_input,
+            on_slow_input=self._on_slow_replies,
             on_unexpected=self._on_unexpected,
         )
         return Links(
@@ -129,6 +129,10 @@ class Connections:
             on_lost=self.handshakes.on_link_lost,
             on_refused=self.removal.on_refused,
         )
+
+    def _on_slow_replies(self, link: Link) -> None:
+        if self.links.is_bulk(link):
+            self.incoming_links.record_slow_input(link)
 
     def join(self, membership: Membership, second_cluster: SecondCluster) -> None:
         """Start acting as a member of a cluster."""

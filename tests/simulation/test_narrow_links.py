@@ -12,10 +12,12 @@ import trio
 
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.errors import DynamoError
+from dynamo_py.regions.home.takeover import HomeTakeover
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing import Simulation
-from dynamo_py.wire.peer.replicas import HandOff
+from dynamo_py.wire.peer.regions import RegionPuts
+from dynamo_py.wire.peer.replicas import HandOff, ReplicaPut, ReplicaPuts
 from dynamo_py.wire.peer.tombstones import Flush
 
 pytestmark = pytest.mark.slow
@@ -177,3 +179,59 @@ def test_a_flush_covers_a_record_that_is_unanswered_on_a_bulk_link():
         assert receiver.replica.get(partition, key) is None
 
     Simulation(1, 2, replicas=2, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("regions", [None, {"eu": 1, "us": 2}])
+def test_steady_writes_on_a_slow_link_do_not_defer_repairs_between_other_nodes(regions):
+    async def main(sim: Simulation) -> None:
+        writer, source, target = sim.nodes.values()
+        peers, view = writer.background.context.peers, writer.view
+        records = {}
+        for name, size_bytes in (("large", 20_000), ("small", 1)):
+            await sim.store.bucket("b").put(name, bytes(size_bytes), w="all")
+            key = b"b\0" + name.encode()
+            records[name] = writer.replica.get(view.partition_of(key), key) or b""
+        sim.network.throttle([("n1", "n2"), ("n1", "n3")], 50_000)
+        at = view.partition_of(b"b\0large")
+        put = ReplicaPut(at, b"b\0large", view.placement.digest(at), records["large"])
+        write = RegionPuts(view.me, [(at, put.key, put.record)]) if regions else ReplicaPuts([put])
+        lost = view.partition_of(b"b\0lost"), b"b\0lost"
+        for second in range(15):
+            for node in (source, target):
+                peers.ask(view, node.view.me, write, wait_s=30 if regions else 5, on_reply=ignore)
+            if second == 2:
+                source.replica.merge([ReplicaPut(*lost, 0, records["small"])], ignore)
+            await trio.sleep(1)
+        assert target.replica.get(*lost)
+        assert not target.background.context.intake.has_other_source(source.view.me)
+
+    Simulation(1, 3, partitions=8, regions=regions).run(main)
+
+
+def test_the_home_moves_although_its_last_writes_take_longer_than_a_timeout(monkeypatch):
+    values = {f"k{number}": random.Random(number).randbytes(100_000) for number in range(24)}
+    sim = Simulation(1, 2, replicas=1, partitions=32, regions={"eu": 1, "us": 1})
+    claim = HomeTakeover._claim
+
+    async def claim_late(takeover, view):
+        claiming.set()
+        await written.wait()
+        return await claim(takeover, view)
+
+    async def main(sim: Simulation) -> None:
+        sim.network.throttle([("n1", "n2")], 62_500)
+        await sim.store.admin.set_home("us")
+        await claiming.wait()
+        await sim.store.bucket("strong/b").overwrite_many(values)
+        written.set()
+        with trio.fail_after(200):
+            while (view := sim.nodes[2].view).regions.deciding != view.region:
+                assert len(view.up) == 2
+                await trio.sleep(0.5)
+        async with sim.client("reader", region="us") as store:
+            for key, value in values.items():
+                assert (await store.bucket("strong/b").get(key)).one() == value
+
+    claiming, written = trio.Event(), trio.Event()
+    monkeypatch.setattr(HomeTakeover, "_claim", claim_late)
+    sim.run(main)

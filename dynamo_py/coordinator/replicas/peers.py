@@ -34,6 +34,7 @@ from dynamo_py.net.links.links import Links
 from dynamo_py.replica.roster.gate import PartitionGate
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import GetRecords
+from dynamo_py.wire.peer.home import AdoptReplica, FenceReplica
 from dynamo_py.wire.peer.membership import GetTable, Table, TableEntry
 from dynamo_py.wire.peer.regions import RegionPuts
 from dynamo_py.wire.peer.replicas import GetPage, HandOff, OtherPlacement, ReplicaPuts
@@ -156,6 +157,10 @@ class Peers:
             ticket = self.in_flight.register(message.partition)
         elif isinstance(message, RegionPuts):
             ticket = self.in_flight.register(None)
+        elif type(message) is FenceReplica:
+            is_background = True
+        elif type(message) is AdoptReplica:
+            ticket, is_background = self.in_flight.register(message.partition), True
         elif type(message) is Flush:
             link = self._links.link_to(view.address_of(node))
             if link and not self.in_flight.can_flush(link):
@@ -297,7 +302,8 @@ def _is_bulky(message: Message) -> bool:
     """Return whether a request has large records, or its reply may have them."""
     if isinstance(message, GetPage):
         return not message.bare
-    return isinstance(message, GetRecords) or _record_bytes(message) >= BULK_BYTES_MIN
+    is_fetch = isinstance(message, GetRecords | FenceReplica)
+    return is_fetch or _record_bytes(message) >= BULK_BYTES_MIN
 
 
 def _record_bytes(message: Message) -> int:
@@ -306,6 +312,8 @@ def _record_bytes(message: Message) -> int:
         return sum(len(put.record) for put in message.puts)
     if isinstance(message, RegionPuts):
         return sum(len(record) for _, _, record in message.rows)
+    if isinstance(message, AdoptReplica):
+        return sum(len(record) for _, record in message.page.records + message.page.proposals)
     return len(message.record) if isinstance(message, HandOff) else 0
 
 

@@ -74,8 +74,15 @@ class IncomingLinks:
         return self._nodes.get(link)
 
     def record_slow_input(self, link: Link) -> None:
-        """Tell `intake` about a transfer on ``link``, which either side may have opened."""
-        self.intake.record(self._nodes.get(link, link.node))
+        """Tell `intake` about a transfer on an incoming link, or on this node's own bulk link.
+
+        The writes of clients and of other regions never end, so they must not defer repairs. A
+        node sends the former on its main link, which is its oldest.
+        """
+        node = self._nodes.get(link, link.node)
+        main = next((each for each, its_node in self._nodes.items() if its_node == node), None)
+        if link is not main and node not in self._far:
+            self.intake.record(node)
 
     def would_send_twice(self, link: Link) -> bool:
         """Return whether a repair by the node of ``link`` might repeat another node's transfer."""

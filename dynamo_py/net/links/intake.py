@@ -1,4 +1,4 @@
-"""Tracks the nodes whose data is arriving here slowly.
+"""Tracks the nodes of this region whose background records are arriving here slowly.
 
 A comparison of replicas cannot see records that are on their way. On a slow link, it would find
 them missing and have them sent a second time. So repairs wait until such a transfer has ended.

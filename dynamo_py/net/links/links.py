@@ -113,6 +113,7 @@ class Links(OutgoingLinks[Link]):
         """Call ``use`` with the bulk link to ``address``, or with None if it cannot be opened."""
         destination = self._destination(address)
         main = destination.link
+        destination.usage.is_used = True  # Closing an idle main link would close the bulk link.
         if main and (bulk := self._bulk.get(main)) and not (bulk.link.lost or main.lost):
             use(bulk)
         elif not self.is_reachable(address) or self._monotonic() < destination.bulk_retry_s:
@@ -122,6 +123,10 @@ class Links(OutgoingLinks[Link]):
         else:
             self._bulk_waiters[address] = [use]
             self._start(partial(self._run_bulk, destination))
+
+    def is_bulk(self, link: Link) -> bool:
+        """Return whether ``link`` belongs to a `BulkLink`."""
+        return any(bulk.link is link for bulk in self._bulk.values())
 
     async def _run_bulk(self, destination: Destination[Link]) -> None:
         """Open a bulk link, pass it to the waiting callers, and run it until it is closed."""
@@ -260,5 +265,5 @@ class Links(OutgoingLinks[Link]):
                 bulk.link.close(link.lost)
 
     def _on_silent(self, silent: Link) -> None:
-        if not any(bulk.link is silent for bulk in self._bulk.values()):
+        if not self.is_bulk(silent):
             super()._on_silent(silent)

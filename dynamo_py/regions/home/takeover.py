@@ -308,8 +308,6 @@ class HomeTakeover:
         ticket = in_flight.register(asked.partition)  # It outlasts a cancellation of this task.
 
         def on_reply(answer: Message | DynamoError) -> None:
-            if node != view.me:
-                in_flight.record_reply(node, answer)
             in_flight.end(ticket)
             reply(answer)
 
