@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from dynamo_py.client.backends.in_threads import first_result
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Handshake, Incoming
-from dynamo_py.net.links.link import LinkCore, LinkOwner
+from dynamo_py.net.links.link import IDLE_S, PROBE_AFTER_S, LinkCore, LinkOwner
 from dynamo_py.net.tcp.sockets import (
     CLIENT_READ_BYTES,
     NO_SIGPIPE,
@@ -223,7 +223,9 @@ class BlockingLink(LinkCore):
         """Discard the late replies on an unused link, and return whether it is still reusable."""
         while self._lost is None and self.connection.wait(0):
             self.read()
-        return self.is_reusable
+        # If not even a late reply has come, a NAT has probably dropped the connection.
+        dropped_s = max(self._answered_s + IDLE_S, self.unused_since_s + PROBE_AFTER_S)
+        return self.is_reusable and not (self.has_timed_out and self._monotonic() > dropped_s)
 
     def flush(self) -> bool:
         """Send as much queued data as the socket accepts. Return whether a reply is outstanding."""
