@@ -21,7 +21,7 @@ from dynamo_py.client.routing.requests import Countdown, M, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_bucket
-from dynamo_py.client.timeouts import DEFAULT_S, Omitted
+from dynamo_py.client.timeouts import DEFAULT_S, Omitted, Patience
 from dynamo_py.client.users import WHOLE_BUCKET, User, has_wildcard, scope_of, user_from
 from dynamo_py.client.values.markers import NEVER
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
@@ -552,8 +552,9 @@ class Admin:
         ``on_progress`` is called after each partition. ``timeout`` applies to each request, not to
         the whole call.
         """
+        timeout_s = Patience(self._seconds(timeout)) if timeout is DEFAULT_S else timeout
         return await delete_bucket(
-            self._requests, bucket, timeout_s=self._seconds(timeout), on_progress=on_progress
+            self._requests, bucket, timeout_s=timeout_s, on_progress=on_progress
         )
 
     async def users(self, *, timeout: float = DEFAULT_S) -> dict[str, User]:

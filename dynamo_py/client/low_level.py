@@ -14,6 +14,7 @@ from dynamo_py.client.results import plain_context
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.client.routing.steps import as_one_call
 from dynamo_py.client.scans import whole_buckets
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.client.updates.expiry import Lifetime
 from dynamo_py.client.updates.overwrites import overwrite_unread
 from dynamo_py.config import VALUE_BYTES_MAX
@@ -100,7 +101,8 @@ class LowLevelClient:
         Returns the number of deleted keys that had a value.
         """
         with as_one_call(self.requests) as requests:
-            return await whole_buckets.delete_keys(requests, prefix, timeout_s=self._default.call_s)
+            timeout_s = Patience(self._default.call_s)
+            return await whole_buckets.delete_keys(requests, prefix, timeout_s=timeout_s)
 
     async def pause(self, seconds_max: float) -> None:
         """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""

@@ -124,3 +124,58 @@ def test_uploads_to_a_silent_node_time_out_together():
             await sim.store.bucket("b", codec="json").overwrite_many(documents(20, 100_000))
 
     Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("round_trip_s", [0.001, 0.3])
+def test_a_loop_of_gets_downloads_each_value_once(round_trip_s):
+    async def main(sim):
+        await sim.store.bucket("b").put("k", bytes(100_000))
+        throttle(sim, 60_000, round_trip_s)
+        await sim.store.low_level.requests.session.fetch_ring()  # As a new client would.
+        for _ in range(4):
+            with within(2 + round_trip_s):
+                assert await sim.store.bucket("b").get("k")
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("calls", "keys", "bytes_per_s"), [(4, 15, 40_000), (1, 20, 10_000)])
+def test_bulk_writes_adapt_to_less_bandwidth_than_they_first_assume(calls, keys, bytes_per_s):
+    async def main(sim):
+        throttle(sim, bytes_per_s)
+        async with trio.open_nursery() as nursery:
+            for number in range(calls):
+                bucket = sim.store.bucket(f"b{number}", codec="json")
+                nursery.start_soon(bucket.overwrite_many, documents(keys, 10_000))
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_one_lost_upload_does_not_make_the_others_fail():
+    async def main(sim):
+        throttle(sim, 200_000)
+
+        async def stall():
+            await trio.sleep(4)
+            sim.pause(1)
+            await trio.sleep(5.5)
+            sim.resume(1)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stall)
+            with pytest.raises(SomeFailed) as failed:
+                await sim.store.bucket("b", codec="json").overwrite_many(documents(16, 300_000))
+        assert len(failed.value.errors) == 1
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+def test_a_drop_waits_for_its_pages_of_keys():
+    async def main(sim):
+        await sim.store.bucket("strong/b").overwrite_many({f"{k:0500}": b"" for k in range(60)})
+        sim.overlaps.throttle([("n1", USER)], 5_000)
+        assert await sim.store.admin.drop_bucket("strong/b") == 60
+
+    Simulation(nodes=1, partitions=4).run(main)

@@ -11,6 +11,7 @@ from functools import partial
 from dynamo_py.backup.format import BackupError, LogPosition, Scope
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.timeouts import Patience
 from dynamo_py.errors import CursorExpired, Damaged, DynamoError, ProtocolError, WrongState
 from dynamo_py.wire.client.changes import Backlog, ChangePage, FeedPosition, ReadChanges
 from dynamo_py.wire.client.cluster import GetRing
@@ -31,7 +32,7 @@ async def read_page(
 
     async def ask() -> ChangePage:
         asked = message(ring=requests.ring_digest)
-        return await ask_for(requests, asked, timeout_s=min(wait_s, MESSAGE_S))
+        return await ask_for(requests, asked, timeout_s=Patience(min(wait_s, MESSAGE_S)))
 
     try:
         return await until_answered(requests, ask, wait_s=wait_s)

@@ -7,6 +7,10 @@ from dynamo_py.net.links.link import OnReply
 from dynamo_py.wire.client.values import Copy, Fetched
 from dynamo_py.wire.messages import Message
 
+COPIES_S = 0.1
+"""How long a direct get waits for two matching replicas before it falls back to a coordinator. This
+is longer than `blocking_sockets.RECEIVE_S`."""
+
 
 class FirstTwoEqual:
     """Collects the replicas' replies to a get, and reports a result as soon as two of them match.

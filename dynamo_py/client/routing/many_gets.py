@@ -197,7 +197,7 @@ class SentGets:
             self._measure(is_answered=True)
             self._router.answered(self._address)
             if (now := self._monotonic()) - self._sent_s >= SLOW_S:
-                self._router.note_slow_reply(reply, now)
+                self._router.note_slow_reply(reply, self._sent_s, now)
         self._window.on_reply(key, reply)
 
     def _measure(self, *, is_answered: bool) -> None:

@@ -66,7 +66,7 @@ class NodeStats:
         replaced, never mutated."""
         self.busy_until_s = 0.0
         """Until this time, gets do not read replicas directly, because nodes were busy or
-        failed."""
+        failed, or a download was slow."""
         self.hedged_until_s = 0.0
         """Until this time, direct gets query a third replica, because a replica has stalled."""
         self._new_latencies = latencies

@@ -20,6 +20,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from dynamo_py.client.routing.copies import COPIES_S
 from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.errors import ProtocolError
@@ -35,7 +36,7 @@ from dynamo_py.wire.client.buckets import (
     properties_in,
 )
 from dynamo_py.wire.client.cluster import Ring
-from dynamo_py.wire.client.values import Fetched, Get, Put
+from dynamo_py.wire.client.values import Copy, Fetched, Get, Put
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
 
@@ -415,7 +416,7 @@ class Router:
 
     def prefer_coordinators(self, now: float) -> None:
         """Send gets through coordinators for `BUSY_S`, because nodes are busy or have failed."""
-        self._stats.busy_until_s = now + BUSY_S
+        self._stats.busy_until_s = max(self._stats.busy_until_s, now + BUSY_S)
 
     def compares_copies(self, key: bytes) -> bool:
         """Return whether the bucket of a routing key lets two matching replicas answer a get."""
@@ -425,10 +426,12 @@ class Router:
         """Make direct gets query three primaries for `HEDGED_S`, because a primary has stalled."""
         self._stats.hedged_until_s = now + HEDGED_S
 
-    def note_slow_reply(self, reply: object, now: float) -> None:
-        """Pause the gets that only measure latency, if they would repeat a large download."""
-        if isinstance(reply, Fetched) and len(reply.record or b"") > PROBED_BYTES_MAX:
+    def note_slow_reply(self, reply: object, sent_s: float, now: float) -> None:
+        """Pause latency probes and direct gets, if they could repeat a slow download."""
+        if isinstance(reply, Fetched | Copy) and len(reply.record or b"") > PROBED_BYTES_MAX:
             self.unprobed_until_s = now + STALE_S
+            if now - sent_s >= COPIES_S:
+                self._stats.busy_until_s = now + STALE_S
 
     def stop_hedging(self) -> None:
         """Undo `start_hedging`, so that direct gets query two primaries again."""

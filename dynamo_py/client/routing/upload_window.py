@@ -20,8 +20,10 @@ from dynamo_py.wire.messages import Done
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.reasons.released import has_cause
 
-BYTES_PER_S_MIN = 64 * 1024
-"""The speed that is assumed until a higher one has been measured."""
+ASSUMED_BYTES_PER_S = 64 * 1024
+"""The lowest speed that is assumed at first, because small writes understate a link's speed."""
+THIN_BYTES_PER_S = 4 * 1024
+"""Replaces `ASSUMED_BYTES_PER_S` once a write has taken longer than one attempt may."""
 SAMPLE_S_MIN = 0.1
 """Minimum duration of a measurement, because a rate limiter lets a short burst through."""
 QUEUE_S_MAX = 2.5
@@ -36,7 +38,10 @@ class UploadWindow:
         self._requests = requests
         self._left = left
         self._waiting: deque[tuple[int, PendingReply]] = deque()
-        self._bytes_per_s: float = BYTES_PER_S_MIN
+        self._bytes_per_s: float = ASSUMED_BYTES_PER_S
+        self._bytes_per_s_min = ASSUMED_BYTES_PER_S
+        self._is_delivering = False
+        """Whether a write has succeeded since the last timeout."""
         self._flying_bytes = self._unfinished_bytes = self._delivered_bytes = 0
         self._delivered_s = 0.0
         """The time of the last delivery, or at which the window was last empty."""
@@ -44,9 +49,7 @@ class UploadWindow:
     def limit_bytes(self, size_bytes: int = 0) -> float:
         """Return how many bytes may be in flight, including a new write of ``size_bytes``."""
         left_s = self._left()
-        # A large value has only one attempt.
-        attempt_s = left_s if size_bytes >= LARGE_VALUE_BYTES else left_s * ATTEMPT_SHARE
-        measured = self._bytes_per_s * min(QUEUE_S_MAX, max(ATTEMPT_S_MIN, attempt_s) / 2)
+        measured = self._bytes_per_s * min(QUEUE_S_MAX, _attempt_s(left_s, size_bytes) / 2)
         if type(left_s) is Patience or self._delivered_bytes:
             return measured
         # With a deadline, a slow start costs too many round trips. If the link cannot carry this
@@ -62,18 +65,26 @@ class UploadWindow:
         self._admit()
         await admitted.wait()
         before_bytes, before_s = self._delivered_bytes, self._delivered_s
+        was_delivering, attempt_s = self._is_delivering, _attempt_s(self._left(), size_bytes)
         try:
             yield
         except (DeadlineExceeded, NodeUnavailable) as error:
-            # In an outage, the writes should time out together, and not one after another.
-            self._bytes_per_s = BYTES_PER_S_MIN if has_cause(error, Cause.TOO_LATE) else math.inf
+            # In an outage, the writes should time out together, and not one after another. After a
+            # single stall, that would flood the link.
+            is_alive = was_delivering or self._delivered_bytes > before_bytes
+            is_slow = is_alive or has_cause(error, Cause.TOO_LATE)
+            self._bytes_per_s = THIN_BYTES_PER_S if is_slow else math.inf
+            self._is_delivering = False
             raise
         else:
             self._delivered_bytes += size_bytes
             self._delivered_s = self._requests.monotonic()
             took_s = max(SAMPLE_S_MIN, self._delivered_s - before_s)
             speed = (self._delivered_bytes - before_bytes) / took_s
-            self._bytes_per_s = max(BYTES_PER_S_MIN, speed)
+            if took_s > attempt_s:
+                self._bytes_per_s_min = THIN_BYTES_PER_S
+            self._bytes_per_s = max(self._bytes_per_s_min, speed)
+            self._is_delivering = True
         finally:
             self._flying_bytes -= size_bytes
             self._unfinished_bytes -= size_bytes
@@ -89,3 +100,8 @@ class UploadWindow:
             self._waiting.popleft()
             self._flying_bytes += size_bytes
             admitted(Done())
+
+
+def _attempt_s(left_s: float, size_bytes: int) -> float:
+    """Return the time in which a write must arrive. A large value has only one attempt."""
+    return max(ATTEMPT_S_MIN, left_s if size_bytes >= LARGE_VALUE_BYTES else left_s * ATTEMPT_SHARE)

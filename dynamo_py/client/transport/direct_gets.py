@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_py.client.routing.copies import FirstTwoEqual
+from dynamo_py.client.routing.copies import COPIES_S, FirstTwoEqual
 from dynamo_py.client.timeouts import Patience
 from dynamo_py.client.transport.session import ClientSession
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -12,9 +12,6 @@ from dynamo_py.errors import DeadlineExceeded, DynamoError
 from dynamo_py.net.links.latencies import SLOW_S
 from dynamo_py.wire.client.values import Fetched, Get, GetCopy, Quorum
 
-COPIES_S = 0.1
-"""How long a direct get waits for two matching replicas before it falls back to a coordinator. This
-is longer than `blocking_sockets.RECEIVE_S`."""
 PAUSED_S = 0.02
 """If a direct get takes longer than this, a replica is assumed to have stalled. For a while, gets
 then query three replicas instead of two."""
@@ -51,6 +48,9 @@ class DirectGets:
         if self._router.link_limits is not None and not self._has_links(copies):
             return ()
         measured = self._runtime.stats.gets
+        # From afar, the get would fall back before its copies arrive, and download the value again.
+        if self._session.round_trip_s >= COPIES_S and measured.floor_s(copies[0]) >= COPIES_S:
+            return ()
         if now >= measured.next_trial_s:
             # The farther of the two replicas determines the latency. The third replica may be
             # nearer, so measure it occasionally with an extra request.

@@ -53,6 +53,8 @@ BUSY_PAUSE_SHARE_MAX = 0.1
 """Maximum average pause after a busy node's rejection, as a share of the timeout."""
 QUICK_RETRIES_PER_S = 20
 """Maximum rate at which a client takes rejected requests from a busy node straight to another."""
+UPLOAD_S_MAX = 120.0
+"""Maximum timeout to which a `Patience` grows because its write has arrived too late."""
 
 
 class Retrier:
@@ -163,7 +165,7 @@ class Retrier:
         misses = 0  # The addresses of this round that had no link.
         backoff, now = Backoff(PAUSE_S, PAUSE_S_MAX), started
         while True:
-            deadline += _transfer_s(message, timeout_s, self._monotonic() - now)
+            timeout_s, deadline = self._extended(message, failure, now, timeout_s, deadline)
             if not _may_succeed_elsewhere(failure, message):
                 raise self.concluded(failure, message, unknown_attempts) from failure.__cause__
             errors.append(failure)
@@ -197,6 +199,23 @@ class Retrier:
             else:
                 self._router.answered(address)
                 return reply
+
+    def _extended(
+        self, message: Message, error: DynamoError, sent_s: float, timeout_s: float, deadline: float
+    ) -> tuple[float, float]:
+        """Return the timeout and the deadline after a failed attempt. Only a `Patience` grows."""
+        if type(timeout_s) is not Patience:
+            return timeout_s, deadline
+        now = self._monotonic()
+        is_large = _value_bytes(message) >= LARGE_VALUE_BYTES
+        # How long the link's progress has kept the attempt alive.
+        extra_s = now - sent_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s))
+        if has_cause(error, Cause.TOO_LATE) and extra_s > 0:
+            # An equally short attempt would be rejected again, so allow twice the upload's time.
+            longer_s = 2 * (now - sent_s) / (1 if is_large else ATTEMPT_SHARE)
+            if longer_s <= UPLOAD_S_MAX:
+                return Patience(longer_s), now + longer_s
+        return timeout_s, deadline + max(0.0, extra_s)
 
     def _record_failure(self, address: str, error: DynamoError) -> None:
         is_failure = isinstance(error, NodeUnavailable | DeadlineExceeded | StorageError)
@@ -297,14 +316,6 @@ def attempt_s(timeout_s: float, left_s: float) -> float:
     share_s = timeout_s * ATTEMPT_SHARE
     wait_s = share_s if share_s > ATTEMPT_S_MIN else ATTEMPT_S_MIN  # Faster than `max`.
     return wait_s if wait_s < left_s else left_s
-
-
-def _transfer_s(message: Message, timeout_s: float, took_s: float) -> float:
-    """Return how much of an attempt's duration a `Patience` excludes: the link's extension."""
-    if type(timeout_s) is not Patience:
-        return 0.0
-    is_large = _value_bytes(message) >= LARGE_VALUE_BYTES
-    return max(0.0, took_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s)))
 
 
 def _is_for_arbiter(message: Message) -> bool:
