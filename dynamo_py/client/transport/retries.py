@@ -208,13 +208,13 @@ class Retrier:
             return timeout_s, deadline
         now = self._monotonic()
         is_large = _value_bytes(message) >= LARGE_VALUE_BYTES
-        # How long the link's progress has kept the attempt alive.
-        extra_s = now - sent_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s))
-        if has_cause(error, Cause.TOO_LATE) and extra_s > 0:
+        if has_cause(error, Cause.TOO_LATE):
             # An equally short attempt would be rejected again, so allow twice the upload's time.
-            longer_s = 2 * (now - sent_s) / (1 if is_large else ATTEMPT_SHARE)
+            longer_s = 2 * max(timeout_s, (now - sent_s) / (1 if is_large else ATTEMPT_SHARE))
             if longer_s <= UPLOAD_S_MAX:
                 return Patience(longer_s), now + longer_s
+        # How long the link's progress has kept the attempt alive.
+        extra_s = now - sent_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s))
         return timeout_s, deadline + max(0.0, extra_s)
 
     def _record_failure(self, address: str, error: DynamoError) -> None:
