@@ -17,6 +17,7 @@ SMALL_BOUNDS: dict[str, dict[str, float]] = {
     "client.scans.finding": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
     "client.scans.scanning": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
     "coordinator.multi_key.find": {"LIMIT_MAX": 2, "SCANNED_KEYS": 2, "READ_TOGETHER": 1},
+    "coordinator.replicas.peers": {"BULK_BYTES_MIN": 80},
     "coordinator.scan": {"LIMIT_MAX": 2, "READ_AHEAD_ROWS": 3},
     "feed.arcs": {"LISTED_MAX": 6},
     "feed.listing": {"SORTED_ENTRIES": 3, "SCANNED_ROWS": 2, "PAGE_KEYS_MAX": 8},
