@@ -10,6 +10,9 @@ raises it again. The excess of a spike therefore waits in the client, and costs 
 Waiting calls start round-robin by bucket and by key, and those that complete earlier work go first.
 A call that has waited for `LATE_SHARE` of its timeout lets all others pass. Otherwise, in a long
 spike, every call would start with too little time left.
+
+Waiting costs about as much CPU time as a whole call, mostly in the garbage collector. If thousands
+of calls wait in vain, their gate is *flooded*: it keeps a short queue, and rejects the rest.
 """
 
 from __future__ import annotations
@@ -63,7 +66,11 @@ TURN_LATE_SHARE = 0.15
 WAIT_SHARE_MAX = 0.75
 """The share of its timeout after which a waiting call fails. A write that started later would
 probably end with an unknown outcome."""
-
+FLOOD_CALLS_MIN, FLOODED_WAITING_MAX = 8192, 1024
+"""The number of a store's waiting calls from which a failed wait starts a flood, and the length of
+a gate's queue in a flood."""
+FLOOD_S = 1.0
+"""A flood ends after this time without a rejected call."""
 
 T = TypeVar("T")
 Call = Callable[..., Awaitable[T]]
@@ -107,14 +114,14 @@ class _Slot(msgspec.Struct, eq=False):
 class _Gate:
     """A limited number of slots, and the calls that wait for them."""
 
-    __slots__ = ("halved_s", "held", "late", "limit", "limit_max", "limit_min", "waiting")
-
     def __init__(self, limit: int, limit_min: int, limit_max: int) -> None:
         self.limit: float = max(limit, limit_min)
         self.limit_min = limit_min
         self.limit_max = limit_max
         self.held = 0
-        self.halved_s = -math.inf
+        self.halved_s = self.flooded_s = -math.inf
+        self.futile_timeout_s = 0.0
+        """A call needs a longer timeout than this to join the queue in a flood."""
         self.waiting: FairQueue[_Slot] = FairQueue()
         self.late: dict[_Slot, None] = {}
 
@@ -140,6 +147,14 @@ class _Gate:
             self.late[slot] = None
         return self.late.popitem()[0] if self.late else None  # The newest has the most time left.
 
+    def sheds(self, now_s: float, timeout_s: float) -> bool:
+        """Return whether to reject a new call because of a flood, which that prolongs."""
+        is_flooded = now_s < self.flooded_s + FLOOD_S and timeout_s <= self.futile_timeout_s
+        if is_flooded and len(self.waiting.paths) >= FLOODED_WAITING_MAX:
+            self.flooded_s = now_s
+            return True
+        return False
+
     def adapt(self, now_s: float, *, is_slow: bool) -> None:
         """Adjust the limit at the end of a call. Without a rejection, slowness may be distance."""
         is_strained = now_s < self.halved_s + GATE_STRAINED_S
@@ -150,6 +165,8 @@ class _Gate:
 
 
 _current: ContextVar[_Slot | None] = ContextVar("slot", default=None)
+_was_shed: ContextVar[bool] = ContextVar("was_shed", default=False)
+"""A task is rejected without a wait only once, so that its retries cannot block the event loop."""
 
 
 class Pacing:
@@ -246,10 +263,14 @@ class Pacing:
         if not self._waiting and began_s >= self._strained_until_s:
             self.unpaced_max = UNPACED_MAX
         gate = self._gates.get(name) or self._open(name, began_s)
+        bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
+        is_in_crowd = not is_urgent and self._buckets.get(bucket, 0) >= FLOODED_WAITING_MAX
+        if is_in_crowd and not _was_shed.get() and gate.sheds(began_s, timeout_s):
+            _was_shed.set(True)
+            raise _not_sent("would wait too long")
         # Keys with a single call share one group, because a group for each would cost much memory.
         others = self._keys.get(key, 0)
         self._keys[key] = others + 1
-        bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
         self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
         path = bucket, priority, others > 0, key if others else None
         late_share = TURN_LATE_SHARE if call is _time_left else LATE_SHARE
@@ -266,7 +287,7 @@ class Pacing:
                 if type(timeout_s) is Patience:
                     left_s = Patience(left_s)
                 if not has_slot:
-                    raise _not_sent(began_s - slot.arrived_s)
+                    raise _not_sent(f"has waited {began_s - slot.arrived_s:.1f} s")
             _current.set(slot)
             return await call(timeout_s=left_s)
         finally:
@@ -307,7 +328,12 @@ class Pacing:
             await wakeup.wait(max(0.0, last_s - self._monotonic()))
         finally:
             self._waiting -= 1
-        return slot.is_held and self._monotonic() <= last_s
+        now_s = self._monotonic()
+        has_slot = slot.is_held and now_s <= last_s
+        if not has_slot and self._waiting >= FLOOD_CALLS_MIN:
+            slot.gate.flooded_s = now_s
+            slot.gate.futile_timeout_s = slot.timeout_s + FLOOD_S  # Equal timeouts vary a little.
+        return has_slot
 
     async def requeue(self) -> bool:
         """Before a retry, wait again if the limit has fallen. Return False if no slot is free."""
@@ -338,8 +364,8 @@ async def _time_left(timeout_s: float) -> float:
     return timeout_s
 
 
-def _not_sent(waited_s: float) -> Overloaded:
+def _not_sent(why: str) -> Overloaded:
     return busy(
-        f"the call was not sent, because it has waited {waited_s:.1f} s behind other calls of this"
+        f"the call was not sent, because it {why} behind other calls of this"
         " store: make fewer calls concurrently, or raise the timeout"
     )

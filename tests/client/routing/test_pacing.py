@@ -106,3 +106,29 @@ async def test_rejections_halve_the_limit_once_and_retries_wait_for_a_slot(calls
     await trio.sleep(pacing.STRAINED_S)
     await calls.call()
     assert calls.pacing.unpaced_max == pacing.UNPACED_MAX
+
+
+async def test_a_flood_rejects_only_its_own_calls_and_each_task_once(
+    calls, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(pacing, "FLOOD_CALLS_MIN", 50)
+    monkeypatch.setattr(pacing, "FLOODED_WAITING_MAX", 20)
+
+    async def failures_of(count, **options):
+        calls.failed_s.clear()
+        await calls.start(nursery, count, took_s=60, **options)
+        return len(calls.failed_s)
+
+    async with trio.open_nursery() as nursery:
+        assert await failures_of(100) == 0
+        await trio.sleep(3)
+        assert await failures_of(50) == 30
+        assert await failures_of(1, key=b"ab\0k") == 0
+        assert await failures_of(1, timeout_s=30) == 0
+        began_s = trio.current_time()
+        await calls.call()
+        assert trio.current_time() == began_s
+        await calls.call()
+        assert trio.current_time() == pytest.approx(began_s + 3)
+        assert await failures_of(50) == 0
+        nursery.cancel_scope.cancel()
