@@ -52,6 +52,8 @@ class DynamoPyCache(BaseCache):
     """Pickles every value except numbers. You can assign another serializer."""
     key_prefix: str | Callable[[], str] | None = ""
     """The text that precedes each key in the bucket, or a function that returns it."""
+    _flask_prefix: str | Callable[[], str] = ""
+    """``CACHE_KEY_PREFIX``. It precedes `key_prefix`, because either may name the tenant."""
 
     def __init__(
         self,
@@ -103,7 +105,7 @@ class DynamoPyCache(BaseCache):
 
     def _apply_flask_config(self, config: Mapping[str, Any]) -> None:
         if (prefix := config.get("CACHE_KEY_PREFIX")) and prefix != _FLASK_DEFAULT_PREFIX:
-            self.key_prefix = prefix
+            self._flask_prefix = prefix
         for_redis = [name for name in config if name.startswith("CACHE_REDIS_") and config[name]]
         warn_of_ignored(for_redis, "set url and bucket in CACHE_OPTIONS")
 
@@ -160,7 +162,7 @@ class DynamoPyCache(BaseCache):
         return self.delete_many(*keys)
 
     def clear(self) -> bool:
-        """Delete all keys of the bucket that start with ``key_prefix``."""
+        """Delete all keys of the bucket that start with this cache's prefix."""
         self._entries.clear(self._name(""))
         return True
 
@@ -177,14 +179,23 @@ class DynamoPyCache(BaseCache):
 
     def _name(self, key: Any) -> Any:
         """Return the key in the bucket."""
-        prefix = self.key_prefix() if callable(self.key_prefix) else self.key_prefix or ""
-        return prefix.encode() + key if isinstance(key, bytes) else f"{prefix}{key}"
+        prefix = _prefix_text(self._flask_prefix) + _prefix_text(self.key_prefix)
+        return prefix.encode() + key if isinstance(key, bytes) else prefix + _text(key)
 
     def _ttl(self, timeout: Timeout) -> float | Never | None:
         if timeout is NEVER or (timeout is None and self._is_endless):
             return NEVER
         seconds = self._normalize_timeout(timeout)  # type: ignore[arg-type, unused-ignore]
         return None if seconds in (0, -1) else seconds  # Both mean "never" with Redis.
+
+
+def _prefix_text(prefix: str | Callable[[], str] | None) -> str:
+    return _text(prefix() if callable(prefix) else prefix or "")
+
+
+def _text(key: object) -> str:
+    """Like `str`, but keep the characters of a string subclass, such as an enum's value."""
+    return str.__str__(key) if isinstance(key, str) else str(key)
 
 
 def _withheld_flask_config(cache: DynamoPyCache) -> Mapping[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import json
 
 import pytest
@@ -47,6 +48,19 @@ def test_flask_applications_with_different_prefixes_share_nothing(flask_cache, b
 def test_default_settings_of_flask_read_entries_without_a_prefix(flask_cache, bucket):
     bucket.put("view//", b"7")
     assert flask_cache().get("view//") == 7
+
+
+def test_the_prefix_of_flask_precedes_the_prefix_of_the_cache(flask_cache, store, bucket):
+    for tenant in "north:", "south:":
+        options = {"nodes": store, "bucket": bucket.name, "key_prefix": tenant}
+        assert flask_cache(CACHE_KEY_PREFIX=lambda: "shop:", CACHE_OPTIONS=options).add("a", 1)
+    assert sorted(bucket.scan()) == ["shop:north:a", "shop:south:a"]
+
+
+def test_a_string_enum_names_the_same_entry_as_its_value(flask_cache):
+    cache, pages = flask_cache(), enum.Enum("Pages", {"HOME": "home"}, type=str)
+    cache.set("home", 1)
+    assert cache.get(pages.HOME) == 1
 
 
 def test_other_settings_of_flask_apply_or_warn(flask_cache, bucket):
