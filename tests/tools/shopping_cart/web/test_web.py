@@ -142,6 +142,39 @@ def test_the_page_checks_out_a_cart_and_reports_a_sold_out_item(shop):
 
 @pytest.mark.long
 @needs_chromium
+def test_additions_wait_only_for_removals_and_their_errors_stay_visible(shop):
+    ask(shop, "again", {})
+    with open_page(shop) as page:
+        page.wait_for_selector(".phone .cart li")
+        sent = page.evaluate("""async () => {
+            const send = window.fetch, sent = [], gate = Promise.withResolvers();
+            window.fetch = async (path, request) => {
+                if (request?.body.includes("jam")) return new Response("no jam", { status: 503 });
+                if (request) sent.push(path);
+                await gate.promise;
+                return send(path, request);
+            };
+            const tea = ".laptop .shelf button:last-child";
+            for (const each of [".phone .cart button", ".phone .shelf button", tea, tea]) {
+                document.querySelector(each).click();
+            }
+            await new Promise((resolve) => setTimeout(resolve));
+            gate.resolve();
+            return sent.toSorted();
+        }""")
+        assert sent == ["laptop/add", "laptop/add", "phone/remove"]
+        for row in "1apples", "2tea":
+            page.wait_for_selector(f".phone .cart li:has-text('{row}')")
+        page.fill(".phone input", "jam")
+        page.keyboard.press("Enter")
+        page.wait_for_selector("#trouble:text-is('no jam')")
+        ask(shop, "laptop/add", {"item": "tea"})
+        page.wait_for_selector(".phone .cart li:has-text('3tea')")
+        assert page.text_content("#trouble") == "no jam"
+
+
+@pytest.mark.long
+@needs_chromium
 def test_the_page_shows_another_programs_write_without_polling(shop):
     state = ask(shop, "again", {})
     with open_page(shop) as page:

@@ -16,6 +16,8 @@ let changes = null;
 let pollTimer = null;
 let isRefreshing = false;
 let isOutdated = false;
+// The error of a failed click. It stays visible until the next click.
+let failure = "";
 
 /** Replace a container's children only if they differ, so that clicks and focus are not lost. */
 function fill(container, ...elements) {
@@ -35,9 +37,11 @@ function make(tag, properties = {}, ...children) {
 /** Send a request and show the returned state, unless a newer request has been sent since. */
 async function ask(path, body) {
   const turn = ++newest;
+  if (body) failure = "";
   pollIn(SETTLED_POLL_MS);
   const sent = body && {
     method: "POST",
+    keepalive: true,
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify(body),
   };
@@ -49,12 +53,14 @@ async function ask(path, body) {
     return false;
   }
   if (!response.ok) {
-    showError(await response.text());
+    const text = await response.text();
+    if (body) failure = text;
+    showError(text);
     return false;
   }
   const state = await response.json();
   if (turn === newest) {
-    showError("");
+    showError(failure);
     show(state);
     if (!isSettled(state)) pollIn(UNSETTLED_POLL_MS);
   }
@@ -119,10 +125,18 @@ function makeSide(side) {
   find(".shelf").ariaLabel = `Add on the ${device}`;
   const input = find("input");
   input.ariaLabel = `Add something else on the ${device}`;
-  // Every click counts. Additions are sent in turn, so that the last reply shows them all.
-  let added = Promise.resolve();
-  const add = (item) => (added = added.then(() => ask(`${device}/add`, { item })).catch(() => false));
-  const afterAdditions = (...request) => added.then(() => press(...request));
+  // Additions are sent concurrently, because a reload would lose a queue of them. They wait only for
+  // earlier removals, which could otherwise remove them.
+  let changed = Promise.resolve();
+  let removed = changed;
+  const add = (item) => {
+    const added = removed.then(() => ask(`${device}/add`, { item }));
+    changed = Promise.allSettled([changed, added]);
+    return added;
+  };
+  const remove = (item) => {
+    changed = removed = changed.then(() => ask(`${device}/remove`, { item })).catch(() => false);
+  };
   for (const item of SHELF) {
     const button = make("button", { type: "button" }, `+ ${item}`);
     button.addEventListener("click", () => add(item));
@@ -137,8 +151,8 @@ function makeSide(side) {
   });
   const checkout = find(".checkout");
   checkout.ariaLabel = `Check out on the ${device}`;
-  checkout.addEventListener("click", () => afterAdditions(checkout, `${device}/checkout`, {}));
-  return { device, find, afterAdditions, items: null };
+  checkout.addEventListener("click", () => changed.then(() => press(checkout, `${device}/checkout`, {})));
+  return { device, find, remove, items: null };
 }
 
 function showSide(side, state) {
@@ -165,7 +179,7 @@ function showSide(side, state) {
 function cartRow(side, item, count) {
   const remove = make("button", { type: "button", title: "Remove" }, "✕");
   remove.ariaLabel = `Remove ${item} on the ${side.device}`;
-  remove.addEventListener("click", () => side.afterAdditions(remove, `${side.device}/remove`, { item }));
+  remove.addEventListener("click", () => side.remove(item));
   const isNew = side.items !== null && side.items[item] !== count;
   return make(
     "li",
