@@ -293,7 +293,7 @@ def test_a_child_avoids_a_failed_node_and_asks_again_if_it_gets_no_ring(run, add
 def test_copies_restored_from_one_memory_image_lose_no_write(run, address):
     program = """
         import gc, socket, time
-        from dynamo_py.client.routing.lanes import SUFFIX_AGE_S_MAX
+        from dynamo_py.client.routing.lanes import SUFFIX_AGE_MS_MAX
         from dynamo_py.sync import connect
 
         store, parent = connect(sys.argv[2], codec="json", timeout=60), os.getpid()
@@ -317,7 +317,7 @@ def test_copies_restored_from_one_memory_image_lose_no_write(run, address):
         for each in gc.get_objects():
             if isinstance(each, socket.socket) and each.family == socket.AF_INET:
                 each.shutdown(socket.SHUT_RDWR)
-        time.sleep(SUFFIX_AGE_S_MAX)  # No image is saved and restored faster.
+        time.sleep(SUFFIX_AGE_MS_MAX / 1000)  # No image is saved and restored faster.
         for first in sorted(2 * list(range(len(writes)))):
             assert status(child(lambda: restored(first))) == 0
         print(plain.counter("counter").value(), strong.counter("counter").value())

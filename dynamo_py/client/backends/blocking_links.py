@@ -214,6 +214,7 @@ class Pool:
         *,
         look_up: LookUp,
         on_lost: Callable[[str], None],
+        on_idle_lost: Callable[[str], None],
         on_refused: Callable[[str, DynamoError], None],
         on_stale_ring: Callable[[], None],
     ) -> None:
@@ -229,6 +230,8 @@ class Pool:
         self._connect = connect
         self._handshake = handshake
         self._on_lost = on_lost
+        self._on_idle_lost = on_idle_lost
+        """Called if an idle link turns out to be closed, which is no failure of its node."""
         self._on_refused = on_refused
         self._owner = LinkOwner(
             self.monotonic, probe=GetRing(), on_silent=self._on_silent, on_stale_ring=on_stale_ring
@@ -310,6 +313,7 @@ class Pool:
             except IndexError:
                 continue
             if not link.catch_up():
+                self._on_idle_lost(address)
                 self._close(link)
                 continue
             try:
@@ -478,6 +482,7 @@ class Pool:
             is_fresh = self.monotonic() - link.unused_since_s < UNCHECKED_S
             if is_fresh or link.catch_up():
                 return link
+            self._on_idle_lost(address)
             self._close(link)
         return self._take_new(address, destination, wait_s, others)
 

@@ -122,6 +122,7 @@ class ThreadRuntime:
             self.session.handshake,
             look_up=self._look_up,
             on_lost=self.session.on_lost,
+            on_idle_lost=self.session.writes.lanes.on_lost,
             on_refused=self.session.on_refused,
             on_stale_ring=self.on_stale_ring,
         )

@@ -228,11 +228,12 @@ class ClientSession:
         terms = decode_terms(welcome.challenge)
         self._node_level = terms.level
         self.region.on_welcome(address, terms.region)
-        self.writes.lanes.abandon_all()  # This process may be a restored copy.
+        self.writes.lanes.on_connected(address)
 
     def on_lost(self, address: str) -> None:
         now = self.monotonic()
         self.router.failed(address, now)
+        self.writes.lanes.on_lost(address)
         # The node may have left. An idle client gets no reply that would reveal its outdated ring.
         if now >= self._ring_due_s:
             self._ring_due_s = now + RING_AGE_S_MAX

@@ -197,17 +197,36 @@ def test_without_a_usable_time_a_strong_id_has_no_lane(now_ms: int) -> None:
     assert lanes.next_strong_id(lanes.enter(b"key"), b"key") == b"r" * 16
 
 
-def test_no_lane_outlives_a_new_connection(lanes, write) -> None:
+def test_no_lane_outlives_a_reconnection(lanes, write) -> None:
+    lanes.on_connected("n1")
     idle, busy = lanes.take_whole(), lanes.take_whole()
     before = [write(), *(lanes.next_strong_id(lane, b"key") for lane in (idle, busy))]
     lanes.give_back(idle)
-    lanes.abandon_all()
+    lanes.on_lost("n1")
+    lanes.on_connected("n1")
     lanes.give_back(busy)
     after = [write(), *(lanes.next_strong_id(lanes.take_whole(), b"key") for _ in range(2))]
     assert names(*before).isdisjoint(names(*after))
 
 
-def test_restored_copies_take_different_ids_before_they_connect() -> None:
+def test_a_growing_pool_ends_lanes_only_after_a_long_pause(clock) -> None:
+    rng = random.Random(0)
+    lanes = Lanes(lambda: rng.randbytes(16), clock, lambda: NOW_MS + int(1000 * clock()))
+    lanes.observe_time(NOW_MS)
+    lane = lanes.enter(b"key")
+
+    def names_after(pause_s: float) -> set[bytes]:
+        clock.now_s += pause_s
+        lanes.on_connected("n1")
+        return names(lanes.next_id(lane, is_change=True), lanes.next_strong_id(lane, b"key"))
+
+    first = names_after(0)
+    assert all(names_after(5) == first for _ in range(20))
+    assert names_after(60).isdisjoint(first)
+
+
+@pytest.mark.parametrize(("monotonic_s", "pause_ms"), [(0, 100), (0, 60_000), (60, 60_000)])
+def test_restored_copies_take_different_ids_before_they_connect(monotonic_s, pause_ms) -> None:
     def first_ids(copy: int) -> tuple[bytes, bytes]:
         rng, clock, wall_ms = random.Random(0), Clock(), NOW_MS
         lanes = Lanes(lambda: rng.randbytes(16), clock, lambda: wall_ms)
@@ -216,8 +235,8 @@ def test_restored_copies_take_different_ids_before_they_connect() -> None:
         lanes.next_id(lane, is_change=False)
         lanes.next_strong_id(lane, b"key")
         rng.seed(copy)
-        clock.now_s += 0.05  # The monotonic clock has stood still in the image.
-        wall_ms += 60_000
+        clock.now_s += monotonic_s
+        wall_ms += pause_ms
         return lanes.next_id(lane, is_change=False), lanes.next_strong_id(lane, b"key")
 
     assert len({*first_ids(1), *first_ids(2)}) == 4
