@@ -32,6 +32,7 @@ from dynamo_py.node.connection_problems import ConnectionProblems
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Connection, Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
@@ -97,6 +98,8 @@ class Connections:
         """The number that distinguishes this process from the node's other processes."""
         process = process_name(self.process)
         self.handshakes = Handshakes(config, storage, self.removal, self.ports, process)
+        self.on_slow_replies: Subscribers[[]] = Subscribers()
+        """Notified repeatedly while the replies of another node arrive slowly."""
         self.links = self._outgoing_links(storage.node_id)
         self.problems = RecentProblems(environment.clock.monotonic)
         """The requests and connections of clients that have recently failed or were slow."""
@@ -131,6 +134,7 @@ class Connections:
         )
 
     def _on_slow_replies(self, link: Link) -> None:
+        self.on_slow_replies()
         if self.links.is_bulk(link):
             self.incoming_links.record_slow_input(link)
 

@@ -55,6 +55,9 @@ QUICK_RETRIES_PER_S = 20
 """Maximum rate at which a client takes rejected requests from a busy node straight to another."""
 UPLOAD_S_MAX = 120.0
 """Maximum timeout to which a `Patience` grows because its write has arrived too late."""
+SLOW_LINK_S = Patience(600)
+"""Replaces a `Patience` while a node reports a slow link to its replicas. Gradual growth would add
+a copy of the records to that link's queue with each attempt."""
 
 
 class Retrier:
@@ -207,6 +210,12 @@ class Retrier:
         if type(timeout_s) is not Patience:
             return timeout_s, deadline
         now = self._monotonic()
+        if has_cause(error, Cause.SLOW_LINK):
+            if timeout_s < SLOW_LINK_S:
+                return SLOW_LINK_S, now + SLOW_LINK_S
+        elif timeout_s is SLOW_LINK_S:  # An outage must not be retried for that long.
+            call_s = self._session.default_timeout.call_s
+            return call_s, now + call_s
         is_large = _value_bytes(message) >= LARGE_VALUE_BYTES
         if has_cause(error, Cause.TOO_LATE):
             # An equally short attempt would be rejected again, so allow twice the upload's time.

@@ -716,8 +716,13 @@ class LinkCore:
                 self._receipt_due_s = math.inf
                 self._owner.on_slow_input(self)
                 if is_serving:
-                    self._reply_to_all([0], Done())
+                    self.send_receipt()
             self._receipt_due_s = min(self._receipt_due_s, now_s + RECEIPT_S)
+
+    def send_receipt(self) -> None:
+        """Tell the other side that its requests are waiting for a transfer that makes progress."""
+        if self._lost is None:
+            self._reply_to_all([0], Done())
 
     def _receive_backlog(self, data: bytes | memoryview) -> None:
         # Handle a backlog in parts, so that the state after one part decides whether the next part

@@ -110,7 +110,7 @@ class ClientBatches:
             added = jobs[:room]
             jobs = jobs[room:]
             batch.jobs += added
-            self._open_jobs.add(batch.ticket, len(added))
+            self._open_jobs.add(batch.ticket, added)
             if len(added) == room:  # The batch is full, so later jobs open a new one.
                 del self._collecting[kind]
 

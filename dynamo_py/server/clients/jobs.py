@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 import trio
+from collections import defaultdict
 
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
@@ -121,22 +122,31 @@ class OpenJobs:
         self._activity = activity
         self.count = 0
         """The number of jobs in flight."""
+        self._by_ticket: defaultdict[int, list[ClientJob]] = defaultdict(list)
         self._idle: trio.Event | None = None
 
     def new_ticket(self) -> SharedTicket:
         """Return a ticket without holders. The caller must `add` at least one job to it."""
         return SharedTicket(self._in_flight.register(None))
 
-    def add(self, ticket: SharedTicket, count: int) -> None:
-        """Record that ``count`` more jobs are in flight, and hold ``ticket``."""
+    def add(self, ticket: SharedTicket, jobs: Sequence[ClientJob]) -> None:
+        """Record that ``jobs`` are in flight, and hold ``ticket``."""
+        count = len(jobs)
         ticket.holders += count
         self.count += count
+        self._by_ticket[ticket.number] += jobs
+
+    def links(self) -> list[Link]:
+        """Return the links of the jobs in flight, and of finished jobs that share their tickets."""
+        sources = dict.fromkeys(job.source for jobs in self._by_ticket.values() for job in jobs)
+        return [source for source in sources if not isinstance(source, str)]
 
     def finish(self, ticket: SharedTicket, jobs: Sequence[ClientJob]) -> None:
         """Record that ``jobs``, which all hold ``ticket``, are no longer in flight."""
         ticket.holders -= len(jobs)
         self.count -= len(jobs)
         if not ticket.holders:
+            del self._by_ticket[ticket.number]
             self._in_flight.end(ticket.number)
         with_waiters = {}
         for job in jobs:
@@ -147,6 +157,7 @@ class OpenJobs:
             if (earlier := job.queue_ticket) is not None:
                 earlier.holders -= 1
                 if not earlier.holders:
+                    del self._by_ticket[earlier.number]
                     self._in_flight.end(earlier.number)
             if job.quota_bytes:
                 self._upload_quota.free(job.quota_bytes)

@@ -120,7 +120,7 @@ class StartQueue:
             soon_s = trio.current_time() + admission.ADJUST_FAST_S
             self._pause.deadline = min(self._pause.deadline, soon_s)
         ticket = self._open_jobs.new_ticket()
-        self._open_jobs.add(ticket, len(jobs))
+        self._open_jobs.add(ticket, jobs)
         client, source, kind = jobs[0].client, jobs[0].source, type(jobs[0].message)
         # Over HTTP, each request may use a new connection.
         link = None if isinstance(source, str) else source

@@ -37,6 +37,8 @@ class Cause(StrEnum):
     """The receiver's release lacks a message. The subject is the name of the message's class."""
     TOO_LATE = auto()
     """The request's deadline seemed to have passed when it arrived."""
+    SLOW_LINK = auto()
+    """The request has timed out while the replies of other nodes were arriving slowly."""
     BUSY = auto()
     """The node has rejected the request because it has too much work."""
     ATTEMPT_NOT_FOUND = auto()
