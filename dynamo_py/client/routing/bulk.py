@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dynamo_py.causality import decode_context, encode_context
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.client.routing.side_writes import side_write
-from dynamo_py.client.routing.upload_window import UploadWindow
+from dynamo_py.client.routing.upload_window import UploadWindow, shared_room
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.values import VALUES_MAX, NewValue, OverwriteMany, Put, Stored, repeated
@@ -106,8 +106,9 @@ async def _send(
         return Attempted(value.write_id, started_s) if error.outcome == "unknown" else None
 
     message = OverwriteMany(values, attempt=0, ring=requests.ring_digest, ttl_ms=ttl_ms)
+    size_bytes = sum(len(each.key) + len(each.value) for each in values)
     try:
-        async with window.room(sum(len(each.key) + len(each.value) for each in values)):
+        async with window.room(size_bytes), shared_room(requests, size_bytes, left):
             started_s = requests.monotonic()
             reply = await ask_for(requests, message, timeout_s=left())
     except DynamoError as error:

@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
@@ -188,6 +189,8 @@ class Pacing:
         self.in_flight = 0
         self.unpaced_max = math.inf if wakeup is None else UNPACED_MAX
         """From this value of `in_flight` on, a new request must check `needs_slot`."""
+        self.upload_room: Callable[[int, object], AbstractAsyncContextManager[None]] | None = None
+        """`UploadWindow.room` of the window that bulk writes share, if the store has one."""
         self._waiting = 0
         self._strained_until_s = -math.inf
         self._keys: dict[bytes, int] = {}

@@ -1,18 +1,21 @@
-"""Bounds the bytes that one bulk write has in flight, according to the speed of its link.
+"""Bounds the bytes that bulk writes have in flight, according to the speed of their link.
 
 A node rejects a write that has been on its way for longer than its timeout, because the caller may
 have given up. So writes must wait here, where their time does not run, and not in the link's queue.
+
+Each call has a window. In an event loop, calls without a deadline also pass the store's window.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import Protocol
 
 from dynamo_py.client.routing.many_gets import PendingReply
-from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.routing.requests import Countdown, Requests, TaskRuntime
 from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE, Patience
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
@@ -30,14 +33,23 @@ QUEUE_S_MAX = 2.5
 """Maximum time that the link should need for the bytes in flight."""
 
 
+class _Store(Protocol):
+    @property
+    def runtime(self) -> TaskRuntime: ...
+    @property
+    def monotonic(self) -> Callable[[], float]: ...
+
+
 class UploadWindow:
     """Admits writes in order, while the link can carry them in half of an attempt's time."""
 
-    def __init__(self, requests: Requests, left: Callable[[], float]) -> None:
+    def __init__(self, requests: _Store, left: Callable[[], float]) -> None:
         """``left`` returns the timeout of a write that starts now."""
         self._requests = requests
         self._left = left
-        self._waiting: deque[tuple[int, PendingReply]] = deque()
+        self._waiting: OrderedDict[PendingReply, tuple[int, object]] = OrderedDict()
+        self._sole_call: object = None
+        """The call that has sent all bytes since the window was last empty, if there is one."""
         self._bytes_per_s: float = ASSUMED_BYTES_PER_S
         self._bytes_per_s_min = ASSUMED_BYTES_PER_S
         self._is_delivering = False
@@ -57,16 +69,19 @@ class UploadWindow:
         return max(measured, self._unfinished_bytes * ATTEMPT_SHARE)
 
     @asynccontextmanager
-    async def room(self, size_bytes: int) -> AsyncIterator[None]:
-        """Wait until the block may send ``size_bytes``. To cancel one write, cancel them all."""
+    async def room(self, size_bytes: int, call: object = None) -> AsyncIterator[None]:
+        """Wait until the block may send ``size_bytes``.
+
+        ``call`` identifies a call that has its own window, and so does not wait while it is alone.
+        """
         admitted = self._requests.runtime.answer()
-        self._waiting.append((size_bytes, admitted))
+        self._waiting[admitted] = size_bytes, call
         self._unfinished_bytes += size_bytes
         self._admit()
-        await admitted.wait()
-        before_bytes, before_s = self._delivered_bytes, self._delivered_s
-        was_delivering, attempt_s = self._is_delivering, _attempt_s(self._left(), size_bytes)
         try:
+            await admitted.wait()
+            before_bytes, before_s = self._delivered_bytes, self._delivered_s
+            was_delivering, attempt_s = self._is_delivering, _attempt_s(self._left(), size_bytes)
             yield
         except (DeadlineExceeded, NodeUnavailable) as error:
             # In an outage, the writes should time out together, and not one after another. After a
@@ -86,20 +101,31 @@ class UploadWindow:
             self._bytes_per_s = max(self._bytes_per_s_min, speed)
             self._is_delivering = True
         finally:
-            self._flying_bytes -= size_bytes
+            if self._waiting.pop(admitted, None) is None:  # Otherwise it was cancelled unsent.
+                self._flying_bytes -= size_bytes
             self._unfinished_bytes -= size_bytes
             self._admit()
 
     def _admit(self) -> None:
         while self._waiting:
-            size_bytes, admitted = self._waiting[0]
+            admitted, (size_bytes, call) = next(iter(self._waiting.items()))
             if not self._flying_bytes:
-                self._delivered_s = self._requests.monotonic()
-            elif self._flying_bytes + size_bytes > self.limit_bytes(size_bytes):
-                return
-            self._waiting.popleft()
+                self._delivered_s, self._sole_call = self._requests.monotonic(), call
+            elif call is None or call is not self._sole_call:
+                if self._flying_bytes + size_bytes > self.limit_bytes(size_bytes):
+                    return
+                self._sole_call = None
+            del self._waiting[admitted]
             self._flying_bytes += size_bytes
             admitted(Done())
+
+
+def shared_room(
+    requests: Requests, size_bytes: int, left: Countdown
+) -> AbstractAsyncContextManager[None]:
+    """Return a write's room in the store's window. A call with a deadline cannot wait there."""
+    room = requests.writes.pacing.upload_room
+    return room(size_bytes, left) if room and type(left()) is Patience else nullcontext()
 
 
 def _attempt_s(left_s: float, size_bytes: int) -> float:

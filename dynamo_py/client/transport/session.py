@@ -15,7 +15,8 @@ from dynamo_py.client.routing.region_guard import RegionGuard, check_timeout_s
 from dynamo_py.client.routing.requests import Asker, ask_for, store_closed
 from dynamo_py.client.routing.router import Router
 from dynamo_py.client.routing.writes import Writes
-from dynamo_py.client.timeouts import DefaultTimeout
+from dynamo_py.client.routing.upload_window import UploadWindow
+from dynamo_py.client.timeouts import Patience, DefaultTimeout
 from dynamo_py.client.transport.connector import Connector
 from dynamo_py.client.transport.interfaces import ClientRuntime, ClosedLinks
 from dynamo_py.errors import DynamoError, PermissionDenied, WrongState
@@ -66,6 +67,9 @@ class ClientSession:
         self.detours = Detours(self.router, self._given)
         wakeup = runtime.wakeup if runtime.has_one_thread else None
         self.writes = Writes(self.write_id, monotonic, wakeup, self._first_primary, runtime.wall_ms)
+        if runtime.has_one_thread:
+            uploads = UploadWindow(self, lambda: Patience(self.default_timeout.call_s))
+            self.writes.pacing.upload_room = uploads.room
         self.cluster_id = connector.cluster_id
         """The id of the first cluster that replied. Nodes of any other cluster are rejected."""
         self.cluster = ""
