@@ -32,11 +32,11 @@ from dynamo_py.node.connection_problems import ConnectionProblems
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
-from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Connection, Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, files_max
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.security.exposure import hosts_of_cluster
 from dynamo_py.security.node_security import NodeSecurity, refuse_plain
 from dynamo_py.server.access.access_control import access_control_of

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from itertools import permutations
 
 import pytest
 import trio
@@ -170,6 +171,57 @@ def test_one_lost_upload_does_not_make_the_others_fail():
         assert len(failed.value.errors) == 1
 
     Simulation(nodes=1, partitions=4).run(main)
+
+
+def test_concurrent_bulk_writes_send_their_values_once_even_if_one_is_cancelled():
+    async def main(sim):
+        throttle(sim, 60_000)
+
+        async def write(name, seconds):
+            with trio.move_on_after(seconds):
+                await sim.store.bucket(name, codec="json").overwrite_many(documents(2, 60_000))
+
+        with within(9.5):
+            async with trio.open_nursery() as nursery:
+                for name, seconds in zip("abcde", (60, 60, 0.5, 60, 60), strict=True):
+                    nursery.start_soon(write, name, seconds)
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+async def filled_before_peer_links_slow_down(sim, name):
+    bucket, values = sim.store.bucket(name, codec="json"), documents(10, 100_000)
+    await bucket.overwrite_many(values)
+    for pair in permutations(("n1", "n2", "n3"), 2):
+        sim.network.throttle([pair], 62_500)
+    throttle(sim, 10**8, 0.3)
+    return bucket, values
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["b", "strong/b"])
+def test_bulk_calls_wait_for_slow_links_between_nodes(name):
+    async def main(sim):
+        bucket, values = await filled_before_peer_links_slow_down(sim, name)
+        assert values_in(await bucket.get_many(values)) == values
+        assert {each.key async for each in bucket.scan(values=True)} == values.keys()
+        await bucket.delete_many(values)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_an_outage_ends_the_wait_for_slow_links_between_nodes():
+    async def main(sim):
+        bucket, values = await filled_before_peer_links_slow_down(sim, "b")
+        with within(17):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(bucket.get_many, values)
+                await trio.sleep(3)
+                for number in 1, 2, 3:
+                    sim.pause(number)
+
+    Simulation(nodes=3, partitions=4).run(main)
 
 
 def test_a_drop_waits_for_its_pages_of_keys():

@@ -159,8 +159,7 @@ class Retrier:
         session, nodes = self._session, self._nodes
         address, *untried = order
         if untried and session.links.is_new(address):
-            # The best node is still being dialed, so try it again after the next node.
-            untried.insert(1, address)
+            untried.insert(1, address)  # The best node is still being dialed, so try it again.
         errors: list[DynamoError] = []  # The errors of this round.
         skipped: list[str] = []  # The addresses that were still being dialed.
         most_informative = None
@@ -173,8 +172,7 @@ class Retrier:
                 raise self.concluded(failure, message, unknown_attempts) from failure.__cause__
             errors.append(failure)
             most_informative = more_informative(most_informative, failure)
-            if failure.outcome == "unknown":
-                unknown_attempts += 1
+            unknown_attempts += failure.outcome == "unknown"
             measured, now = self._router.measured(message), self._monotonic()
             # The last retry of a snapshot may get too little time, which is not the node's fault.
             if not DECLARED[type(message)].delivery.shares_cuts or now < deadline:
@@ -185,6 +183,8 @@ class Retrier:
                 if session.links.is_new(address) and address not in skipped:
                     skipped.append(address)
             untried = return_to_skipped(session.links, skipped, untried)
+            if timeout_s is SLOW_LINK_S:  # Another node would compete for a strong key.
+                untried = [address, *untried]
             if self._must_pause(address, message, failure, now) or not untried or now >= deadline:
                 if final := self._final_error(message, errors, most_informative, now - started):
                     raise self.concluded(final, message, unknown_attempts)
@@ -228,6 +228,7 @@ class Retrier:
 
     def _record_failure(self, address: str, error: DynamoError) -> None:
         is_failure = isinstance(error, NodeUnavailable | DeadlineExceeded | StorageError)
+        is_failure &= not has_cause(error, Cause.SLOW_LINK)
         if is_failure and not self._session.links.is_new(address):  # It may still be connecting.
             if not self._is_only_slow(address) or isinstance(error, StorageError):
                 self._router.failed(address, self._monotonic())

@@ -14,9 +14,9 @@ from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.region_guard import RegionGuard, check_timeout_s
 from dynamo_py.client.routing.requests import Asker, ask_for, store_closed
 from dynamo_py.client.routing.router import Router
-from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.routing.upload_window import UploadWindow
-from dynamo_py.client.timeouts import Patience, DefaultTimeout
+from dynamo_py.client.routing.writes import Writes
+from dynamo_py.client.timeouts import DefaultTimeout, Patience
 from dynamo_py.client.transport.connector import Connector
 from dynamo_py.client.transport.interfaces import ClientRuntime, ClosedLinks
 from dynamo_py.errors import DynamoError, PermissionDenied, WrongState

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import msgspec
 import trio
-from collections import defaultdict
 
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
