@@ -13,6 +13,7 @@ spike, every call would start with too little time left.
 
 Waiting costs about as much CPU time as a whole call, mostly in the garbage collector. If thousands
 of calls wait in vain, their gate is *flooded*: it keeps a short queue, and rejects the rest.
+Calls of other groups still join the queue, because the round-robin serves them in time.
 """
 
 from __future__ import annotations
@@ -70,8 +71,9 @@ probably end with an unknown outcome."""
 FLOOD_CALLS_MIN, FLOODED_WAITING_MAX = 8192, 1024
 """The number of a store's waiting calls from which a failed wait starts a flood, and the length of
 a gate's queue in a flood."""
-FLOOD_S = 1.0
-"""A flood ends after this time without a rejected call."""
+FLOOD_S, FLOOD_S_MAX = 1.0, 60.0
+"""A flood ends after the first time without a rejected call, or the second without a failed wait.
+Rejections alone prove no overload: a fixed number of callers may only need a longer queue."""
 
 T = TypeVar("T")
 Call = Callable[..., Awaitable[T]]
@@ -112,6 +114,14 @@ class _Slot(msgspec.Struct, eq=False):
     wake: Callable[[], None] = ignore
 
 
+class _Flood(msgspec.Struct):
+    """Records that a group's calls wait in vain, unless their timeout exceeds ``timeout_s``."""
+
+    timeout_s: float
+    failed_s: float
+    rejected_s: float
+
+
 class _Gate:
     """A limited number of slots, and the calls that wait for them."""
 
@@ -120,9 +130,9 @@ class _Gate:
         self.limit_min = limit_min
         self.limit_max = limit_max
         self.held = 0
-        self.halved_s = self.flooded_s = -math.inf
-        self.futile_timeout_s = 0.0
-        """A call needs a longer timeout than this to join the queue in a flood."""
+        self.halved_s = -math.inf
+        self.floods: dict[Hashable, _Flood] = {}
+        """The last flood of each *group*, which is a path in `waiting` without its key."""
         self.waiting: FairQueue[_Slot] = FairQueue()
         self.late: dict[_Slot, None] = {}
 
@@ -148,13 +158,15 @@ class _Gate:
             self.late[slot] = None
         return self.late.popitem()[0] if self.late else None  # The newest has the most time left.
 
-    def sheds(self, now_s: float, timeout_s: float) -> bool:
+    def sheds(self, group: Hashable, now_s: float, timeout_s: float) -> bool:
         """Return whether to reject a new call because of a flood, which that prolongs."""
-        is_flooded = now_s < self.flooded_s + FLOOD_S and timeout_s <= self.futile_timeout_s
-        if is_flooded and len(self.waiting.paths) >= FLOODED_WAITING_MAX:
-            self.flooded_s = now_s
-            return True
-        return False
+        flood = self.floods.get(group)
+        if flood is None or now_s >= min(flood.rejected_s + FLOOD_S, flood.failed_s + FLOOD_S_MAX):
+            return False
+        if timeout_s > flood.timeout_s or len(self.waiting.paths) < FLOODED_WAITING_MAX:
+            return False
+        flood.rejected_s = now_s
+        return True
 
     def adapt(self, now_s: float, *, is_slow: bool) -> None:
         """Adjust the limit at the end of a call. Without a rejection, slowness may be distance."""
@@ -267,15 +279,15 @@ class Pacing:
             self.unpaced_max = UNPACED_MAX
         gate = self._gates.get(name) or self._open(name, began_s)
         bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
-        is_in_crowd = not is_urgent and self._buckets.get(bucket, 0) >= FLOODED_WAITING_MAX
-        if is_in_crowd and not _was_shed.get() and gate.sheds(began_s, timeout_s):
-            _was_shed.set(True)
-            raise _not_sent("would wait too long")
         # Keys with a single call share one group, because a group for each would cost much memory.
         others = self._keys.get(key, 0)
+        path = bucket, priority, others > 0, key if others else None
+        is_in_crowd = not is_urgent and self._buckets.get(bucket, 0) >= FLOODED_WAITING_MAX
+        if is_in_crowd and not _was_shed.get() and gate.sheds(path[:-1], began_s, timeout_s):
+            _was_shed.set(True)
+            raise _not_sent("would wait too long")
         self._keys[key] = others + 1
         self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
-        path = bucket, priority, others > 0, key if others else None
         late_share = TURN_LATE_SHARE if call is _time_left else LATE_SHARE
         slot = _Slot(self, gate, path, began_s, timeout_s, may_requeue, late_share)
         outer, left_s = _current.get(), timeout_s
@@ -334,8 +346,8 @@ class Pacing:
         now_s = self._monotonic()
         has_slot = slot.is_held and now_s <= last_s
         if not has_slot and self._waiting >= FLOOD_CALLS_MIN:
-            slot.gate.flooded_s = now_s
-            slot.gate.futile_timeout_s = slot.timeout_s + FLOOD_S  # Equal timeouts vary a little.
+            futile_s = slot.timeout_s + FLOOD_S  # Equal timeouts vary a little.
+            slot.gate.floods[slot.path[:-1]] = _Flood(futile_s, now_s, now_s)
         return has_slot
 
     async def requeue(self) -> bool:

@@ -132,3 +132,35 @@ async def test_a_flood_rejects_only_its_own_calls_and_each_task_once(
         assert trio.current_time() == pytest.approx(began_s + 3)
         assert await failures_of(50) == 0
         nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+async def flood(calls, nursery, monkeypatch):
+    monkeypatch.setattr(pacing, "FLOOD_CALLS_MIN", 50)
+    monkeypatch.setattr(pacing, "FLOODED_WAITING_MAX", 20)
+    await calls.start(nursery, 200, took_s=0.4)
+    await trio.sleep(3)
+
+
+async def test_a_flood_of_hot_keys_spares_the_other_keys_of_their_bucket(
+    calls, flood, autojump_clock
+):
+    async with trio.open_nursery() as nursery:
+        await calls.start(nursery, 50)
+        await calls.call(b"a\0cold")
+    assert b"a\0cold" in dict(calls.sent)
+
+
+async def test_a_load_that_can_be_served_does_not_prolong_a_flood_forever(
+    calls, flood, autojump_clock
+):
+    async def client():
+        while trio.current_time() < 70:
+            async with trio.open_nursery() as request:  # A web server has a task for each request.
+                request.start_soon(partial(calls.call, took_s=0.2))
+            await trio.sleep(0.1)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(40):
+            nursery.start_soon(client)
+    assert 60 < max(calls.failed_s) < 65
