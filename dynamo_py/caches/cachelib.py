@@ -114,47 +114,47 @@ class DynamoPyCache(BaseCache):
 
     def get(self, key: str) -> Any:
         """Return the value of ``key``, or None if it is not cached."""
-        return self._entries.get(self._name(key))
+        return self._entries.get(self.__name(key))
 
     def get_many(self, *keys: str) -> list[Any]:
         """Return a list with the value of each key, and None for each key that is not cached."""
-        names = list(map(self._name, keys))
+        names = list(map(self.__name, keys))
         return list(map(self._entries.get_many(names).get, names))
 
     def has(self, key: str) -> bool:
         """Return whether ``key`` is cached."""
-        return self._entries.has(self._name(key))
+        return self._entries.has(self.__name(key))
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         """Store a value, replacing any existing value. Always returns True."""
-        self._entries.set(self._name(key), value, self._ttl(timeout))
+        self._entries.set(self.__name(key), value, self._ttl(timeout))
         return True
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[Any]:
         """Store many values, and return the keys that were written."""
-        values = {self._name(key): value for key, value in mapping.items()}
+        values = {self.__name(key): value for key, value in mapping.items()}
         try:
             self._entries.set_many(values, self._ttl(timeout))
         except SomeFailed as failed:
-            return [key for key in mapping if self._name(key) not in failed.errors]
+            return [key for key in mapping if self.__name(key) not in failed.errors]
         return list(mapping)
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         """Store a value only if the key has none, and return whether it was stored."""
-        return self._entries.add(self._name(key), value, self._ttl(timeout))
+        return self._entries.add(self.__name(key), value, self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""
-        return self._entries.delete(self._name(key))
+        return self._entries.delete(self.__name(key))
 
     def delete_many(self, *keys: str) -> list[Any]:
         """Delete many keys, and return the keys that no longer have a value."""
         try:
-            self._entries.delete_many(list(map(self._name, keys)))
+            self._entries.delete_many(list(map(self.__name, keys)))
         except SomeFailed as failed:
             if not self.ignore_delete_many_errors:
                 raise RuntimeError(f"Failed to delete keys: {failed}") from failed
-            return [key for key in keys if self._name(key) not in failed.errors]
+            return [key for key in keys if self.__name(key) not in failed.errors]
         return list(keys)
 
     def unlink(self, *keys: str) -> list[Any]:
@@ -163,7 +163,7 @@ class DynamoPyCache(BaseCache):
 
     def clear(self) -> bool:
         """Delete all keys of the bucket that start with this cache's prefix."""
-        self._entries.clear(self._name(""))
+        self._entries.clear(self.__name(""))
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
@@ -171,14 +171,14 @@ class DynamoPyCache(BaseCache):
 
         A missing key starts at 0. An existing key keeps its expiry time.
         """
-        return self._entries.count(self._name(key), delta, ttl=self._ttl(None))
+        return self._entries.count(self.__name(key), delta, ttl=self._ttl(None))
 
     def dec(self, key: str, delta: int = 1) -> int:
         """Subtract ``delta`` from a number, and return the new value. See `inc`."""
         return self.inc(key, -delta)
 
-    def _name(self, key: Any) -> Any:
-        """Return the key in the bucket."""
+    def __name(self, key: Any) -> Any:
+        """Return the key in the bucket. Subclasses may have their own ``_name``."""
         prefix = _prefix_text(self._flask_prefix) + _prefix_text(self.key_prefix)
         return prefix.encode() + key if isinstance(key, bytes) else prefix + _text(key)
 

@@ -118,6 +118,7 @@ def test_dogpile_takes_the_expiration_time_of_redis(store, bucket):
 def test_a_subclass_keeps_its_own_prefix(store, bucket):
     class NorthCache(cachelib.DynamoPyCache):
         key_prefix = "north:"
+        _name = "pages"
 
     NorthCache(store, bucket=bucket.name).set("a", 1)
     assert list(bucket.scan()) == ["north:a"]
