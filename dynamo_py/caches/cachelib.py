@@ -190,6 +190,10 @@ class DynamoPyCache(BaseCache):
 
 
 def _prefix_text(prefix: str | Callable[[], str] | None) -> str:
+    if inspect.ismethod(prefix) and prefix.__code__.co_argcount > 1 + len(
+        prefix.__defaults__ or ()
+    ):
+        return ""  # A subclass's own method of that name, which it calls with each key.
     return _text(prefix() if callable(prefix) else prefix or "")
 
 

@@ -124,6 +124,16 @@ def test_a_subclass_keeps_its_own_prefix(store, bucket):
     assert list(bucket.scan()) == ["north:a"]
 
 
+def test_a_subclass_may_have_a_method_that_prefixes_each_key(store, bucket):
+    class NorthCache(cachelib.DynamoPyCache):
+        def key_prefix(self, key):
+            return f"north:{key}"
+
+    cache = NorthCache(store, bucket=bucket.name)
+    cache.set(cache.key_prefix("a"), 1)
+    assert list(bucket.scan()) == ["north:a"]
+
+
 def test_dogpile_takes_integers_as_keys(store, bucket):
     region = make_region().configure("dynamo_py", arguments={"nodes": store, "bucket": bucket.name})
     region.set(1, "a")
