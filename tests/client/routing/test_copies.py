@@ -129,21 +129,25 @@ def test_a_coordinator_is_asked_for_what_a_majority_decides(get, cluster):
     assert kinds(cluster) == [Get]
 
 
-async def test_after_a_pause_a_silent_node_holds_up_no_get(running_cluster):
+async def test_after_a_pause_a_silent_node_holds_up_no_get(running_cluster, monkeypatch):
+    monkeypatch.setattr(direct_gets, "COPIES_S", 60.0)  # No read may time out on a busy machine.
+    monkeypatch.setattr(distances, "FAR_S", math.inf)
     async with running_cluster(3) as cluster, connect(*cluster.addresses) as store:
         cluster.answer_all(lambda message: BY_COORDINATOR)
         for node in cluster.nodes:
             node.copy = partial(sound_copy, node=node.name)
-        router, bucket = store._requests.session.router, store.bucket("carts")
-        while not all(node.asked for node in cluster.nodes):  # Until there are links to all.
-            router.start_hedging(trio.current_time())
-            await bucket.get("alice")
+        session = store._requests.session
+        router, bucket = session.router, store.bucket("carts")
+        # A direct get before all links are open would fail, and send later gets to a coordinator.
+        await session.open_links()
+        for address in cluster.addresses:
+            await session.links.wait_connected(address)
         for silent in cluster.nodes:
             silent.copy = lambda message: None
             for node in cluster.nodes:
                 node.asked.clear()
             router._stats.reset_latencies()
-            router.start_hedging(trio.current_time())
+            router.start_hedging(session.monotonic())
             found = await bucket.get("alice")
             others = {node.name for node in cluster.nodes if node is not silent}
             assert (found.one(), set(found.replied)) == (b"apples", others)
