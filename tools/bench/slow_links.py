@@ -39,7 +39,19 @@ def cluster_behind(link: LongLink, nodes: int, first_port: int, home: str) -> It
             stack.callback(stack.enter_context(node).kill)
         address = f"{HOST}:{first_port + 3}"
         run_command(address, home, "cluster wait --for converged,transfers --timeout 60")
+        _wait_for_peer_links(address)
         yield address
+
+
+def _wait_for_peer_links(address: str) -> None:
+    """Wait until each node reaches all replicas. New nodes may agree on the ring before that."""
+    ends_s, keys = time.monotonic() + 60, list(map(str, range(64)))
+    with sync.connect(address) as store:
+        while time.monotonic() < ends_s:
+            found = store.bucket("ready").get_many(keys, r="all")
+            if all(isinstance(each, sync.Fetched) for each in found.values()):
+                return
+    sys.exit("the nodes do not reach each other")
 
 
 def run_command(address: str, home: str, arguments: str) -> bool:

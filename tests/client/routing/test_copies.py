@@ -7,7 +7,6 @@ from functools import partial
 from itertools import permutations
 
 import pytest
-import trio
 from msgspec.structs import replace
 
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
