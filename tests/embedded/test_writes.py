@@ -15,11 +15,11 @@ from dynamo_py import Store, open_node, open_store, sync
 from dynamo_py.coordinator.get import GetCoordinator
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import (
+    ConditionFailed,
     DeadlineExceeded,
     DynamoError,
     NodeUnavailable,
     QuorumNotMet,
-    WrongState,
 )
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.loop import uring
@@ -138,7 +138,7 @@ async def test_reads_through_the_node_wait_for_the_commit(tmp_path, monkeypatch,
                 nursery.start_soon(record, read)
                 await held.acquire()
             assert outcomes == []
-    assert Counter(outcomes) == ({NodeUnavailable: 3} if fails else {b"new": 2, WrongState: 1})
+    assert Counter(outcomes) == ({NodeUnavailable: 3} if fails else {b"new": 2, ConditionFailed: 1})
 
 
 @pytest.mark.slow
