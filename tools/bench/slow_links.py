@@ -1,13 +1,12 @@
 """Runs bulk calls and commands over a slow link, and compares their traffic with a fast link.
 
-    PYTHONPATH=tools python -m bench.slow_links --mbit 5 --round-trip-ms 300 --value-bytes 1000000
+    python -m bench.slow_links --mbit 5 --round-trip-ms 300 --value-bytes 1000000
 
 The exit status is 1 if a call fails, or transfers more than `RATIO_MAX` times its usual bytes.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import subprocess
@@ -17,7 +16,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 
+import click
+
+from bench.options import first_port_option, nodes_option, records_option, value_bytes_option
 from bench.regions.link import HOST, LongLink
+from dyn_cli.dev.state import PORT_STEP
+from dyn_cli.dev.temporary import free_base_port
 from dynamo_py import aio, sync
 
 RATIO_MAX = 1.2
@@ -25,9 +29,10 @@ CLI = sys.executable, "-m", "dyn_cli"
 
 
 @contextmanager
-def cluster_behind(link: LongLink, nodes: int, first_port: int, home: str) -> Iterator[str]:
+def cluster_behind(link: LongLink, nodes: int, first_port: int | None, home: str) -> Iterator[str]:
     """Run nodes that clients reach only through ``link``, and yield the first node's address."""
-    ports = range(first_port, first_port + 4 * nodes, 4)
+    first_port = free_base_port(nodes, first=first_port, ports_per_node=4)
+    ports = range(first_port, first_port + PORT_STEP * nodes, PORT_STEP)
     seeds = ",".join(f"{HOST}:{port + 1}" for port in ports)
     variables = os.environ | {"DYN_NODE_SEEDS": seeds, "DYN_NODE_EXPECT": str(nodes)}
     with link.running({port + 3: port for port in ports}), ExitStack() as stack:
@@ -97,30 +102,37 @@ def steps(
     }
 
 
-def main() -> None:
+@click.command()
+@click.option("--mbit", default=5, show_default=True, help="The link's speed in Mbit/s.")
+@click.option("--round-trip-ms", default=1, show_default=True, help="The link's round trip.")
+@value_bytes_option(100_000)
+@records_option(64)
+@nodes_option(3)
+@first_port_option
+def main(
+    *,
+    mbit: int,
+    round_trip_ms: int,
+    value_bytes: int,
+    records: int,
+    nodes: int,
+    first_port: int | None,
+) -> None:
     """Print each call's time and traffic, first without a limit and then on the slow link."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    defaults = {"mbit": 5, "round-trip-ms": 1, "value-bytes": 100_000, "keys": 64, "nodes": 3}
-    for option, default in (defaults | {"first-port": 7800}).items():
-        parser.add_argument(f"--{option}", type=int, default=default)
-    parser.add_argument("--skip", nargs="*", default=[], metavar="CALL")
-    given = parser.parse_args()
-    values = {f"k{number}": os.urandom(given.value_bytes) for number in range(given.keys)}
+    values = {f"k{number}": os.urandom(value_bytes) for number in range(records)}
     has_failed = False
     usual_bytes: dict[str, int] = {}
     for name in "fast", "slow":
         link = LongLink(delay_s=0)
         with (
             tempfile.TemporaryDirectory() as home,
-            cluster_behind(link, given.nodes, given.first_port, home) as address,
+            cluster_behind(link, nodes, first_port, home) as address,
         ):
             if name == "slow":
-                link.bytes_per_s.value = given.mbit * 125_000
-                link.delay_s.value = given.round_trip_ms / 2000
+                link.bytes_per_s.value = mbit * 125_000
+                link.delay_s.value = round_trip_ms / 2000
             with sync.connect(address) as store:
                 for call, step in steps(store, address, home, "files", values).items():
-                    if call in given.skip:
-                        continue
                     before_bytes, began_s = link.total_bytes.value, time.monotonic()
                     result = "ok" if step() else "FAILED"
                     size, took_s = link.total_bytes.value - before_bytes, time.monotonic() - began_s
