@@ -123,7 +123,7 @@ def sources(*starts: str, having: str = "") -> Iterator[tuple[str, ast.Module]]:
         ('f"run {PROGRAM} security user add {quoted(user)}"', 1),
         ('f"add --seed {address}, or export DYN_TLS={path}"', 2),
         ('f"add --seed {quoted(address)} --keep {count:d}"', 0),
-        ('f"`dyn-cli top` shows {name}; run {command(\'scrub\', name)}"', 0),
+        ("f\"`dyn-cli top` shows {name}; run {command('scrub', name)}\"", 0),
     ],
 )
 def test_the_search_finds_unquoted_values(source, count):

@@ -202,7 +202,9 @@ def test_no_derived_row_is_trusted_after_a_loss(healthy, old, capsys, ahead):
     """The rows are ahead of the batch number if the log of an unfinished checkpoint is lost."""
     lose_rows(old, "meta WHERE partition = -2")
     with closing(SqliteTables(old / "store.sqlite3")) as tables:
-        tables.apply(TreeJournal(Mock(batch_counts=Mock(dropped=0))).rows_for_batch(tables.sequence))
+        tables.apply(
+            TreeJournal(Mock(batch_counts=Mock(dropped=0))).rows_for_batch(tables.sequence)
+        )
         tables.sync(sequence := tables.sequence - ahead)
     assert salvaged(old, capsys)[0] == 1
     with closing(LoggedEngine(old.with_name("new") / "store.sqlite3")) as engine:

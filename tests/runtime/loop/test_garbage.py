@@ -139,9 +139,7 @@ def test_a_slow_collection_does_not_make_the_next_one_due(monkeypatch):
     assert times_s == [100.0, 101.0]
 
 
-@pytest.mark.parametrize(
-    ("garbage_per_minute", "collections"), [(0, 2), (100, 40), (10_000, 120)]
-)
+@pytest.mark.parametrize(("garbage_per_minute", "collections"), [(0, 2), (100, 40), (10_000, 120)])
 def test_old_garbage_is_bounded_at_any_rate(monkeypatch, garbage_per_minute, collections):
     minute, blocks, collected = 0, 1000, []
 
