@@ -142,7 +142,7 @@ def follow_steps_3_to_5(operator: Operator) -> None:
 
     program = operator.site.add("program")
     operator.run("scp -p shop.token root@program:; scp -p ~/certs/ca.crt root@program:")
-    (program.home / "cart.py").write_text(block("import connect"))
+    (program.home / "cart.py").write_text(block("import open_store"))
     commands = block("python cart.py")
     check_output(commands, program.run(commands))
 
