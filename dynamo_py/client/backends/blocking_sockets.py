@@ -125,6 +125,11 @@ class Socket:
         self._poller = select.poll()
         self._poller.register(connected, select.POLLIN)
 
+    @property
+    def blocks_greenlets(self) -> bool:
+        """Whether gevent has patched the program since this socket was opened."""
+        return not self.is_green and not issubclass(socket.socket, _socket.socket)
+
     def send_later(self, call: Callable[[], None]) -> bool:
         """Do nothing, because `Call.wait` flushes the link."""
         return True
@@ -212,6 +217,8 @@ class BlockingLink(LinkCore):
         """
         if self._lost is not None or self._outbound or self._decoder.partial:
             return False
+        if self.has_timed_out and self.connection.blocks_greenlets:
+            return False  # Each call in turn would stop the whole program for its timeout.
         return not self._pending or (self.is_probing and len(self._pending) == 1)
 
     def forget_probe(self) -> None:
