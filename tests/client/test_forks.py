@@ -154,12 +154,15 @@ def test_a_child_that_ends_or_closes_the_store_leaves_the_connections_of_its_par
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("opened", "library"),
+    ("run", "opened", "library"),
     [
-        ("sync.open_node(data_dir=sys.argv[2])", "sync"),
-        ("await aio.connect(sys.argv[2])", "aio"),
-        ("await aio.open_node(data_dir=sys.argv[2])", "aio"),
+        ("Python", "await aio.connect(sys.argv[2])", "aio"),
+        ("C code", "await aio.connect(sys.argv[2])", "aio"),
+        # A node has threads, so C code cannot fork it safely. See `each_kind_of_store`.
+        ("Python", "sync.open_node(data_dir=sys.argv[2])", "sync"),
+        ("Python", "await aio.open_node(data_dir=sys.argv[2])", "aio"),
     ],
+    indirect=["run"],
 )
 def test_what_a_child_cannot_use_says_so(run, opened, library, tmp_path, address):
     program = f"""
