@@ -12,7 +12,7 @@ A call that has waited for `LATE_SHARE` of its timeout lets all others pass. Oth
 spike, every call would start with too little time left.
 
 Waiting costs about as much CPU time as a whole call, mostly in the garbage collector. If thousands
-of calls wait in vain, their gate is *flooded*: it keeps a short queue, and rejects the rest.
+of calls time out, their gate is *flooded*: it keeps a short queue, and rejects the rest.
 Calls of other groups still join the queue, because the round-robin serves them in time.
 """
 
@@ -115,7 +115,7 @@ class _Slot(msgspec.Struct, eq=False):
 
 
 class _Flood(msgspec.Struct):
-    """Records that a group's calls wait in vain, unless their timeout exceeds ``timeout_s``."""
+    """Records that a group's calls with a timeout of up to ``timeout_s`` fail unsent."""
 
     timeout_s: float
     failed_s: float

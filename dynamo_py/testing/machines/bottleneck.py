@@ -1,7 +1,7 @@
 """A simulated line with a limited bandwidth, which its connections share fairly, as with TCP.
 
 The connections take turns, and each sends one slice of its bytes per turn. So a large message
-trickles in, and delays the later messages of its own connection, but hardly those of others.
+arrives gradually. It delays later messages on its own connection much more than on others.
 """
 
 from __future__ import annotations
