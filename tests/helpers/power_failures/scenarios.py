@@ -146,17 +146,23 @@ class SingleNode(Scenario):
         wait_until(lambda: logged_bytes() < nodes.CHECKPOINT_LOG_BYTES, "a checkpoint has ended")
 
     def _has_compacted(self, phase: str) -> bool:
-        """Add the finished compactions in RocksDB's log of messages to `phases`, and find one."""
+        """Add the finished compactions in RocksDB's log of messages to `phases`, and find one.
+
+        A requested compaction begins with a flush. The new file can trigger an automatic
+        compaction, which then does all the work, so every later compaction counts as requested.
+        """
         text = "".join(path.read_text() for path in self.store_path(0).glob("LOG*"))
-        lines = re.findall(r'(?m)\{"time_micros.*"compaction_(?:started|finished)".*\}$', text)
-        started = {}
+        kinds = "flush_started|compaction_started|compaction_finished"
+        lines = re.findall(rf'(?m)\{{"time_micros.*"(?:{kinds})".*\}}$', text)
+        started, name = {}, AUTOMATIC
         for event in sorted(map(json.loads, lines), key=lambda event: event["time_micros"]):
-            if event["event"] == "compaction_started":
-                started[event["job"]] = event
+            if event["event"] == "flush_started":
+                if event["flush_reason"] == "Manual Compaction":
+                    name = REQUESTED
+            elif event["event"] == "compaction_started":
+                started[event["job"]] = name, event["time_micros"]
             elif (start := started.pop(event["job"], None)) and event["num_output_files"]:
-                is_requested = start["compaction_reason"] == "ManualCompaction"
-                name = REQUESTED if is_requested else AUTOMATIC
-                self.phases[name].add(range(start["time_micros"], event["time_micros"]))
+                self.phases[start[0]].add(range(start[1], event["time_micros"]))
         return phase in self.phases
 
 
