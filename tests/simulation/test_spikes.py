@@ -42,6 +42,12 @@ def test_a_spike_passes(kind):
 
 
 @pytest.mark.long
+def test_a_spike_passes_on_nodes_that_finish_only_a_few_concurrent_commits_in_time():
+    result = run_spike(Spike("transactions", factor=3, duration_s=20, slowdown=30))
+    assert list(result.shortfalls()) == [], str(result)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["hot-counter", "strong", "update"])
 def test_the_cluster_recovers_if_a_node_is_killed_during_a_spike(kind):
     result = run_spike(Spike(kind, duration_s=SHORT_S, clients=4, kills=True), seed=2)

@@ -46,20 +46,21 @@ SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 32, 64, 1024
 """The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
 KEY_SLOTS = 512
 """The limit of the extra gate for one key, so that a held key cannot take all slots of its node."""
-OTHER_SLOTS_MIN: dict[Hashable, int] = {OpenSnapshot: 128, Commit: 24}
-"""Exceptions to `SLOTS_MIN`. A cut needs many sharers, and a commit makes several writes."""
+OTHER_SLOTS_MIN: dict[Hashable, int] = {OpenSnapshot: 128, Commit: 10}
+"""Exceptions to `SLOTS_MIN`. A cut needs many sharers. A commit makes several writes in a row,
+so slow nodes finish only a few concurrent commits in time."""
 BULK_KEYS_MIN, BULK_KEYS_MAX = 256, 4096
 """The bounds of a gate for bulk calls, in keys that are in flight."""
 LIGHT_CALLS_MAX = 8
 """A bucket with fewer calls uses separate gates. A lock's renewal must not wait for the slots of a
 busy bucket, whose calls may hold them for long."""
 STRAINED_S, GATE_STRAINED_S = 3.0, 15.0
-"""How long after a rejection a store and a gate count as *strained*. A gate that grew quickly in a
-spike would overshoot, because rejections come only after a wait."""
+"""How long after a rejection a store and a gate count as *strained*."""
 HALVING_S = 0.5
 """Minimum time between two halvings, because one overload rejects many requests."""
 GROWTH, DECLINE = 0.1, 0.5
-"""The change of a strained gate's limit after a fast and a slow call. Otherwise it grows by 1."""
+"""The growth of a gate's limit with each call, and its decline with a strained gate's slow call.
+Until the first rejection, a fast call adds 1."""
 SLOW_S = 1.0
 """A call is slow if it holds its slot for longer than this."""
 LATE_SHARE = 0.3
@@ -170,11 +171,12 @@ class _Gate:
 
     def adapt(self, now_s: float, *, is_slow: bool) -> None:
         """Adjust the limit at the end of a call. Without a rejection, slowness may be distance."""
-        is_strained = now_s < self.halved_s + GATE_STRAINED_S
-        if is_slow and is_strained:
+        if is_slow and now_s < self.halved_s + GATE_STRAINED_S:
             self.limit = max(self.limit_min, self.limit - DECLINE)
         elif self.held >= self.limit:
-            self.limit = min(self.limit_max, self.limit + (GROWTH if is_strained or is_slow else 1))
+            # Rejections come only after a wait, so fast growth would overshoot in a long spike.
+            is_wary = is_slow or self.halved_s > -math.inf
+            self.limit = min(self.limit_max, self.limit + (GROWTH if is_wary else 1))
 
 
 _current: ContextVar[_Slot | None] = ContextVar("slot", default=None)

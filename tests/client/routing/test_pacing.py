@@ -88,6 +88,26 @@ async def test_stalled_calls_leave_room_for_a_quiet_bucket(calls, autojump_clock
     assert dict(calls.sent)[b"ab\0k"] == 4
 
 
+async def test_after_a_rejection_the_limit_grows_slowly_for_the_rest_of_the_spike(
+    calls, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(pacing, "SLOTS_MAX", 1024)
+
+    async def rejected(timeout_s):
+        calls.pacing.record_rejection()
+        await trio.sleep(0.8)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(calls.pacing.send, Get(b"a\0hot", Quorum(), 0), rejected, 4)
+        await trio.sleep(0.01)
+        await calls.start(nursery, 500, took_s=0.8, timeout_s=600)
+        await trio.sleep(pacing.GATE_STRAINED_S)
+        before = calls.running
+        await trio.sleep(3)
+        assert before < calls.running < 2 * before
+        nursery.cancel_scope.cancel()
+
+
 async def test_rejections_halve_the_limit_once_and_retries_wait_for_a_slot(calls, autojump_clock):
     retried_s = []
 
