@@ -88,7 +88,7 @@ def test_if_absent_fails_alike_in_all_buckets(node, capsys, name, resolver, rele
     bucket.put("k", {"n": 1}, if_absent=True)
     with pytest.raises(ConditionFailed) as caught:
         bucket.put("k", {"n": 2}, if_absent=True)
-    assert caught.value.outcome == "not_applied"
+    assert (caught.value.outcome, caught.value.found.one()) == ("not_applied", {"n": 1})
     assert command(node, "put", "k", "{}", "--bucket", name, "--if-absent", "--json") == 5
     assert json.loads(capsys.readouterr().out)["error"]["type"] == released_type
 
