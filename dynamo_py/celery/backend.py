@@ -111,7 +111,7 @@ class ResultBackend(KeyValueStoreBackend):
             return all(map(self.exception_safe_to_retry, exc.errors.values()))
         return isinstance(exc, DynamoError) and (exc.retryable or exc.outcome == "unknown")
 
-    def _retried(self, call: Callable[[], T]) -> T:
+    def _retried(self, call: Callable[[], T], **policy: Any) -> T:
         """Retry a worker's call, because Celery does not run a task again if the backend fails."""
 
         # kombu calls this after each error, and sleeps for the result. Raising ends the retries.
@@ -122,7 +122,8 @@ class ResultBackend(KeyValueStoreBackend):
             return float(next(intervals))
 
         watched = partial(self._breaker.watch, call)
-        result: T = retry_over_time(watched, DynamoError, errback=pause_s, **self._retry_policy)
+        policy = self._retry_policy | policy
+        result: T = retry_over_time(watched, DynamoError, errback=pause_s, **policy)
         return result
 
     # --- waiting for results ----------------------------------------------------------------------
@@ -133,17 +134,25 @@ class ResultBackend(KeyValueStoreBackend):
         """Return a task's result. ``on_message`` gets each new state that a poll finds."""
         if on_message:
             report = self._reporter({result.id}, on_message, options.get("on_interval"))
-            meta = self.wait_for(
-                result.id, options.get("timeout"), options.get("interval", 0.5), on_interval=report
-            )
+            timeout_s, poll_s = options.get("timeout"), options.get("interval")
+            meta = self.wait_for(result.id, timeout_s, interval=poll_s, on_interval=report)
             on_message(meta)
         return super().wait_for_pending(result, *arguments, **options)
 
     def iter_native(self, result: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
         """Yield the results of a group as they arrive, and run the callbacks from ``then``."""
-        pending = {each.id: each for each in result.results if not isinstance(each, ResultSet)}
         if on_message := options.get("on_message"):
-            options["on_interval"] = self._reporter(pending, on_message, options.get("on_interval"))
+            ids = list(_task_ids(result.results))
+            options["on_interval"] = self._reporter(ids, on_message, options.get("on_interval"))
+        return self._arrivals(result, *arguments, **options)
+
+    def _arrivals(self, result: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
+        pending = {}
+        for each in result.results:
+            if not isinstance(each, ResultSet):
+                pending[each.id] = each
+            elif options.get("on_message"):  # Celery would wait for a nested group without it.
+                list(self._arrivals(each, *arguments, **options))
         for task_id, meta in super().iter_native(result, *arguments, **options):
             if member := pending.pop(task_id, None):
                 member._maybe_set_cache(meta)  # Celery's own backends complete a result this way.
@@ -176,6 +185,8 @@ class ResultBackend(KeyValueStoreBackend):
         """Poll until a task has ended. Temporary errors are retried until ``timeout``."""
         started_s = RealClock.monotonic()
         left_s = timeout
+        if options.get("interval") is None:
+            options.pop("interval", None)  # Use Celery's default, as `get_many` does.
         if check_parents := options.get("on_interval"):
             # The meaning of 0 depends on Celery's release, so Celery applies that timeout itself.
             deadline_s = started_s + timeout if timeout else inf
@@ -231,9 +242,12 @@ class ResultBackend(KeyValueStoreBackend):
         """Like `get`, for many keys."""
         return self._breaker.watch(lambda: self._results.read_many(keys))
 
-    def set(self, key: str, value: str | bytes) -> None:
-        """Store a value that has no state, such as a group."""
-        self._retried(lambda: self._results.write(key, ensure_bytes(value), "", self._ttl_s))
+    def set(
+        self, key: str, value: str | bytes, expires: float | timedelta | None = None, **policy: Any
+    ) -> None:
+        """Replace any value, even a success. ``policy`` overrides parts of the retry policy."""
+        ttl_s = self._ttl_s if expires is None else self.prepare_expires(expires, float) or None
+        self._retried(lambda: self._results.write(key, ensure_bytes(value), "", ttl_s), **policy)
 
     def delete(self, key: str) -> None:
         """Delete a result or a group."""

@@ -52,9 +52,9 @@ class TaskResults:
         return [self._payload(key, found) for key, found in pairs]
 
     def write(self, key: str, payload: bytes, state: str, ttl_s: float | None) -> None:
-        """Replace the payload of ``key``, unless it was written with the state ``SUCCESS``."""
+        """Replace the payload of ``key``. Only a write without a ``state`` replaces a success."""
         found = self._bucket.get(key)
-        if any(header.state == "SUCCESS" for header, _ in _entries(found)):
+        if state and any(header.state == "SUCCESS" for header, _ in _entries(found)):
             return
         header = _Header(state)
         if len(payload) > PIECE_BYTES_MAX:

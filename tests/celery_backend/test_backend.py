@@ -461,6 +461,39 @@ def test_a_waiting_caller_gets_progress_and_runs_its_callbacks(app, is_group):
     assert seen == ["PROGRESS", "SUCCESS", "then"]
 
 
+def test_a_waiting_caller_gets_the_messages_of_a_nested_group(app):
+    def on_message(meta):
+        seen.append((meta["task_id"], meta["status"]))
+        app.backend.mark_as_done("inner", 2)
+
+    seen = []
+    app.backend.mark_as_done("outer", 1)
+    app.backend.store_result("inner", None, "PROGRESS")
+    nested = app.GroupResult("nested", [app.AsyncResult("inner")])
+    result = app.GroupResult("g", [app.AsyncResult("outer"), nested])
+    assert result.get(timeout=60, interval=0.01, on_message=on_message) == [1, [2]]
+    assert seen == [("inner", "PROGRESS"), ("inner", "SUCCESS"), ("outer", "SUCCESS")]
+
+
+def test_a_caller_may_wait_without_an_interval(app, monkeypatch):
+    def pause(seconds):
+        pauses.append(seconds)
+        app.backend.mark_as_done("t", 1)
+
+    pauses = []
+    monkeypatch.setattr("celery.backends.base.time", SimpleNamespace(sleep=pause))
+    assert app.AsyncResult("t").get(timeout=60, interval=None) == 1
+    assert pauses == [0.5]
+
+
+def test_set_replaces_a_success_and_takes_an_expiry(app, node):
+    app.backend.mark_as_done("t", 1)
+    key = app.backend.get_key_for_task("t")
+    app.backend.set(key, b"new", expires=600, max_retries=1)
+    assert app.backend.get(key) == b"new"
+    assert 0 < node.store.bucket("celery").ttl(key) <= 600
+
+
 @pytest.mark.parametrize("method", ["get", "join"])
 def test_a_group_runs_its_callback_even_if_its_last_task_has_failed(app, method):
     seen = []
