@@ -15,10 +15,17 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, TypedDict, Unpack
 
-from dynamo_py.caches.entries import CacheEntries, as_bytes, missing_package, warn_of_ignored
+from dynamo_py.caches.entries import (
+    CacheEntries,
+    as_bytes,
+    as_ttl,
+    missing_package,
+    warn_of_ignored,
+)
 from dynamo_py.caches.stores import Nodes, location_of
 from dynamo_py.client.values.markers import NEVER, Never
-from dynamo_py.errors import DynamoError, SomeFailed
+from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed
+from dynamo_py.wire.keys import key_bytes
 
 try:
     from cachelib import BaseCache
@@ -30,6 +37,9 @@ Timeout = int | timedelta | Never | None
 
 _FLASK_DEFAULT_PREFIX = "flask_cache_"
 """The default of ``CACHE_KEY_PREFIX``. It is not applied, because existing entries lack it."""
+_PREFIXED = b"\xffprefix:"
+"""Precedes every prefix in the bucket, so that a cache without a prefix can leave those entries
+alone. No text key starts with it, because it is not UTF-8."""
 
 
 class _RedisOptions(TypedDict, total=False):
@@ -52,8 +62,8 @@ class DynamoPyCache(BaseCache):
     """Pickles every value except numbers. You can assign another serializer."""
     key_prefix: str | Callable[[], str] | None = ""
     """The text that precedes each key in the bucket, or a function that returns it."""
-    _flask_prefix: str | Callable[[], str] = ""
-    """``CACHE_KEY_PREFIX``. It precedes `key_prefix`, because either may name the tenant."""
+    _flask_prefix: str | Callable[[], str] | None = None
+    """``CACHE_KEY_PREFIX``. It precedes any other prefix, because either may name the tenant."""
 
     def __init__(
         self,
@@ -76,13 +86,15 @@ class DynamoPyCache(BaseCache):
         if of_flask_caching:
             # Flask-Caching passes its app, its config, CACHE_ARGS and CACHE_OPTIONS.
             config, args, options = of_flask_caching
+            if hasattr(self, "factory"):
+                warn_of_ignored(["factory"], "subclass dynamo_py.caches.flask.DynamoPyCache")
+            self._apply_flask_config(config)  # A subclass's constructor may already use the cache.
             self.__init__(*args, **options)  # type: ignore[misc]
-            self._apply_flask_config(config)
             return
         if unknown := like_redis.keys() - _RedisOptions.__optional_keys__:
             raise TypeError(f"DynamoPyCache got an unexpected keyword argument {min(unknown)!r}")
-        if prefix := like_redis.get("key_prefix"):  # Otherwise, keep the prefix of a subclass.
-            self.key_prefix = prefix
+        if (prefix := like_redis.get("key_prefix")) and prefix != self._flask_prefix:
+            self.key_prefix = prefix  # Otherwise, keep the prefix of a subclass.
         self.check_connection = like_redis.get("check_connection", False)
         self._apply_flask_config(_withheld_flask_config(self))
         self._is_endless = default_timeout is NEVER
@@ -104,8 +116,10 @@ class DynamoPyCache(BaseCache):
                 raise RuntimeError(f"could not connect to the store: {error}") from error
 
     def _apply_flask_config(self, config: Mapping[str, Any]) -> None:
-        if (prefix := config.get("CACHE_KEY_PREFIX")) and prefix != _FLASK_DEFAULT_PREFIX:
+        if prefix := config.get("CACHE_KEY_PREFIX"):
             self._flask_prefix = prefix
+            if not inspect.getattr_static(self, "key_prefix"):  # A property may need a request.
+                self.key_prefix = prefix
         for_redis = [name for name in config if name.startswith("CACHE_REDIS_") and config[name]]
         warn_of_ignored(for_redis, "set url and bucket in CACHE_OPTIONS")
 
@@ -162,8 +176,9 @@ class DynamoPyCache(BaseCache):
         return self.delete_many(*keys)
 
     def clear(self) -> bool:
-        """Delete all keys of the bucket that start with this cache's prefix."""
-        self._entries.clear(self.__name(""))
+        """Delete the keys with this cache's prefix, or all keys without one if it has none."""
+        prefix = self.__prefix()
+        self._entries.clear(prefix, keep=None if prefix else _is_prefixed)
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
@@ -179,14 +194,28 @@ class DynamoPyCache(BaseCache):
 
     def __name(self, key: Any) -> Any:
         """Return the key in the bucket. Subclasses may have their own ``_name``."""
-        prefix = _prefix_text(self._flask_prefix) + _prefix_text(self.key_prefix)
-        return prefix.encode() + key if isinstance(key, bytes) else prefix + _text(key)
+        name = key if isinstance(key, bytes) else _text(key)
+        if prefix := self.__prefix():
+            return prefix + key_bytes(name)
+        if _is_prefixed(name):
+            raise InvalidRequest(f"keys that start with {_PREFIXED!r} are reserved for prefixes")
+        return name
+
+    def __prefix(self) -> bytes:
+        """Return the start of this cache's keys in the bucket."""
+        of_flask, own = _prefix_text(self._flask_prefix), _prefix_text(self._get_prefix)
+        prefix = own if own == of_flask else of_flask + own
+        return _PREFIXED + key_bytes(prefix) if prefix else b""
+
+    def _get_prefix(self) -> str:
+        """Return the current prefix. As with ``RedisCache``, a subclass may override this."""
+        return _prefix_text(self.key_prefix)
 
     def _ttl(self, timeout: Timeout) -> float | Never | None:
         if timeout is NEVER or (timeout is None and self._is_endless):
             return NEVER
         seconds = self._normalize_timeout(timeout)  # type: ignore[arg-type, unused-ignore]
-        return None if seconds in (0, -1) else seconds  # Both mean "never" with Redis.
+        return None if seconds in (0, -1) else as_ttl(seconds)  # Both mean "never" with Redis.
 
 
 def _prefix_text(prefix: str | Callable[[], str] | None) -> str:
@@ -194,7 +223,12 @@ def _prefix_text(prefix: str | Callable[[], str] | None) -> str:
         prefix.__defaults__ or ()
     ):
         return ""  # A subclass's own method of that name, which it calls with each key.
-    return _text(prefix() if callable(prefix) else prefix or "")
+    text = _text(prefix() if callable(prefix) else prefix or "")
+    return "" if text == _FLASK_DEFAULT_PREFIX else text
+
+
+def _is_prefixed(name: str | bytes) -> bool:
+    return isinstance(name, bytes) and name.startswith(_PREFIXED)
 
 
 def _text(key: object) -> str:

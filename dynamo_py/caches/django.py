@@ -20,6 +20,7 @@ from typing import Any
 from dynamo_py.caches.entries import (
     CacheEntries,
     as_bytes,
+    as_ttl,
     check_options,
     missing_package,
     warn_of_ignored,
@@ -81,7 +82,7 @@ class DynamoPyCache(BaseCache):
         seconds: float | str | Never | None = (
             self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         )
-        return int(seconds) if isinstance(seconds, str) else seconds
+        return as_ttl(int(seconds) if isinstance(seconds, str) else seconds)
 
     def add(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None

@@ -13,7 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from dynamo_py.caches.entries import CacheEntries, check_options, missing_package, warn_of_ignored
+from dynamo_py.caches.entries import (
+    CacheEntries,
+    as_ttl,
+    check_options,
+    missing_package,
+    warn_of_ignored,
+)
 from dynamo_py.caches.stores import ACCESS, location_of
 
 try:
@@ -46,7 +52,7 @@ class DynamoPyBackend(BytesBackend):
         warn_of_ignored({*names} - {*_ARGUMENTS}, f"the arguments are {', '.join(_ARGUMENTS)}")
         if arguments.get("distributed_lock"):
             warn_of_ignored(["distributed_lock"], "each process may recompute a stale value")
-        self._ttl = arguments.get("ttl") or arguments.get("redis_expiration_time") or None
+        self._ttl = as_ttl(arguments.get("ttl") or arguments.get("redis_expiration_time") or None)
         self._entries = CacheEntries(
             location_of(arguments.get("nodes"), arguments.get("url")),
             arguments.get("bucket", "cache"),

@@ -18,8 +18,10 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from datetime import timedelta
+from decimal import Decimal
 from functools import cached_property, partial, wraps
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from dynamo_py.caches.numbers import COUNTER, HeldValue, is_number
@@ -36,12 +38,13 @@ from dynamo_py.causality.data_types import (
     encode_state,
 )
 from dynamo_py.client.data_types import addition
-from dynamo_py.client.properties import TtlLike
+from dynamo_py.client.properties import TTL_S_MAX, TtlLike
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.client.routing.requests import Countdown
 from dynamo_py.client.updates.backoff import pause_s_max
 from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.codecs import RAW
+from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.errors import (
     DynamoError,
     InvalidRequest,
@@ -95,6 +98,14 @@ def warn_of_ignored(settings: Iterable[str], advice: str) -> None:
 def as_bytes(serialized: Any) -> Any:
     """Encode a serializer's text or number, as a Redis client would."""
     return str(serialized).encode() if isinstance(serialized, str | int | float) else serialized
+
+
+def as_ttl(timeout: float | Decimal | timedelta | Never | None) -> float | Never | None:
+    """Convert a framework's timeout to seconds, or to `NEVER` if it exceeds the longest TTL."""
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if isinstance(seconds, int | float | Decimal):
+        return NEVER if seconds > TTL_S_MAX else float(seconds)
+    return seconds
 
 
 def _guarded(
@@ -247,14 +258,17 @@ class CacheEntries:
         return self._replace(key, add)
 
     @_guarded
-    def count(self, key: str, amount: int, *, must_exist: bool = False, ttl: TtlLike = None) -> int:
-        """Add ``amount`` to a number and return the new value. The key keeps its expiry time.
+    def count(
+        self, key: str, delta: int | str, *, must_exist: bool = False, ttl: TtlLike = None
+    ) -> int:
+        """Add ``delta`` to a number and return the new value. The key keeps its expiry time.
 
         A missing key starts at 0 and expires after ``ttl`` seconds. With ``must_exist``, a missing
         key raises `KeyError` instead. Non-integers, and integers beyond `numbers.NUMBER_MAX`,
         cannot be counters, so they are updated with a compare-and-set that is retried after a
         conflict.
         """
+        amount = int(delta) if isinstance(delta, str) else delta  # Redis accepts digits too.
 
         def add(held: HeldValue) -> int:
             winner = held.winner
@@ -359,12 +373,19 @@ class CacheEntries:
         self._replace(key, reset)
 
     @_guarded
-    def clear(self, prefix: str = "") -> None:
-        """Delete all keys with ``prefix``. Values that are written concurrently may survive."""
+    def clear(self, prefix: bytes = b"", keep: Callable[[str | bytes], bool] | None = None) -> None:
+        """Delete all keys with ``prefix``, except those for which ``keep`` returns True.
+
+        Values that are written concurrently may survive. With ``keep``, so may an expired value
+        that `touch` revives.
+        """
         # These deletes use the bucket's own quorums, which may be larger than a majority.
-        keys = self._bucket.scan(prefix)
+        scanned = self._bucket.scan(prefix)
+        keys = filterfalse(keep, scanned) if keep else scanned
         while batch := list(islice(keys, CLEAR_BATCH_KEYS)):
             self._bucket.delete_many(batch)
+        if keep:
+            return
         # A scan skips expired values, which a concurrent `touch` may revive, so delete them too.
         # That needs a majority of replicas, and nodes of release 0.2 or later. Without them the
         # call still succeeds, except that a bucket with ``w="everywhere"`` reports a missed quorum.
@@ -372,7 +393,7 @@ class CacheEntries:
         is_everywhere = self._low_level.requests.properties_of(name).w == EVERYWHERE
         ignored = (WrongState,) if is_everywhere else (QuorumNotMet, WrongState)
         with suppress(*ignored):
-            self._low_level.delete_keys(bucket_prefix(name) + prefix.encode())
+            self._low_level.delete_keys(bucket_prefix(name) + prefix)
 
     def _value(self, entry: Sibling) -> Any:
         return entry.value if entry.type else self._loads(entry.value)

@@ -2,12 +2,36 @@
 
     app.config["CACHE_TYPE"] = "dynamo_py.caches.flask.DynamoPyCache"
 
-This is a second name for the cachelib backend, because Flask-Caching does not pass its settings to
-a class whose path contains "cachelib".
+It has its own module, because Flask-Caching does not pass its settings to a class whose path
+contains "cachelib".
 """
 
 from __future__ import annotations
 
-from dynamo_py.caches.cachelib import DynamoPyCache
+from typing import Any, Self
+
+from dynamo_py.caches import cachelib
+from dynamo_py.caches.entries import missing_package
+
+try:
+    from flask import Flask
+    from flask_caching.backends.base import BaseCache
+except ModuleNotFoundError as error:
+    raise missing_package("flask", "flask-caching", error) from None
 
 __all__ = ["DynamoPyCache"]
+
+
+class DynamoPyCache(cachelib.DynamoPyCache, BaseCache):
+    """The cachelib backend, which you can subclass like Flask-Caching's ``RedisCache``."""
+
+    @classmethod
+    def factory(
+        cls, app: Flask, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]
+    ) -> Self:
+        """Create the cache from Flask's settings, ``CACHE_ARGS`` and ``CACHE_OPTIONS``."""
+        # The settings apply first, because a subclass's constructor may drop ``key_prefix``.
+        cache = cls.__new__(cls)
+        cache._apply_flask_config(config)
+        cls.__init__(cache, *args, **{"key_prefix": config.get("CACHE_KEY_PREFIX"), **kwargs})
+        return cache

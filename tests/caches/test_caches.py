@@ -144,15 +144,15 @@ def test_clear_empties_the_bucket_of_the_cache_alone(flask_cache, store):
 
 
 @pytest.mark.slow
-def test_clear_covers_an_expired_value_that_another_replica_extends(flask_cache, store, bucket):
-    key = routing_key(bucket.name, "alice")
+def test_clear_covers_an_expired_value_that_another_replica_extends(django_cache, store, bucket):
+    key = routing_key(bucket.name, ":1:alice")
     store.low_level.put(key, b"value", b"", ttl_ms=1)
     found = store.low_level.get(key)
     before = decode_record(found.record)
     while before.values(found.now_ms):
         found = store.low_level.get(key)
     touched = with_new_expiry(before, before.timestamp() + 1, expires_ms=0, now_ms=0)
-    assert flask_cache.clear()
+    assert django_cache.clear()
     assert not decode_record(store.low_level.get(key).record).merge(touched).values(found.now_ms)
 
 
@@ -177,28 +177,28 @@ def test_an_increment_that_rewrites_a_value_keeps_its_exact_expiry_time(
     assert expiry_ms() == before_ms
 
 
-def test_clear_deletes_the_listed_keys_if_it_has_no_majority(flask_cache, store, monkeypatch):
+def test_clear_deletes_the_listed_keys_if_it_has_no_majority(django_cache, store, monkeypatch):
     def fail(self, prefix):
         raise QuorumNotMet("too few replicas", required=2)
 
     monkeypatch.setattr(type(store.low_level), "delete_keys", fail)
-    flask_cache.set("alice", "value")
-    assert flask_cache.clear()
-    assert not flask_cache.has("alice")
+    django_cache.set("alice", "value")
+    assert django_cache.clear()
+    assert not django_cache.has_key("alice")
 
 
 def test_clear_does_not_leave_live_values_to_a_delete_that_waits_only_for_a_majority(
-    flask_cache, store, monkeypatch
+    django_cache, store, monkeypatch
 ):
     """With r=1 and w=all, a reader could otherwise still get a value after `clear` has returned."""
     left = []
 
     def delete_keys(self, prefix):
-        left.append(flask_cache.get("alice"))
+        left.append(django_cache.get("alice"))
 
     monkeypatch.setattr(type(store.low_level), "delete_keys", delete_keys)
-    flask_cache.set("alice", "value")
-    assert flask_cache.clear()
+    django_cache.set("alice", "value")
+    assert django_cache.clear()
     assert left == [None]
 
 

@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 import enum
 import json
+import sys
+from datetime import timedelta
+from decimal import Decimal
 
 import pytest
 from dogpile.cache import make_region
 
 from dynamo_py.caches import cachelib, django, stores
-from dynamo_py.errors import SomeFailed, WrongState
+from dynamo_py.errors import InvalidRequest, SomeFailed, WrongState
+
+PREFIXED = b"\xffprefix:"
 
 
 @pytest.fixture
@@ -42,7 +47,86 @@ def test_flask_applications_with_different_prefixes_share_nothing(flask_cache, b
     assert north.get_dict("a", "b", "c") == {"a": None, "b": None, "c": "north"}
     assert north.get("d") == "north"
     north.clear()
-    assert sorted(bucket.scan()) == [f"south:{key}" for key in "abcdn"]
+    assert sorted(bucket.scan()) == [PREFIXED + f"south:{key}".encode() for key in "abcdn"]
+
+
+@pytest.fixture
+def install(monkeypatch):
+    """Makes a subclass importable, and returns its ``CACHE_TYPE``."""
+
+    def install(subclass):
+        monkeypatch.setattr(sys.modules[__name__], "Installed", subclass, raising=False)
+        return f"{__name__}.Installed"
+
+    return install
+
+
+def test_a_cache_without_a_prefix_neither_reads_nor_clears_a_tenant(flask_cache, bucket):
+    plain, north = flask_cache(), flask_cache(CACHE_KEY_PREFIX="north:")
+    assert north.key_prefix == "north:"
+    north.set("a", "north")
+    assert plain.get("north:a") is None
+    with pytest.raises(InvalidRequest, match="reserved"):
+        plain.get(PREFIXED + b"north:a")
+    plain.set_many({"north:a": 1, b"\xff\xff": 2})
+    plain.clear()
+    assert (north.get("a"), len(list(bucket.scan()))) == ("north", 1)
+
+
+def test_the_constructor_of_a_subclass_clears_only_its_tenant(flask_cache, install):
+    plain = flask_cache()
+
+    class Fresh(type(plain)):
+        def __init__(self, *arguments, **options):
+            options.pop("key_prefix", None)
+            super().__init__(*arguments, **options)
+            self.clear()
+
+    caches = [plain, flask_cache(CACHE_KEY_PREFIX="north:"), flask_cache(CACHE_KEY_PREFIX="south:")]
+    for cache in caches:
+        cache.set("a", 1)
+    flask_cache(CACHE_TYPE=install(Fresh), CACHE_KEY_PREFIX="south:")
+    assert [cache.get("a") for cache in caches] == [1, 1, None]
+
+
+def test_the_factory_of_a_subclass_names_the_tenant_or_gives_a_warning(flask_cache, install):
+    base = type(flask_cache())
+
+    class ByFactory(base):
+        @classmethod
+        def factory(cls, app, config, args, kwargs):
+            return super().factory(app, config | {"CACHE_KEY_PREFIX": "north:"}, args, kwargs)
+
+    if base is cachelib.DynamoPyCache:
+        with pytest.warns(UserWarning, match="ignores factory"):
+            flask_cache(CACHE_TYPE=install(ByFactory))
+    else:
+        flask_cache(CACHE_TYPE=install(ByFactory)).set("a", 1)
+        assert flask_cache().get("a") is None
+        assert flask_cache(CACHE_KEY_PREFIX="north:").get("a") == 1
+
+
+def test_a_subclass_may_compute_the_prefix_for_each_call(flask_cache, install):
+    class ByRequest(type(flask_cache())):
+        def _get_prefix(self):
+            return tenant
+
+    cache = flask_cache(CACHE_TYPE=install(ByRequest))
+    for tenant in "north:", "south:":
+        assert cache.add("a", tenant)
+    cache.clear()
+    tenant = "north:"
+    assert cache.get("a") == "north:"
+
+
+def test_timeouts_and_increments_take_the_same_types_as_with_redis(store, bucket):
+    cachelib.DynamoPyCache(store, bucket=bucket.name).set("a", 1, timedelta.max)
+    assert bucket.ttl("a") is None
+    cache = django.DynamoPyCache(store, {"OPTIONS": {"bucket": bucket.name}})
+    cache.set("n", 1, 10**14)
+    assert cache.incr("n", "2") == 3
+    assert cache.touch("n", Decimal(600))
+    assert 0 < bucket.ttl(":1:n") <= 600
 
 
 def test_default_settings_of_flask_read_entries_without_a_prefix(flask_cache, bucket):
@@ -54,7 +138,7 @@ def test_the_prefix_of_flask_precedes_the_prefix_of_the_cache(flask_cache, store
     for tenant in "north:", "south:":
         options = {"nodes": store, "bucket": bucket.name, "key_prefix": tenant}
         assert flask_cache(CACHE_KEY_PREFIX=lambda: "shop:", CACHE_OPTIONS=options).add("a", 1)
-    assert sorted(bucket.scan()) == ["shop:north:a", "shop:south:a"]
+    assert sorted(bucket.scan()) == [PREFIXED + b"shop:north:a", PREFIXED + b"shop:south:a"]
 
 
 def test_a_string_enum_names_the_same_entry_as_its_value(flask_cache):
@@ -79,7 +163,7 @@ def test_cachelib_accepts_the_same_arguments_as_with_redis(store, bucket):
     cache.set(7, "seven", timeout=-1)
     cache.set(b"eight", [8])
     assert cache.get_many(7, b"eight") == ["seven", [8]]
-    assert bucket.ttl("north:7") is None
+    assert bucket.ttl(PREFIXED + b"north:7") is None
     tenant = "south:"
     assert cache.get(7) is None
 
@@ -121,7 +205,7 @@ def test_a_subclass_keeps_its_own_prefix(store, bucket):
         _name = "pages"
 
     NorthCache(store, bucket=bucket.name).set("a", 1)
-    assert list(bucket.scan()) == ["north:a"]
+    assert list(bucket.scan()) == [PREFIXED + b"north:a"]
 
 
 def test_a_subclass_may_have_a_method_that_prefixes_each_key(store, bucket):
