@@ -348,8 +348,8 @@ class ConditionFailed(WrongState, Generic[V_co]):
     """
 
     found: Fetched[V_co] | Any = None
-    """In a strong bucket, the key's current state as a `Fetched`. None in other buckets, and if the
-    current value cannot be decoded."""
+    """The key's current state as a `Fetched`, in a strong bucket or after a failed ``if_absent``.
+    None otherwise, and if the current value cannot be read or decoded."""
 
     if not TYPE_CHECKING:
 
