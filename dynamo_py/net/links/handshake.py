@@ -49,6 +49,8 @@ class Incoming(NamedTuple):
     """The id of the node that answered the handshake."""
     process: str = ""
     """An identifier that changes whenever the other side restarts, or empty if it sent none."""
+    round_trip_s: float = 0.0
+    """The time from this side's `Hello` to its reply."""
 
 
 def hello_frame(hello: Hello, now_s: float) -> bytes:
@@ -88,6 +90,7 @@ class Handshake:
         self._on_welcome = on_welcome
         self._first = FirstMessage(remote, monotonic)
         self._is_encrypted = False
+        self._hello_s = 0.0
         self._result: Incoming | DynamoError | None = None
 
     def first_bytes(self) -> bytes:
@@ -144,7 +147,8 @@ class Handshake:
         return self._result
 
     def _hello_frame(self) -> bytes:
-        return hello_frame(self._hello, self._monotonic())
+        self._hello_s = self._monotonic()
+        return hello_frame(self._hello, self._hello_s)
 
     def _advance(self, session: TlsSession, data: bytes) -> bytes:
         """Continue the TLS handshake, which precedes the `Hello`, and return the bytes to send."""
@@ -168,7 +172,10 @@ class Handshake:
         accept_welcome(message, self._hello, expected_node=self._expected_node)
         # The node's parameters, such as its protocol level, travel in the field `challenge`.
         level, process = common_level(message.challenge), decode_terms(message.challenge).process
-        return incoming._replace(level=level, node=message.node, process=process)
+        took_s = self._monotonic() - self._hello_s
+        return incoming._replace(
+            level=level, node=message.node, process=process, round_trip_s=took_s
+        )
 
 
 async def shake_hands(connection: Connection, handshake: Handshake) -> Incoming:

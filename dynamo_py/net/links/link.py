@@ -41,7 +41,7 @@ On a slow link, a reply can be late only because bytes are still on their way. T
 the id 0, which the other side sends while a request arrives slowly. See `due_s`.
 
 A NAT may have forgotten an idle connection. A request that cannot be repeated therefore waits
-unsent until such a link has answered a probe.
+unsent until such a link has answered a probe, if its timeout allows that.
 
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
@@ -66,6 +66,7 @@ from dynamo_py.errors import (
     Overloaded,
     ProtocolError,
     WrongState,
+    stated_cause,
     with_cause,
     with_final_outcome,
     without_frames,
@@ -129,6 +130,10 @@ STALL_S_MIN = 2 * RECEIPT_S
 """Minimum time without progress after which a transfer counts as stalled."""
 IDLE_S = 5.0
 """A link counts as idle if it has answered no request that was sent within this time."""
+HELD_ROUND_TRIPS_MIN = 3
+"""A request waits for a probe only if it has time for this many round trips, including a spare."""
+_CROWDED_OUT = "crowded_out"
+"""The cause for `is_crowded_out`. The requesting side sets it, so it works with every release."""
 TOO_LATE = "the request arrived too late"
 """The error message for a request whose timeout expired before the receiver could read it."""
 
@@ -301,8 +306,9 @@ class LinkCore:
         """The lag that the other side has reported in its last reply."""
         self._pending: dict[int, tuple[float, float, float, OnReply]] = {}
         """The send time, ``wait_s``, ``until_s`` and callback of each pending request, by id."""
-        self._held: dict[int, bytes | memoryview | Segments] = {}
-        """The frames of the pending requests that wait for a probe's reply, by request id."""
+        self._held: dict[int, Message] = {}
+        """The pending requests that wait unsent for a probe's reply, by request id."""
+        self._round_trip_s = incoming.round_trip_s
         self._answered_s = owner.monotonic()
         """The send time of the request that was answered last."""
         self._next_id = 1
@@ -347,12 +353,22 @@ class LinkCore:
         error whose outcome is ``not_applied``. That happens if the link is lost or full, if the
         message is too large, or if the other side runs a release that does not know the message.
         """
+        now_s = self._monotonic()
+        is_held = False
+        if now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
+            self.probe()  # Even if the request cannot wait, the probe measures the round trip.
+            has_time = max(wait_s, until_s - now_s) >= HELD_ROUND_TRIPS_MIN * self._round_trip_s
+            is_held = self.is_probing and has_time
         if self._lost is not None or self._is_full:
             on_reply(self._refusal())
             return
         request_id = self._next_id
         self._next_id = request_id % _FIELD_MAX + 1  # Skip 0, which marks a one-way message.
-        now_s = self._monotonic()
+        if is_held:
+            self._held[request_id] = message
+            on_reply = partial(self._on_held_reply, request_id, on_reply)
+            self._pending[request_id] = (now_s, wait_s, until_s, on_reply)
+            return
         try:
             number, body = encode_request(message, self.level)
             frame: bytes | memoryview | Segments = encode_frame(
@@ -366,12 +382,6 @@ class LinkCore:
             )
         except (ProtocolError, MemoryError) as error:
             on_reply(refusal_of(error))
-            return
-        if now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
-            self._held[request_id] = frame
-            on_reply = partial(self._on_held_reply, request_id, on_reply)
-            self._pending[request_id] = (now_s, wait_s, until_s, on_reply)
-            self.probe()
             return
         # If requests go one at a time, there is nothing to batch this frame with, so it is sent
         # immediately. Any bytes that the connection does not accept are queued.
@@ -667,21 +677,35 @@ class LinkCore:
         """Send a cheap request to check that the other side responds, unless a probe is pending."""
         if self._owner.probe is not None and not self.is_probing:
             self.is_probing = True
-            self.request(
-                self._owner.probe, wait_s=SILENT_S, on_reply=self._on_probed, until_s=math.inf
-            )
+            on_reply = partial(self._on_probed, self._monotonic())
+            self.request(self._owner.probe, wait_s=SILENT_S, on_reply=on_reply, until_s=math.inf)
 
-    def _on_probed(self, reply: Message | DynamoError) -> None:
+    def _on_probed(self, probed_s: float, reply: Message | DynamoError) -> None:
         self.is_probing = False
         if isinstance(reply, DeadlineExceeded | NodeUnavailable):
             for request_id in list(self._held):
                 if waiting := self._pending.pop(request_id, None):
                     *_, on_reply = waiting
                     on_reply(reply)
-        elif self._lost is None:
-            held, self._held = self._held, {}
-            for frame in held.values():
-                self._send(frame)
+        else:
+            took_s = self._monotonic() - probed_s
+            # Other probes are sent during a stall, so they overstate the round trip.
+            self._round_trip_s = took_s if self._held else min(took_s, self._round_trip_s)
+            for request_id in list(self._held):
+                if request_id in self._pending:
+                    self._release(request_id)
+
+    def _release(self, request_id: int) -> None:
+        """Send a held request, whose wait starts again, unless its reply would come too late."""
+        held_s, wait_s, until_s, on_reply = self._pending.pop(request_id)
+        now_s = self._monotonic()
+        left_s = max(held_s + wait_s, until_s) - now_s
+        if left_s > self._round_trip_s:
+            message = self._held.pop(request_id)
+            self.request(message, wait_s=min(wait_s, left_s), on_reply=on_reply, until_s=until_s)
+        else:
+            # It times out unsent. After an earlier error, its caller would retry with less time.
+            self._pending[request_id] = (now_s, left_s, until_s, on_reply)
 
     @property
     def lost(self) -> DynamoError | None:
@@ -814,6 +838,8 @@ class LinkCore:
             if isinstance(answer, DeadlineExceeded) and self._is_wrongly_late(frame, answer):
                 self._close_to_resync_clocks(frame)
                 return
+            if isinstance(answer, Overloaded) and self._is_behind_transfer(frame, answer):
+                answer = with_cause(answer, _CROWDED_OUT)
         self._answer(frame.request_id, answer)
         for request_id in frame.other_ids:
             self._answer(request_id, answer)
@@ -835,6 +861,12 @@ class LinkCore:
         waiting = self._pending.get(frame.request_id)
         is_in_time = waiting is not None and self._monotonic() < waiting[0] + waiting[1]
         return is_in_time and has_cause(error, Cause.TOO_LATE)
+
+    def _is_behind_transfer(self, frame: Frame, error: Overloaded) -> bool:
+        """Return whether a request was executed, but other replies left no room for its own."""
+        waiting = self._pending.get(frame.request_id)
+        has_waited = waiting is not None and self._progress_s > waiting[0]
+        return has_waited and error.outcome == "unknown" and not any(stated_cause(error))
 
     def _close_to_resync_clocks(self, frame: Frame) -> None:
         """Close the link, so that the next handshake measures the clock offset again.
@@ -992,6 +1024,11 @@ def _take_chunk(outbound: list[bytes | memoryview]) -> bytes | memoryview:
     data = outbound[0] if count == 1 else b"".join(outbound[:count])
     del outbound[:count]
     return data
+
+
+def is_crowded_out(error: DynamoError) -> bool:
+    """Return whether a reply was dropped in favour of other replies, which have arrived by now."""
+    return stated_cause(error)[0] == _CROWDED_OUT
 
 
 def out_of_memory(remote: str, error: MemoryError) -> NodeUnavailable:

@@ -40,13 +40,15 @@ class Buffer(bytearray):
 class Path:
     """Both ends of a link that carries 10 kB/s."""
 
-    def __init__(self):
+    def __init__(self, round_trip_s=0.0):
+        self._round_trip_s = round_trip_s
         self.now, self.asked, self.replies, self.silences = 1.0, [], [], []
         self.client = self._end(probe=GetRing(), on_silent=self.silences.append)
         self.node = self._end(handle=lambda link, frames: self.asked.extend(frames))
 
     def _end(self, **options):
         incoming = Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL)
+        incoming = incoming._replace(round_trip_s=self._round_trip_s)
         return LinkCore(Buffer(), incoming, LinkOwner(lambda: self.now, **options))
 
     def ask(self, message, until_s=math.inf):
@@ -121,3 +123,32 @@ def test_an_idle_link_gets_an_increment_only_after_a_probe(add, fate):
     sent = [frame for frame in path.asked if frame.number == NUMBERS[type(add)]]
     outcomes = [error.outcome for error in path.replies]
     assert (len(sent), outcomes) == ((2, []) if fate == "alive" else (0, ["not_applied"] * 2))
+
+
+def test_an_increment_without_time_for_a_probe_does_not_wait():
+    path = Path(round_trip_s=1.2)
+    path.run(IDLE_S + 1)
+    path.ask(ADD, until_s=0)
+    assert path.asked[-1].number == NUMBERS[Put]
+
+
+def test_an_increment_fails_unsent_if_the_probe_has_left_too_little_time():
+    path = Path()
+    path.run(IDLE_S + 1)
+    path.ask(ADD, until_s=0)
+    path.run(1.2)
+    path.node.reply(path.asked[0], Done())
+    path.run(0.8)
+    assert NUMBERS[Put] not in [frame.number for frame in path.asked]
+    assert [error.outcome for error in path.replies] == ["not_applied"]
+
+
+def test_the_wait_for_a_probe_does_not_shorten_the_attempt():
+    path = Path(round_trip_s=1.2)
+    path.run(IDLE_S + 1)
+    path.ask(ADD, until_s=path.now + 5)
+    for index in 0, 1:
+        path.run(1.2)
+        path.node.reply(path.asked[index], Done())
+    path.run(0.1)
+    assert path.outcomes() == [Done]
