@@ -9,7 +9,8 @@
 
 A get that has failed, or that has to wait for something before it is sent, is *split off*: it keeps
 its slot, and a task of its own finishes it like a single get. A slow key therefore never delays the
-other keys. The tasks are started only when the first get is split off.
+other keys. The tasks are started only when the first get is split off. If the window has shrunk,
+only as many of them run as it has slots, so that retries do not ask for too many bytes again.
 """
 
 from __future__ import annotations
@@ -86,6 +87,8 @@ class GetWindow:
         """The number of keys that were passed to ``send``, and not yet to `ManyGets.take`."""
         self._replies: list[KeyReply] = []
         self._split_off: deque[tuple[str | bytes, Callable[[], Awaitable[Message]]]] = deque()
+        self._finishing = 0
+        """The number of split-off gets that tasks have taken, and not finished yet."""
         self._idle: list[PendingReply] = []
         """A future for each task that is waiting for work."""
 
@@ -107,8 +110,12 @@ class GetWindow:
         self._split_off.append((key, finish))
         self._wake_one()
 
+    @property
+    def _needs_task(self) -> bool:
+        return bool(self._split_off) and self._finishing < self._slots
+
     async def _slide(self) -> None:
-        """Send gets and pass on their replies, until all have ended or a get is split off."""
+        """Send gets and pass on their replies, until all have ended or a get needs a task."""
         while True:
             if replies := self._replies:
                 self._replies = []
@@ -120,7 +127,7 @@ class GetWindow:
             if keys := list(islice(self.gets.keys, max(0, self._slots - self._in_flight))):
                 self._in_flight += len(keys)
                 self._send(self, keys)
-            if self._split_off or not self._in_flight:
+            if self._needs_task or not self._in_flight:
                 return
             if not self._replies:
                 woken = self._new_future()
@@ -136,10 +143,12 @@ class GetWindow:
         await self._slide()
         while self._split_off:
             key, finish = self._split_off.popleft()
+            self._finishing += 1
             try:
                 reply: Message | DynamoError = await finish()
             except DynamoError as error:
                 reply = error
+            self._finishing -= 1
             self._replies.append((key, reply))
             await self._slide()
         # All gets have ended. Wake the waiting tasks, so that they return too.

@@ -9,7 +9,7 @@ from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.many_gets import KeyGet
 from dynamo_py.client.transport.session import ClientSession
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.client.values import Get, Put, Scan
+from dynamo_py.wire.client.values import Get, GetCopy, Put, Scan
 from dynamo_py.wire.messages import DECLARED, Message
 
 
@@ -37,6 +37,7 @@ class NodeOrder:
         partition: int | None,
         measured: Distances | None,
         now: float,
+        is_bulk: bool = False,
     ) -> Sequence[str]:
         """Return the addresses to try for ``message``, in order.
 
@@ -56,9 +57,9 @@ class NodeOrder:
                 order = shared
             # `is_suspect` is a cheap test of whether the node could be slow at all.
             elif measured is not None and measured.is_suspect(order[0], now):
-                order = self._around_slow(message, partition, order, measured, now)
+                order = self._around_slow(message, partition, order, measured, now, is_bulk)
             if measured is not None and now >= measured.next_trial_s:
-                return self._with_trial(message, partition, order, measured, now)
+                return self._with_trial(message, partition, order, measured, now, is_bulk)
         elif (to := DECLARED[type(message)].delivery.to) == "fast arbiter":
             return self._for_snapshot(partition, order, now)
         elif to == "arbiter":
@@ -83,7 +84,13 @@ class NodeOrder:
         return order
 
     def _with_trial(
-        self, message: Message, partition: int, order: list[str], measured: Distances, now: float
+        self,
+        message: Message,
+        partition: int,
+        order: list[str],
+        measured: Distances,
+        now: float,
+        is_bulk: bool,
     ) -> list[str]:
         """Return the order to use, after measuring a possibly nearer primary if a trial is due.
 
@@ -95,7 +102,7 @@ class NodeOrder:
         if address is None or (self._session.links.is_full() and self._session.needs_dial(address)):
             return order
         if isinstance(message, Get):
-            self._session.probe(address, message, measured, now)
+            self._session.probe(address, _probe_for(message, is_bulk), measured, now)
             return order
         return [address, *(each for each in order if each != address)]
 
@@ -106,6 +113,7 @@ class NodeOrder:
         order: list[str],
         measured: Distances,
         now: float,
+        is_bulk: bool,
     ) -> list[str]:
         """Return ``order`` with slow nodes moved back, and occasionally probe the slow first node.
 
@@ -118,7 +126,7 @@ class NodeOrder:
             return reordered
         if not isinstance(message, Get):
             return order
-        self._session.probe(order[0], message, measured, now)
+        self._session.probe(order[0], _probe_for(message, is_bulk), measured, now)
         return reordered
 
     def by_first_address(self, gets: Sequence[KeyGet], now: float) -> dict[str, list[KeyGet]]:
@@ -134,7 +142,7 @@ class NodeOrder:
             if usual and usual[0] in healthy:
                 groups[usual[0]].append(key_get)
                 continue
-            order = self.order(get, partition, measured, now)
+            order = self.order(get, partition, measured, now, is_bulk=True)
             if self._router.link_limits is not None:
                 order = self._session.detours.order(self._session.links, order, now)
                 if not self._session.links.is_full():
@@ -147,3 +155,8 @@ class NodeOrder:
             if order is usual and not get.needs_arbiter:
                 healthy.add(order[0])
         return groups
+
+
+def _probe_for(get: Get, is_bulk: bool) -> Message:
+    """A bulk call's probe leaves out the value, which would delay the call's other keys."""
+    return GetCopy(get.key, get.ring, with_record=False) if is_bulk else get

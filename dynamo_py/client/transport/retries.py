@@ -35,6 +35,7 @@ from dynamo_py.errors import (
     WrongState,
     with_final_outcome,
 )
+from dynamo_py.net.links.link import is_crowded_out
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.token_bucket import TokenBucket
 from dynamo_py.wire.client.values import AskRoom, Get, Put
@@ -183,8 +184,7 @@ class Retrier:
                 if session.links.is_new(address) and address not in skipped:
                     skipped.append(address)
             untried = return_to_skipped(session.links, skipped, untried)
-            if timeout_s is SLOW_LINK_S:  # Another node would compete for a strong key.
-                untried = [address, *untried]
+            untried = _with_same_node(untried, address, failure, timeout_s)
             if self._must_pause(address, message, failure, now) or not untried or now >= deadline:
                 if final := self._final_error(message, errors, most_informative, now - started):
                     raise self.concluded(final, message, unknown_attempts)
@@ -210,20 +210,23 @@ class Retrier:
         if type(timeout_s) is not Patience:
             return timeout_s, deadline
         now = self._monotonic()
+        is_large = _value_bytes(message) >= LARGE_VALUE_BYTES
+        # How long the link's progress has kept the attempt alive.
+        extra_s = now - sent_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s))
+        # A node rejects quickly, so a late rejection has spent its whole time behind a transfer.
+        if is_crowded_out(error) or (isinstance(error, Overloaded) and extra_s > 0):
+            return timeout_s, deadline + now - sent_s
         if has_cause(error, Cause.SLOW_LINK):
             if timeout_s < SLOW_LINK_S:
                 return SLOW_LINK_S, now + SLOW_LINK_S
         elif timeout_s is SLOW_LINK_S:  # An outage must not be retried for that long.
             call_s = self._session.default_timeout.call_s
             return call_s, now + call_s
-        is_large = _value_bytes(message) >= LARGE_VALUE_BYTES
         if has_cause(error, Cause.TOO_LATE):
             # An equally short attempt would be rejected again, so allow twice the upload's time.
             longer_s = 2 * max(timeout_s, (now - sent_s) / (1 if is_large else ATTEMPT_SHARE))
             if longer_s <= UPLOAD_S_MAX:
                 return Patience(longer_s), now + longer_s
-        # How long the link's progress has kept the attempt alive.
-        extra_s = now - sent_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s))
         return timeout_s, deadline + max(0.0, extra_s)
 
     def _record_failure(self, address: str, error: DynamoError) -> None:
@@ -326,6 +329,15 @@ def attempt_s(timeout_s: float, left_s: float) -> float:
     share_s = timeout_s * ATTEMPT_SHARE
     wait_s = share_s if share_s > ATTEMPT_S_MIN else ATTEMPT_S_MIN  # Faster than `max`.
     return wait_s if wait_s < left_s else left_s
+
+
+def _with_same_node(
+    untried: list[str], address: str, failure: DynamoError, timeout_s: float
+) -> list[str]:
+    """Add ``address`` to the round again if only a transfer has made its attempt fail."""
+    if timeout_s is SLOW_LINK_S:  # Another node would compete for a strong key.
+        return [address, *untried]
+    return [*untried, address] if is_crowded_out(failure) else untried
 
 
 def _is_for_arbiter(message: Message) -> bool:
