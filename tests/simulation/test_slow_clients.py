@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from dynamo_py import DeadlineExceeded, SomeFailed
+from dynamo_py.net.links import link
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.simulation import USER
 
@@ -231,3 +232,52 @@ def test_a_drop_waits_for_its_pages_of_keys():
         assert await sim.store.admin.drop_bucket("strong/b") == 60
 
     Simulation(nodes=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+def test_gets_succeed_although_their_replies_overflow_the_queue_of_the_node(monkeypatch):
+    async def main(sim):
+        bucket, values = sim.store.bucket("b", codec="json"), documents(64, 100_000)
+        await bucket.overwrite_many(values)
+        monkeypatch.setattr(link, "OUTBOUND_BYTES_MAX", 600_000)
+        throttle(sim, 200_000)
+        with within(1.2 * 32):
+            assert values_in(await bucket.get_many(values)) == values
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+async def reconnect_from_afar(sim, timeout_s):
+    throttle(sim, 625_000, 0.3)
+    await sim.store.low_level.requests.session.fetch_ring()
+    sim.store.low_level.requests.default_timeout.set(timeout_s)
+
+
+@pytest.mark.parametrize(("keys", "size_bytes"), [(200, 10_000), (100, 20_000)])
+def test_bulk_writes_fill_a_link_whose_round_trip_takes_most_of_an_attempt(keys, size_bytes):
+    async def main(sim):
+        await reconnect_from_afar(sim, 1.0)
+        with within(12):
+            await sim.store.bucket("b", codec="json").overwrite_many(documents(keys, size_bytes))
+
+    Simulation(nodes=1, partitions=4).run(main)
+
+
+def test_failing_bulk_writes_do_not_delay_a_small_one():
+    async def main(sim):
+        await sim.store.admin.set_bucket("one", r=1, w=1)
+        sim.pause(2)
+        sim.pause(3)
+
+        async def fail(name):
+            with pytest.raises(SomeFailed):
+                await sim.store.bucket(name, codec="json").overwrite_many(documents(2, 100_000))
+
+        async with trio.open_nursery() as nursery:
+            for name in "abc":
+                nursery.start_soon(fail, f"strong/{name}")
+            await trio.sleep(0.2)
+            with within(5):
+                await sim.store.bucket("one").overwrite_many({"a": b"1", "b": b"2"})
+
+    Simulation(nodes=3, partitions=4).run(main)

@@ -63,7 +63,7 @@ async def overwrite_in_bulk(
     """
     outcomes: dict[int, Stored | DynamoError | Attempted] = {}
     window = UploadWindow(requests, left)
-    batches = by_node(requests, writes, _partition_and_size, window.limit_bytes)
+    batches = by_node(requests, writes, _partition_and_size, window.queue_bytes)
     lanes = requests.writes.lanes
 
     # Several instances of this task draw from the same iterator of batches.

@@ -49,7 +49,8 @@ class DirectGets:
             return ()
         measured = self._runtime.stats.gets
         # From afar, the get would fall back before its copies arrive, and download the value again.
-        if self._session.round_trip_s >= COPIES_S and measured.floor_s(copies[0]) >= COPIES_S:
+        is_far = self._session.writes.round_trip_s >= COPIES_S
+        if is_far and measured.floor_s(copies[0]) >= COPIES_S:
             return ()
         if now >= measured.next_trial_s:
             # The farther of the two replicas determines the latency. The third replica may be

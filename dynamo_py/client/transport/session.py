@@ -80,8 +80,6 @@ class ClientSession:
         """The reason why each node rejected the credential, by address."""
         self.region = RegionGuard(connector.region)
         self.ring: Ring | None = None
-        self.round_trip_s = 0.0
-        """The time that the last fetch of the ring has taken."""
         self._ring_due_s = math.inf
         """The time from which a lost link or a failed dial makes this client fetch the ring."""
         self.reports = ProblemReports(monotonic, self._offer)
@@ -119,7 +117,7 @@ class ClientSession:
     async def fetch_ring(self, timeout_s: float = RING_S) -> Ring:
         began_s = self.monotonic()
         ring = await ask_for(self.path, GetRing(), timeout_s=timeout_s)
-        self.round_trip_s = self.monotonic() - began_s
+        self.writes.round_trip_s = self.monotonic() - began_s
         self.writes.lanes.observe_time(ring.now_ms)
         self.learn(ring)
         return ring
