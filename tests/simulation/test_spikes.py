@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -10,10 +11,16 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.client.routing import pacing
+from dynamo_py.coordinator.planning import is_first_primary_up
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.admission import TASK_WEIGHT, WINDOW_AT_REST
+from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.server.clients.tasks import ClientTasks
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.spikes.calls import KINDS
 from dynamo_py.testing.spikes.load import Ended, SimulatedLoad
 from dynamo_py.testing.spikes.measurement import Spike, SpikeResult, run_spike, slowed
+from dynamo_py.wire.client.values import Put, Quorum
 
 SHORT_S = 6.0
 """Just longer than the calls' timeout."""
@@ -74,6 +81,31 @@ def test_only_calls_with_an_unknown_outcome_may_count_or_not():
     load = SimulatedLoad(KINDS["counters"].call, [], random.Random(1))
     load.ended = [Ended(0, 1), Ended(0, 1, "late", is_unknown=True), Ended(0, 1, "rejected")]
     assert [load.miscount(applied) for applied in range(4)] == [-1, 0, 0, 1]
+
+
+def test_waiting_puts_of_a_hot_key_take_full_room_on_a_node_that_only_forwards_them(monkeypatch):
+    key, resume, weights = b"strong/b\0hot", ClientTasks.resume, set()
+
+    def record_weight(tasks, job, ticket):
+        if job.queue_ticket is not None and not job.is_forwarded:
+            weights.add(job.weight)
+        resume(tasks, job, ticket)
+
+    async def main(sim):
+        nodes = sim.nodes.values()
+        node = next(n for n in nodes if not is_first_primary_up(n.view, n.view.partition_of(key)))
+
+        async def put():
+            with suppress(DynamoError):
+                await node.writes.put(
+                    node.requests.ask, Put(key, b"v", b"", b"", 0, Quorum(), 0), 5
+                )
+
+        await in_parallel(put, 2 * WINDOW_AT_REST)
+
+    monkeypatch.setattr(ClientTasks, "resume", record_weight)
+    Simulation(1, 3, partitions=8).run(main)
+    assert weights == {TASK_WEIGHT}
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 import trio
 
+from dynamo_py.coordinator.planning import may_coordinate
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net import admission
 from dynamo_py.net.admission import MORE_THAN_SERVED, RequestWindow, SenderBacklog
@@ -64,6 +65,8 @@ class StartQueue:
         """
         self._monotonic = node.monotonic
         self._lag_s = node.lag_s
+        self._coordinator = node.coordinator
+        self._is_serving = node.is_serving
         self._open_jobs = open_jobs
         self._replies = replies
         self._workers = tasks.workers
@@ -165,8 +168,12 @@ class StartQueue:
                 continue
             backlog.record_start(now_s)
             if type(put := job.message) is Put and (put.data_type or put.is_decided):
-                job.weight = admission.SHARED_WEIGHT if put.key in in_rounds else job.weight
-                in_rounds.add(put.key)
+                if put.key in in_rounds:
+                    job.weight = admission.SHARED_WEIGHT
+                elif job.is_forwarded or self._coordinates(put):
+                    in_rounds.add(put.key)
+                else:  # It shares no round here. A task forwards it, which is far more costly.
+                    job.weight = admission.TASK_WEIGHT
             job.window = window
             window.running += job.weight
             window.started += job.weight
@@ -178,6 +185,12 @@ class StartQueue:
             self._open_jobs.count -= len(jobs)  # A batch or a task counts them from now on.
             self._execute(jobs, local_timeout_s)
         self._reject(expired, MORE_THAN_SERVED)
+
+    def _coordinates(self, put: Put) -> bool:
+        if not self._is_serving():
+            return False
+        view = self._coordinator.view
+        return may_coordinate(view, view.partition_of(put.key), put)
 
     def _leave_backlog(self, waiter: _Waiter) -> SenderBacklog:
         backlogs, kind = self.backlogs[waiter.sender], type(waiter.job.message)
