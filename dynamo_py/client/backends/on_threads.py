@@ -112,6 +112,7 @@ class ThreadRuntime:
 
     def attach(self, session: ClientSession) -> ClientLinks:
         self.session = session
+        session.writes.pacing.start_for_threads(ThreadWakeup)
         self._pool = self._new_pool()
         return self._pool
 
@@ -145,6 +146,7 @@ class ThreadRuntime:
             self.session.router.use_stats(self.stats)
             self.session.reports.clear()  # The parent reports them.
             self.session.delays.clear()
+            self.session.writes.pacing.start_for_threads(ThreadWakeup)
             pool = self._new_pool()
             pool.take_over_from(self._pool)
             self._pool = pool

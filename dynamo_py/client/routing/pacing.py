@@ -14,14 +14,18 @@ spike, every call would start with too little time left.
 Waiting costs about as much CPU time as a whole call, mostly in the garbage collector. If thousands
 of calls time out, their gate is *flooded*: it keeps a short queue, and rejects the rest.
 Calls of other groups still join the queue, because the round-robin serves them in time.
+
+If threads share a store, their number bounds its calls, so only the steps of transactions need
+slots. The main thread needs none, because a signal could interrupt it while it changes a gate.
 """
 
 from __future__ import annotations
 
 import math
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Hashable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
@@ -43,7 +47,7 @@ from dynamo_py.wire.messages import Message
 UNPACED_MAX = 256
 """Maximum number of calls in flight without a slot, unless calls wait or the store is strained."""
 SLOTS_MIN, SLOTS_STRAINED, SLOTS_MAX = 32, 64, 1024
-"""The bounds of a gate's limit, and the first limit of a gate that opens in a strained store."""
+"""The bounds of a gate's limit, and its first limit for threads or in a strained store."""
 KEY_SLOTS = 512
 """The limit of the extra gate for one key, so that a held key cannot take all slots of its node."""
 OTHER_SLOTS_MIN: dict[Hashable, int] = {OpenSnapshot: 128, Commit: 10}
@@ -109,9 +113,9 @@ class _Slot(msgspec.Struct, eq=False):
     path: tuple[Hashable, ...]
     arrived_s: float
     timeout_s: float
-    may_requeue: bool
-    late_share: float
-    is_held: bool = False
+    is_held: bool
+    may_requeue: bool = False
+    late_share: float = LATE_SHARE
     wake: Callable[[], None] = ignore
 
 
@@ -193,15 +197,18 @@ class Pacing:
         wakeup: Callable[[], Wakeup] | None,
         node_of: Callable[[bytes], str | None],
     ) -> None:
-        """``wakeup`` is None for a store that threads share, whose number bounds the calls.
+        """``wakeup`` is None for a store that threads share. See `start_for_threads`.
 
         ``node_of`` returns the first primary of a routing key, or None in an embedded store.
         """
         self._monotonic = monotonic
         self._wakeup = wakeup
+        self._has_threads = wakeup is None
+        self._lock: AbstractContextManager[object] = nullcontext()
+        """Guards the gates and the counts. No call waits while it holds this lock."""
         self._node_of = node_of
         self.in_flight = 0
-        self.unpaced_max = math.inf if wakeup is None else UNPACED_MAX
+        self.unpaced_max = UNPACED_MAX
         """From this value of `in_flight` on, a new request must check `needs_slot`."""
         self.upload_room: Callable[[int, object], AbstractAsyncContextManager[None]] | None = None
         """`UploadWindow.room` of the window that bulk writes share, if the store has one."""
@@ -213,6 +220,12 @@ class Pacing:
         """The number of slots that are held or awaited for each bucket."""
         self._gates: dict[Hashable, _Gate] = {}
         """The gates at which a slot is held."""
+
+    def start_for_threads(self, wakeup: Callable[[], Wakeup]) -> None:
+        """Let threads wait for slots. Call it again after a fork, which ends the other threads."""
+        self._wakeup = wakeup
+        self._lock = threading.RLock()  # A finalizer may make a call at any moment.
+        self._waiting, self._keys, self._buckets, self._gates = 0, {}, {}, {}
 
     @property
     def is_strained(self) -> bool:
@@ -229,7 +242,13 @@ class Pacing:
         return gate is not None and gate.held >= SLOTS_MIN
 
     def needs_slot(self, timeout_s: object) -> bool:
-        """Return whether the caller lacks a slot. A call with an invalid timeout needs none."""
+        """Return whether the caller is a task without a slot."""
+        return not self._has_threads and self._step_needs_slot(timeout_s)
+
+    def _step_needs_slot(self, timeout_s: object) -> bool:
+        """Like `needs_slot`, but also for threads. A call with an invalid timeout needs none."""
+        if self._has_threads and threading.get_ident() == threading.main_thread().ident:
+            return False
         is_valid = isinstance(timeout_s, int | float) and (
             0 < timeout_s <= sys.float_info.max or timeout_s == math.inf
         )
@@ -252,13 +271,13 @@ class Pacing:
 
     async def wait_for_turn(self, name: Hashable, timeout_s: float, key: bytes = b"") -> float:
         """Wait until a gate has room for a call of several steps, and return the time left."""
-        if name not in self._gates:
+        if name not in self._gates or not self._step_needs_slot(timeout_s):
             return timeout_s
         return await self.run(name, _time_left, timeout_s, key=key)
 
     def step(self, name: Hashable, call: Call[T], timeout_s: float) -> Awaitable[T]:
         """Make one step of a call that has had its turn. It passes the calls that have not."""
-        if self.needs_slot(timeout_s):
+        if self._step_needs_slot(timeout_s):
             return self.run(name, call, timeout_s, is_urgent=True)
         return call(timeout_s=timeout_s)
 
@@ -276,29 +295,15 @@ class Pacing:
 
         ``may_requeue`` means that the call has only one request in flight. See `requeue`.
         """
-        began_s = self._monotonic()
-        if not self._waiting and began_s >= self._strained_until_s:
-            self.unpaced_max = UNPACED_MAX
-        gate = self._gates.get(name) or self._open(name, began_s)
-        bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
-        # Keys with a single call share one group, because a group for each would cost much memory.
-        others = self._keys.get(key, 0)
-        path = bucket, priority, others > 0, key if others else None
-        is_in_crowd = not is_urgent and self._buckets.get(bucket, 0) >= FLOODED_WAITING_MAX
-        if is_in_crowd and not _was_shed.get() and gate.sheds(path[:-1], began_s, timeout_s):
-            _was_shed.set(True)
-            raise _not_sent("would wait too long")
-        self._keys[key] = others + 1
-        self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
-        late_share = TURN_LATE_SHARE if call is _time_left else LATE_SHARE
-        slot = _Slot(self, gate, path, began_s, timeout_s, may_requeue, late_share)
-        outer, left_s = _current.get(), timeout_s
+        with self._lock:
+            slot = self._enter(name, key, timeout_s, is_urgent=is_urgent)
+            slot.may_requeue = may_requeue
+            slot.late_share = TURN_LATE_SHARE if call is _time_left else LATE_SHARE
+            wakeup = None if slot.is_held else self._queue(slot)
+        outer, began_s, left_s = _current.get(), slot.arrived_s, timeout_s
         try:
-            if gate.held < gate.limit:
-                gate.held += 1
-                slot.is_held = True
-            else:
-                has_slot = await self._wait(slot)
+            if wakeup is not None:
+                has_slot = await self._wait(slot, wakeup)
                 began_s = self._monotonic()
                 left_s -= began_s - slot.arrived_s
                 if type(timeout_s) is Patience:
@@ -309,19 +314,47 @@ class Pacing:
             return await call(timeout_s=left_s)
         finally:
             now_s = self._monotonic()
-            if slot.is_held and _current.get() is slot and call is not _time_left:
-                gate.adapt(now_s, is_slow=now_s - began_s > SLOW_S)
+            with self._lock:
+                if slot.is_held and _current.get() is slot and call is not _time_left:
+                    slot.gate.adapt(now_s, is_slow=now_s - began_s > SLOW_S)
+                self._leave(name, key, slot, now_s)
             _current.set(outer)
-            gate.leave(slot, now_s)
-            if others := self._keys.pop(key) - 1:
-                self._keys[key] = others
-            if others := self._buckets.pop(bucket) - 1:
-                self._buckets[bucket] = others
-            if not gate.held:
-                del self._gates[name]
+
+    def _enter(self, name: Hashable, key: bytes, timeout_s: float, *, is_urgent: bool) -> _Slot:
+        """Count a new call, and return its slot, which it holds if the gate has room."""
+        now_s = self._monotonic()
+        if not self._waiting and now_s >= self._strained_until_s:
+            self.unpaced_max = UNPACED_MAX
+        gate = self._gates.get(name) or self._open(name, now_s)
+        bucket, priority = key.partition(SEPARATOR)[0], URGENT if is_urgent else None
+        # Keys with a single call share one group, because a group for each would cost much memory.
+        others = self._keys.get(key, 0)
+        path = bucket, priority, others > 0, key if others else None
+        is_in_crowd = not is_urgent and self._buckets.get(bucket, 0) >= FLOODED_WAITING_MAX
+        if is_in_crowd and not _was_shed.get() and gate.sheds(path[:-1], now_s, timeout_s):
+            _was_shed.set(True)
+            raise _not_sent("would wait too long")
+        self._keys[key] = others + 1
+        self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
+        slot = _Slot(self, gate, path, now_s, timeout_s, is_held=gate.held < gate.limit)
+        gate.held += slot.is_held
+        return slot
+
+    def _leave(self, name: Hashable, key: bytes, slot: _Slot, now_s: float) -> None:
+        """Undo `_enter`, and close a gate that is no longer used."""
+        slot.gate.leave(slot, now_s)
+        if others := self._keys.pop(key) - 1:
+            self._keys[key] = others
+        bucket = key.partition(SEPARATOR)[0]
+        if others := self._buckets.pop(bucket) - 1:
+            self._buckets[bucket] = others
+        if not slot.gate.held:
+            del self._gates[name]
 
     def _open(self, name: Hashable, now_s: float) -> _Gate:
-        slots = SLOTS_STRAINED if now_s < self._strained_until_s else SLOTS_MAX
+        # Each thread needs its own connections, and slow nodes take long to accept many.
+        starts_small = self._has_threads or now_s < self._strained_until_s
+        slots = SLOTS_STRAINED if starts_small else SLOTS_MAX
         if isinstance(name, bytes):
             gate = _Gate(KEY_SLOTS, SLOTS_MIN, KEY_SLOTS)
         elif isinstance(name, BulkKind):
@@ -332,19 +365,24 @@ class Pacing:
         self._gates[name] = gate
         return gate
 
-    async def _wait(self, slot: _Slot) -> bool:
-        """Wait until ``slot`` is held. Return False if that has taken too long."""
+    def _queue(self, slot: _Slot) -> Wakeup:
+        """Add ``slot`` to its gate's queue, and return the event for `_wait`."""
         assert self._wakeup is not None, "`needs_slot` has said so"
         wakeup = self._wakeup()
         slot.wake = wakeup.set
         slot.gate.waiting.add(slot.path, slot)
-        last_s = slot.arrived_s + WAIT_SHARE_MAX * slot.timeout_s
         self.unpaced_max = 0  # New calls must not overtake this one.
         self._waiting += 1
+        return wakeup
+
+    async def _wait(self, slot: _Slot, wakeup: Wakeup) -> bool:
+        """Wait until ``slot`` is held. Return False if that has taken too long."""
+        last_s = slot.arrived_s + WAIT_SHARE_MAX * slot.timeout_s
         try:
             await wakeup.wait(max(0.0, last_s - self._monotonic()))
         finally:
-            self._waiting -= 1
+            with self._lock:
+                self._waiting -= 1
         now_s = self._monotonic()
         has_slot = slot.is_held and now_s <= last_s
         if not has_slot and self._waiting >= FLOOD_CALLS_MIN:
@@ -358,12 +396,10 @@ class Pacing:
         if slot is None or not slot.may_requeue or slot.gate.held - 1 < slot.gate.limit:
             return True
         slot.gate.leave(slot, self._monotonic())
-        return await self._wait(slot)
+        return await self._wait(slot, self._queue(slot))
 
     def record_rejection(self) -> None:
         """Slow down, because a busy node has rejected a request of the current call."""
-        if self._wakeup is None:
-            return
         self._strained_until_s = self._monotonic() + STRAINED_S
         self.unpaced_max = 0
         self.halve_limit()

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 import trio
 
+from dynamo_py.client import transactions
 from dynamo_py.client.backends.trio_waits import TrioWakeup
 from dynamo_py.client.routing import pacing
 from dynamo_py.errors import Overloaded
+from dynamo_py.sync import open_store
 from dynamo_py.wire.client.values import Get, Quorum
 
 SLOTS = 8
@@ -184,3 +188,35 @@ async def test_a_load_that_can_be_served_does_not_prolong_a_flood_forever(
         for _ in range(40):
             nursery.start_soon(client)
     assert 60 < max(calls.failed_s) < 65
+
+
+def test_threads_take_turns_with_the_steps_of_their_transactions(monkeypatch):
+    monkeypatch.setattr(pacing, "SLOTS_STRAINED", 2)
+    monkeypatch.setattr(pacing, "SLOTS_MAX", 2)
+    monkeypatch.setitem(pacing.OTHER_SLOTS_MIN, transactions.Commit, 1)
+    threads, reading, most = 12, set(), []
+    all_in_function = threading.Barrier(threads, timeout=60)
+    send_gets = transactions.Workspace._send_gets
+
+    async def counted(workspace, keys):
+        reading.add(workspace)
+        most.append(len(reading))
+        try:
+            return await send_gets(workspace, keys)
+        finally:
+            reading.remove(workspace)
+
+    monkeypatch.setattr(transactions.Workspace, "_send_gets", counted)
+    with open_store("memory:") as store, ThreadPoolExecutor(threads) as pool:
+        bucket = store.bucket("strong/b", codec="json")
+
+        def write(number):
+            def function(tx):
+                all_in_function.wait()  # No slot is held in the caller's code.
+                tx.write(bucket, f"k{number}", tx.read(bucket, f"k{number}", number))
+
+            store.transaction(function, timeout=120)
+
+        list(pool.map(write, range(threads)))
+        assert [bucket.get(f"k{n}").one() for n in range(threads)] == list(range(threads))
+    assert max(most) <= 2
