@@ -11,7 +11,6 @@ import trio
 from dynamo_py.causality import decode_context
 from dynamo_py.causality.siblings import unmatchable_context
 from dynamo_py.causality.write_ids import LANE_BYTES, TICKS_PER_MS, strong_sequence_of
-from dynamo_py.client.backends.trio_waits import TrioWakeup
 from dynamo_py.client.routing import writes as writes_module
 from dynamo_py.client.routing.bulk import Attempted, NumberedValue, overwrite_in_bulk
 from dynamo_py.client.routing.requests import Countdown
@@ -22,11 +21,9 @@ from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
     NodeUnavailable,
-    Overloaded,
     ProtocolError,
     WriteExpired,
     settled,
-    with_final_outcome,
 )
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Quorum, Stored
@@ -48,7 +45,7 @@ class Client:
 
     def __init__(self, *replies: Message | DynamoError | None) -> None:
         rng = random.Random(1)
-        self.writes = Writes(lambda: rng.randbytes(16), trio.current_time, TrioWakeup)
+        self.writes = Writes(lambda: rng.randbytes(16), trio.current_time)
         self.writes.lanes.observe_time(NOW_MS)
         self.replies = list(replies)
         self.sent: list[Message] = []
@@ -218,62 +215,6 @@ async def test_a_concurrent_get_waits_for_the_settling_too(autojump_clock):
     with trio.move_on_after(10):
         await in_parallel(client.get, 2)
     assert not any(isinstance(message, Get) for message in client.sent)
-
-
-async def test_concurrent_calls_send_one_settling_attempt_and_then_proceed(autojump_clock):
-    client = Client(unknown())
-    await client.put()
-    await in_parallel(client.get, 50)
-    assert [type(message) for message in client.sent] == [Put] * 2 + [Get] * 50
-    assert client.timeouts_s[2:] == [19] * 50
-    assert client.writes._settling == {}
-
-
-@pytest.mark.parametrize("reply", [unknown(), SILENCE], ids=["failed", "cancelled"])
-async def test_one_waiting_call_takes_over_from_a_settler(reply, autojump_clock):
-    client = Client(unknown(), reply)
-    await client.put()
-    async with trio.open_nursery() as nursery:
-        with trio.move_on_after(2):
-            nursery.start_soon(in_parallel, client.get, 5)
-            await client.put()
-    assert [type(message) for message in client.sent] == [Put] * 3 + [Get] * 5
-    assert client.writes.unsettled == client.writes._settling == {}
-
-
-async def test_a_call_waits_for_the_settler_only_until_its_own_timeout(autojump_clock):
-    client = Client(unknown(), SILENCE)
-    await client.put()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(client.put)
-        await trio.sleep(1)
-        error = await client.put()
-        assert trio.current_time() == 22
-    assert (type(error), error.outcome) == (DeadlineExceeded, "not_applied")
-    assert list(client.writes.unsettled[STRONG]) == [client.sent[0].write_id]
-
-
-async def test_a_settler_needs_no_slot_that_a_waiting_call_may_hold(autojump_clock):
-    client = Client(unknown())
-    await client.put()
-
-    async def ask(message: Message, *, timeout_s: float) -> Message:
-        assert not client.writes.pacing.needs_slot(timeout_s)
-        return RETRIED
-
-    await client.writes.settle(ask, in_parallel, Get(STRONG, Quorum(), 0), 20)
-    assert client.writes.unsettled == {}
-
-
-async def test_the_error_of_an_unsent_call_names_the_unsettled_write(autojump_clock):
-    rejection = with_final_outcome(Overloaded("busy", retry_after=2), has_earlier_attempt=True)
-    client = Client(unknown(), rejection)
-    await client.put()
-    error = await client.put()
-    assert (type(error), error.outcome, error.retry_after) == (Overloaded, "not_applied", 2)
-    assert error.message == (
-        "this call was not sent, because an earlier write of the key is unsettled: busy"
-    )
 
 
 async def test_the_oldest_unsettled_key_is_evicted(monkeypatch, autojump_clock):
