@@ -35,7 +35,6 @@ from dynamo_py.errors import (
     WrongState,
     with_final_outcome,
 )
-from dynamo_py.net.links.link import is_crowded_out
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.token_bucket import TokenBucket
 from dynamo_py.wire.client.values import AskRoom, Get, Put
@@ -214,7 +213,7 @@ class Retrier:
         # How long the link's progress has kept the attempt alive.
         extra_s = now - sent_s - (timeout_s if is_large else attempt_s(timeout_s, timeout_s))
         # A node rejects quickly, so a late rejection has spent its whole time behind a transfer.
-        if is_crowded_out(error) or (isinstance(error, Overloaded) and extra_s > 0):
+        if has_cause(error, Cause.CROWDED_OUT) or (isinstance(error, Overloaded) and extra_s > 0):
             return timeout_s, deadline + now - sent_s
         if has_cause(error, Cause.SLOW_LINK):
             if timeout_s < SLOW_LINK_S:
@@ -337,7 +336,7 @@ def _with_same_node(
     """Add ``address`` to the round again if only a transfer has made its attempt fail."""
     if timeout_s is SLOW_LINK_S:  # Another node would compete for a strong key.
         return [address, *untried]
-    return [*untried, address] if is_crowded_out(failure) else untried
+    return [*untried, address] if has_cause(failure, Cause.CROWDED_OUT) else untried
 
 
 def _is_for_arbiter(message: Message) -> bool:

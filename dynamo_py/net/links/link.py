@@ -132,8 +132,6 @@ IDLE_S = 5.0
 """A link counts as idle if it has answered no request that was sent within this time."""
 HELD_ROUND_TRIPS_MIN = 3
 """A request waits for a probe only if it has time for this many round trips, including a spare."""
-_CROWDED_OUT = "crowded_out"
-"""The cause for `is_crowded_out`. The requesting side sets it, so it works with every release."""
 TOO_LATE = "the request arrived too late"
 """The error message for a request whose timeout expired before the receiver could read it."""
 
@@ -839,7 +837,7 @@ class LinkCore:
                 self._close_to_resync_clocks(frame)
                 return
             if isinstance(answer, Overloaded) and self._is_behind_transfer(frame, answer):
-                answer = with_cause(answer, _CROWDED_OUT)
+                answer = with_cause(answer, Cause.CROWDED_OUT)
         self._answer(frame.request_id, answer)
         for request_id in frame.other_ids:
             self._answer(request_id, answer)
@@ -1024,11 +1022,6 @@ def _take_chunk(outbound: list[bytes | memoryview]) -> bytes | memoryview:
     data = outbound[0] if count == 1 else b"".join(outbound[:count])
     del outbound[:count]
     return data
-
-
-def is_crowded_out(error: DynamoError) -> bool:
-    """Return whether a reply was dropped in favour of other replies, which have arrived by now."""
-    return stated_cause(error)[0] == _CROWDED_OUT
 
 
 def out_of_memory(remote: str, error: MemoryError) -> NodeUnavailable:

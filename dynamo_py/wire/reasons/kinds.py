@@ -43,6 +43,9 @@ class Cause(StrEnum):
     """The node has rejected the request because it has too much work."""
     ATTEMPT_NOT_FOUND = auto()
     """A quorum knows no earlier attempt of a retried change of a counter, set or map."""
+    CROWDED_OUT = auto()
+    """A node has dropped a reply in favour of other replies, which have arrived by now. The
+    requesting side sets this cause, so it works with every release."""
     KEY_EXISTS = auto()
     """A put with ``if_absent`` has found a value in an ordinary bucket."""
     UNKNOWN_USER = auto()
