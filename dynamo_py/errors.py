@@ -125,9 +125,11 @@ def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: 
         outcome = "unknown"
     if outcome == error.outcome:
         return error
-    args = error.args
-    if outcome == "unknown":  # The original message may advise a retry, so add a warning.
-        args = (f"{error.message} (but an earlier attempt may have been applied)",)
+    args, warning = error.args, " (but an earlier attempt may have been applied)"
+    if outcome == "unknown":  # The original message may advise a retry.
+        args = (error.message + warning,)
+    elif error.message.endswith(warning):
+        args = (error.message.removesuffix(warning),)
     return _rebuilt(type(error), args, error.__dict__ | {"outcome": outcome})
 
 

@@ -24,6 +24,7 @@ from dynamo_py.errors import (
     ProtocolError,
     WriteExpired,
     settled,
+    with_final_outcome,
 )
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.values import Get, OverwriteMany, Put, Quorum, Stored
@@ -215,6 +216,14 @@ async def test_a_concurrent_get_waits_for_the_settling_too(autojump_clock):
     with trio.move_on_after(10):
         await in_parallel(client.get, 2)
     assert not any(isinstance(message, Get) for message in client.sent)
+
+
+async def test_an_unsent_call_does_not_warn_of_the_settling_attempts(autojump_clock):
+    busy = NodeUnavailable("busy", outcome="not_applied")
+    client = Client(unknown(), with_final_outcome(busy, has_earlier_attempt=True))
+    await client.put()
+    error = await client.put()
+    assert (error.outcome, error.message) == ("not_applied", "busy")
 
 
 async def test_the_oldest_unsettled_key_is_evicted(monkeypatch, autojump_clock):
