@@ -307,6 +307,7 @@ class LinkCore:
         self._held: dict[int, Message] = {}
         """The pending requests that wait unsent for a probe's reply, by request id."""
         self._round_trip_s = incoming.round_trip_s
+        """The shortest time that the handshake or a probe has taken."""
         self._answered_s = owner.monotonic()
         """The send time of the request that was answered last."""
         self._next_id = 1
@@ -687,18 +688,19 @@ class LinkCore:
                     on_reply(reply)
         else:
             took_s = self._monotonic() - probed_s
-            # Other probes are sent during a stall, so they overstate the round trip.
-            self._round_trip_s = took_s if self._held else min(took_s, self._round_trip_s)
+            self._round_trip_s = min(took_s, self._round_trip_s)
+            if self._held:  # Otherwise, a slow probe would leave the link idle, and be repeated.
+                self._answered_s = probed_s + took_s
             for request_id in list(self._held):
                 if request_id in self._pending:
-                    self._release(request_id)
+                    self._release(request_id, took_s)
 
-    def _release(self, request_id: int) -> None:
+    def _release(self, request_id: int, round_trip_s: float) -> None:
         """Send a held request, whose wait starts again, unless its reply would come too late."""
         held_s, wait_s, until_s, on_reply = self._pending.pop(request_id)
         now_s = self._monotonic()
         left_s = max(held_s + wait_s, until_s) - now_s
-        if left_s > self._round_trip_s:
+        if left_s > round_trip_s:
             message = self._held.pop(request_id)
             self.request(message, wait_s=min(wait_s, left_s), on_reply=on_reply, until_s=until_s)
         else:

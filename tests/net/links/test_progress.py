@@ -152,3 +152,20 @@ def test_the_wait_for_a_probe_does_not_shorten_the_attempt():
         path.node.reply(path.asked[index], Done())
     path.run(0.1)
     assert path.outcomes() == [Done]
+
+
+@pytest.mark.parametrize("probe_s", [1.9, IDLE_S + 1])
+def test_a_slow_probe_is_not_repeated_and_does_not_end_later_checks(probe_s):
+    path = Path()
+    path.run(IDLE_S + 1)
+    path.client.request(ADD, wait_s=60, on_reply=path.replies.append)
+    path.run(0.1)
+    path.node.reply(path.asked[0], Done())
+    path.now += probe_s
+    path.run(0.3)
+    assert [frame.number for frame in path.asked] == [NUMBERS[GetRing], NUMBERS[Put]]
+    path.node.reply(path.asked[1], Done())
+    path.run(IDLE_S + 1)
+    path.ask(ADD, until_s=path.now + 5)
+    path.run(0.1)
+    assert [frame.number for frame in path.asked[2:]] == [NUMBERS[GetRing]]
