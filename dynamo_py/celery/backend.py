@@ -247,7 +247,8 @@ class ResultBackend(KeyValueStoreBackend):
     ) -> None:
         """Replace any value, even a success. ``policy`` overrides parts of the retry policy."""
         ttl_s = self._ttl_s if expires is None else self.prepare_expires(expires, float) or None
-        self._retried(lambda: self._results.write(key, ensure_bytes(value), "", ttl_s), **policy)
+        write = partial(self._results.write, key, ensure_bytes(value), "", ttl_s, force=True)
+        self._retried(write, **policy)
 
     def delete(self, key: str) -> None:
         """Delete a result or a group."""
@@ -269,7 +270,8 @@ class ResultBackend(KeyValueStoreBackend):
             self.set(key, value)
         else:
             ttl_s = self._failure_ttl_s if state == states.FAILURE else self._ttl_s
-            self._results.write(key, ensure_bytes(value), state, ttl_s)
+            # ``update_state`` may pass None, which release 0.6 could not read.
+            self._results.write(key, ensure_bytes(value), state or "", ttl_s)
 
     # --- chords -----------------------------------------------------------------------------------
 

@@ -27,7 +27,8 @@ _RANKS = {"SUCCESS": 2, "FAILURE": 1, "REVOKED": 1}
 
 
 class _Header(msgspec.Struct, frozen=True, omit_defaults=True):
-    state: str
+    state: str | None
+    """Older releases stored None if a task called ``update_state`` without a state."""
     write_id: str = ""
     pieces_count: int = 0
 
@@ -51,10 +52,12 @@ class TaskResults:
         pairs = zip(keys, self._fetch(keys), strict=True)
         return [self._payload(key, found) for key, found in pairs]
 
-    def write(self, key: str, payload: bytes, state: str, ttl_s: float | None) -> None:
-        """Replace the payload of ``key``. Only a write without a ``state`` replaces a success."""
+    def write(
+        self, key: str, payload: bytes, state: str, ttl_s: float | None, *, force: bool = False
+    ) -> None:
+        """Replace the payload of ``key``. A success is replaced only with ``force``."""
         found = self._bucket.get(key)
-        if state and any(header.state == "SUCCESS" for header, _ in _entries(found)):
+        if not force and any(header.state == "SUCCESS" for header, _ in _entries(found)):
             return
         header = _Header(state)
         if len(payload) > PIECE_BYTES_MAX:
@@ -98,7 +101,7 @@ class TaskResults:
         if not (entries := _entries(found)):
             return None
         # The entries are sorted newest first, so the newest wins among equal ranks.
-        header, payload = max(entries, key=lambda entry: _RANKS.get(entry[0].state, 0))
+        header, payload = max(entries, key=lambda entry: _RANKS.get(entry[0].state or "", 0))
         if not header.pieces_count:
             return payload
         pieces = [self._bucket.get(piece_key).one(b"") for piece_key in header.piece_keys(key)]

@@ -67,6 +67,16 @@ def test_a_result_follows_the_states_until_it_succeeds(app, serializer):
     assert app.AsyncResult("t").state == "PENDING"
 
 
+@pytest.mark.parametrize("state", [None, ""])
+def test_progress_without_a_state_neither_blocks_nor_replaces_a_success(app, node, state):
+    key = app.backend.get_key_for_task("t")
+    node.store.bucket("celery").put(key, b'{"state":null}\n{"status": null, "result": 0}')
+    app.backend.store_result("t", {"at": 1}, state)
+    app.backend.mark_as_done("t", 42)
+    app.backend._set_with_state(key, b"{}", state)  # As if Celery's own check had come too early.
+    assert app.AsyncResult("t").get() == 42
+
+
 def test_a_success_wins_over_a_later_concurrent_write(app, node):
     app.backend.mark_as_done("t", 1)
     node.store.bucket("celery").put("celery-task-meta-t", b'{"state":"FAILURE"}\n{}')
