@@ -96,7 +96,8 @@ class DynamoPyCache(BaseCache):
         if (prefix := like_redis.get("key_prefix")) and prefix != self._flask_prefix:
             self.key_prefix = prefix  # Otherwise, keep the prefix of a subclass.
         self.check_connection = like_redis.get("check_connection", False)
-        self._apply_flask_config(_withheld_flask_config(self))
+        if self._flask_prefix is None:
+            self._apply_flask_config(_withheld_flask_config(self))
         self._is_endless = default_timeout is NEVER
         timeout = 0 if self._is_endless else default_timeout
         super().__init__(timeout)  # type: ignore[arg-type, unused-ignore]
@@ -239,8 +240,8 @@ def _text(key: object) -> str:
 def _withheld_flask_config(cache: DynamoPyCache) -> Mapping[str, Any]:
     """Return the settings of Flask-Caching if it is creating ``cache`` without passing them.
 
-    It does that if ``CACHE_TYPE`` contains "cachelib". Only its stack frame has the settings then,
-    and without ``CACHE_KEY_PREFIX``, applications would serve each other's pages.
+    It does that if ``CACHE_TYPE`` contains "cachelib", and a subclass may drop them too. Only its
+    stack frame has them then. Without ``CACHE_KEY_PREFIX``, tenants would get each other's pages.
     """
     frame = inspect.currentframe()
     frame = frame and frame.f_back
@@ -251,4 +252,4 @@ def _withheld_flask_config(cache: DynamoPyCache) -> Mapping[str, Any]:
     config: Mapping[str, Any] | None = frame.f_locals.get("config")
     if config is None:
         warn_of_ignored(["CACHE_KEY_PREFIX"], "use dynamo_py.caches.flask.DynamoPyCache")
-    return config if config and "cachelib" in config["CACHE_TYPE"] else {}
+    return config or {}

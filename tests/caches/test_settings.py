@@ -106,6 +106,16 @@ def test_the_factory_of_a_subclass_names_the_tenant_or_gives_a_warning(flask_cac
         assert flask_cache(CACHE_KEY_PREFIX="north:").get("a") == 1
 
 
+def test_a_subclass_that_drops_the_settings_of_flask_keeps_its_tenant(flask_cache, install):
+    class Dropping(cachelib.DynamoPyCache):
+        def __init__(self, app, config, args, options):
+            super().__init__(*args, **options)
+
+    flask_cache(CACHE_TYPE=install(Dropping), CACHE_KEY_PREFIX="north:").set("a", 1)
+    assert flask_cache().get("a") is None
+    assert flask_cache(CACHE_KEY_PREFIX="north:").get("a") == 1
+
+
 def test_a_subclass_may_compute_the_prefix_for_each_call(flask_cache, install):
     class ByRequest(type(flask_cache())):
         def _get_prefix(self):
