@@ -10,6 +10,7 @@ import trio
 
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.admission import WINDOW_AT_REST
+from dynamo_py.server.clients import start_queue
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.failures import to_error
 from dynamo_py.wire.messages import NUMBERS, Done
@@ -94,13 +95,18 @@ async def test_local_callers_share_no_error_whose_traceback_would_grow(door):
     assert len({id(each) for each in errors if each.outcome == "not_applied"}) == 2
 
 
-async def test_changes_of_one_key_share_their_room_like_their_round(door):
+@pytest.mark.parametrize("coordinates", [True, False])
+async def test_changes_of_one_key_share_their_room_only_where_they_share_a_round(
+    door, monkeypatch, coordinates
+):
+    door.coordinator.view = Mock()
+    monkeypatch.setattr(start_queue, "may_coordinate", Mock(return_value=coordinates))
     await flood(door, message=put(data_type="counter"))
     for batch in list(door.coordinator.batches):
         finish(batch)
     await trio.sleep(0.01)
     size = door.requests._main_queue._window.size
-    assert len(started(door)) - WINDOW_AT_REST > 2 * size
+    assert (len(started(door)) - WINDOW_AT_REST > 2 * size) == coordinates
 
 
 async def test_the_steps_that_finish_a_commit_never_wait(door):
