@@ -38,12 +38,17 @@ class Session:
         return before
 
 
+def stopped_clock() -> float:
+    """On the real clock, a step would count as long whenever the machine is busy."""
+    return 0.0
+
+
 async def not_needed(work: Callable[[], T]) -> T:
     raise AssertionError("short steps take no thread")
 
 
 async def test_a_handshake_that_has_begun_is_finished_before_many_others_begin():
-    turns, steps = HandshakeTurns(trio.current_time, not_needed), []
+    turns, steps = HandshakeTurns(stopped_clock, not_needed), []
 
     async def shake_hands() -> None:
         session = Session(steps)
@@ -59,7 +64,7 @@ async def test_a_handshake_that_has_begun_is_finished_before_many_others_begin()
 
 
 async def test_a_handshake_that_gives_up_holds_up_none():
-    turns, steps = HandshakeTurns(trio.current_time, not_needed), []
+    turns, steps = HandshakeTurns(stopped_clock, not_needed), []
     sessions = [Session(steps) for _ in range(5)]
     scopes = [trio.CancelScope() for _ in sessions]
 
@@ -186,7 +191,7 @@ async def test_a_host_with_several_failures_waits_and_no_other_does():
 
 
 async def test_handshakes_that_wait_are_refused_once_others_of_their_host_have_failed():
-    turns, steps, outcomes = HandshakeTurns(trio.current_time, not_needed), [], []
+    turns, steps, outcomes = HandshakeTurns(stopped_clock, not_needed), [], []
 
     async def shake_hands() -> None:
         session = Session(steps)
@@ -206,7 +211,7 @@ async def test_handshakes_that_wait_are_refused_once_others_of_their_host_have_f
 
 
 def test_a_repeated_handshake_is_refused_and_no_other_one():
-    turns = HandshakeTurns(lambda: 0.0, not_needed)
+    turns = HandshakeTurns(stopped_clock, not_needed)
     hellos = [bytes(11) + number.to_bytes(32) + bytes(400) for number in range(SEEN_MAX + 1)]
     for hello in hellos:
         turns.refuse_repeated(hello)
