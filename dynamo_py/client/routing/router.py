@@ -518,8 +518,8 @@ class Router:
         first = usable[partition % len(usable)]
         return [first, *(address for address in order if address != first)]
 
-    def arbiter_first(self, partition: int, order: list[str]) -> list[str]:
-        """Return ``order`` starting with the arbiter, which orders a key's conditional puts.
+    def arbiter(self, partition: int) -> str | None:
+        """Return the primary that orders a key's conditional puts, or None if all have failed.
 
         All clients must use the same arbiter, so it is skipped only if it has failed, and not if it
         is slow or busy.
@@ -527,8 +527,12 @@ class Router:
         assert self.routing is not None, "only requests that are routed by a ring are conditional"
         avoided = self._stats.avoid_until
         arbiters = (each for each in self.routing.arbiters(partition) if each not in avoided)
-        arbiter = next(arbiters, order[0])
-        if arbiter == order[0]:
+        return next(arbiters, None)
+
+    def arbiter_first(self, partition: int, order: list[str]) -> list[str]:
+        """Return ``order`` starting with the partition's `arbiter`."""
+        arbiter = self.arbiter(partition)
+        if arbiter is None or arbiter == order[0]:
             return order
         return [arbiter, *(address for address in order if address != arbiter)]
 

@@ -34,7 +34,7 @@ class Dispatcher:
         self._pacing = session.writes.pacing
         self._writes = session.writes
         self._nodes = NodeOrder(session)
-        self._first_link = FirstLink(session)
+        self._first_link = FirstLink(session, self._nodes)
         self._direct = DirectGets(session)
         self._retrier = Retrier(session, self._nodes)
 

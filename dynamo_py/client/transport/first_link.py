@@ -7,6 +7,7 @@ usual links as soon as it does more, or lives longer.
 
 from __future__ import annotations
 
+from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.client.transport.session import DIAL_POLL_S, ClientSession
 from dynamo_py.wire.messages import DECLARED, Message
 
@@ -19,8 +20,9 @@ WAIT_S_MAX, WAIT_SHARE = 0.25, 0.1
 class FirstLink:
     """Routes requests while `ClientSession.defers_links` is set."""
 
-    def __init__(self, session: ClientSession) -> None:
+    def __init__(self, session: ClientSession, nodes: NodeOrder) -> None:
         self._session = session
+        self._nodes = nodes
         self._requests = 0
 
     async def order(self, message: Message, timeout_s: float) -> list[str] | None:
@@ -34,6 +36,9 @@ class FirstLink:
             if not (is_early and linked) or DECLARED[type(message)].delivery.to != "nearest":
                 await self.open_others(timeout_s)
                 return None
+            # If the first attempt fails, any node but the arbiter would only forward the retry.
+            if arbiter := self._nodes.arbiter(message):
+                linked.append(arbiter)
         return list(dict.fromkeys([*linked, *session.router.addresses]))
 
     async def open_others(self, timeout_s: float) -> None:

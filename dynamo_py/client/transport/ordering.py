@@ -31,6 +31,18 @@ class NodeOrder:
         target: bytes | int | None = getattr(message, DECLARED[type(message)].delivery.by, None)
         return routing.partition_of(target) if isinstance(target, bytes) else target
 
+    def arbiter(self, message: Message) -> str | None:
+        """Return the address of the arbiter, or None if ``message`` does not depend on that node.
+
+        An arbiter that has failed recently is replaced by the next primary.
+        """
+        if isinstance(message, Get | Put):
+            needs_arbiter = message.needs_arbiter
+        else:
+            needs_arbiter = DECLARED[type(message)].delivery.to == "arbiter"
+        partition = self.partition(message) if needs_arbiter else None
+        return None if partition is None else self._router.arbiter(partition)
+
     def order(
         self,
         message: Message,

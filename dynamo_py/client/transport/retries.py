@@ -20,6 +20,7 @@ from dynamo_py.client.routing.detours import return_to_skipped
 from dynamo_py.client.routing.distances import Distances
 from dynamo_py.client.routing.pacing import WAIT_SHARE_MAX
 from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE, TIMEOUT_S, Patience
+from dynamo_py.client.transport.arbiter_dials import ArbiterDials
 from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.client.transport.session import ClientSession
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -66,6 +67,7 @@ class Retrier:
     def __init__(self, session: ClientSession, nodes: NodeOrder) -> None:
         self._session = session
         self._nodes = nodes
+        self._dials = ArbiterDials(session, nodes)
         self._router = session.router
         self._runtime = session.runtime
         self._monotonic = session.monotonic
@@ -154,14 +156,16 @@ class Retrier:
         """Continue a request whose first attempt, at the first address of ``order``, has failed.
 
         The request goes to the other addresses in turn. After the last address, it backs off and
-        starts another round, in the order that is best by then.
+        starts another round, in the order that is best by then. If the request's arbiter is still
+        being dialed, the request waits briefly, and returns to that node as soon as it has a link.
         """
-        session, nodes = self._session, self._nodes
+        session, nodes, dials = self._session, self._nodes, self._dials
         address, *untried = order
         if untried and session.links.is_new(address):
             untried.insert(1, address)  # The best node is still being dialed, so try it again.
         errors: list[DynamoError] = []  # The errors of this round.
         skipped: list[str] = []  # The addresses that were still being dialed.
+        awaited: set[str] = set()  # The arbiters for whose dials this request has waited.
         most_informative = None
         unknown_attempts = 0  # The attempts that may have been applied.
         misses = 0  # The addresses of this round that had no link.
@@ -173,9 +177,15 @@ class Retrier:
             errors.append(failure)
             most_informative = more_informative(most_informative, failure)
             unknown_attempts += failure.outcome == "unknown"
+            is_early = address not in awaited and dials.was_too_early(address, message, failure)
+            if is_early:
+                await dials.wait(address, timeout_s, deadline)
+                awaited.add(address)
+                skipped.append(address)
             measured, now = self._router.measured(message), self._monotonic()
             # The last retry of a snapshot may get too little time, which is not the node's fault.
-            if not DECLARED[type(message)].delivery.shares_cuts or now < deadline:
+            is_cut_short = DECLARED[type(message)].delivery.shares_cuts and now >= deadline
+            if not (is_cut_short or (is_early and session.links.is_connected(address))):
                 self._record_failure(address, failure)
             if session.needs_dial(address):
                 misses += 1

@@ -217,13 +217,9 @@ def test_one_primary_quickly_frees_each_key_of_a_failed_node(monkeypatch, fault,
     Simulation(nodes=3, partitions=8).run(main)
 
 
-FIRST_CALLS_FAIL = pytest.mark.xfail(
-    reason="a new client's first strong calls can fail if the links between nodes are slow",
-    strict=True,
+@pytest.mark.parametrize(
+    ("delay_s", "timeout_s", "seed"), [(0.15, 5, 1), (0.15, 5, 6), (0.3, 15, 1)]
 )
-
-
-@pytest.mark.parametrize(("delay_s", "timeout_s", "seed"), [(0.15, 5, 2), (0.3, 15, 1)])
 def test_commits_succeed_over_slow_links(delay_s, timeout_s, seed):
     async def main(sim):
         for link in combinations(sim.nodes, 2):
@@ -235,10 +231,7 @@ def test_commits_succeed_over_slow_links(delay_s, timeout_s, seed):
     Simulation(seed, nodes=5, partitions=16).run(main)
 
 
-@pytest.mark.parametrize(
-    ("reaches_coordinator", "seed"),
-    [(True, 2), (False, 1), pytest.param(True, 1, marks=FIRST_CALLS_FAIL)],
-)
+@pytest.mark.parametrize(("reaches_coordinator", "seed"), [(True, 1), (True, 6), (False, 1)])
 def test_the_first_gets_of_a_client_succeed_over_slow_links(reaches_coordinator, seed):
     async def main(sim):
         for link in combinations(sim.nodes, 2):
