@@ -104,6 +104,9 @@ class Agent:
         self._subscribers: list[Subscriber] = []
         self._on_reported: list[Callable[[], None]] = []
         self._stepped = trio.Event()
+        self._sooner = trio.Event()
+        """Wakes `run` if the protocol's deadline has moved before `_wakes_at`."""
+        self._wakes_at = math.inf
         self._bytes_sent = 0
         self._bytes_received = 0
         self._malformed = 0
@@ -113,10 +116,9 @@ class Agent:
     async def run(self) -> None:
         """Run the protocol until cancelled."""
         while True:
-            stepped = self._stepped
-            # Wake up after every step, because a step may move the deadline earlier.
-            with trio.move_on_after(max(0.0, self._swim.deadline - self._clock())):
-                await stepped.wait()
+            self._sooner, self._wakes_at = trio.Event(), self._swim.deadline
+            with trio.move_on_after(max(0.0, self._wakes_at - self._clock())):
+                await self._sooner.wait()
             if self._swim.deadline <= self._clock():
                 self._step(Tick())
 
@@ -312,6 +314,8 @@ class Agent:
         # Wake up the tasks that wait for a step. A trio event cannot be reset, so replace it.
         self._stepped.set()
         self._stepped = trio.Event()
+        if self._swim.deadline < self._wakes_at:
+            self._sooner.set()
         if self._is_performing:
             return  # This call comes from a callback. The outer call performs the new actions.
         self._is_performing = True

@@ -88,9 +88,13 @@ class Congestion:
         sample_size = partners // 2 + OUTLIERS
         slowest_first = sorted(timeouts_s[-sample_size:], reverse=True)
         if len(slowest_first) > OUTLIERS:
-            wanted = slowest_first[OUTLIERS] / self._config.ack_timeout_s
-            self._peak = min(FACTOR_MAX, max(wanted, self.factor(now)))
-            self._peak_at = now
+            self.allow_for(now, slowest_first[OUTLIERS])
+
+    def allow_for(self, now: float, delay_s: float) -> None:
+        """Raise the factor until the ack timeout covers ``delay_s``."""
+        wanted = delay_s / self._config.ack_timeout_s
+        self._peak = min(FACTOR_MAX, max(wanted, self.factor(now)))
+        self._peak_at = now
 
     def forget(self, node: bytes) -> None:
         """Discard a member's round trips, for example because its connection was lost."""

@@ -41,7 +41,8 @@ class DirectPayloads:
         self._membership.check_payload(topic, *payload)
         self._own = {**self._own, topic: payload}
         if is_urgent:
-            self.announce_at = min(self.announce_at, now + self._config.gossip_interval_s)
+            delay_s = self._config.gossip_interval_s * self._membership.slowdown(now)
+            self.announce_at = min(self.announce_at, now + delay_s)
 
     def sender(self, body: Body) -> Member:
         """Return this node's record for a message with this body.

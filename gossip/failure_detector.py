@@ -54,6 +54,8 @@ class Probe(msgspec.Struct):
     helpers_at: float
     """Time at which to ask other members to ping the target, or `NEVER` once they were asked."""
     ends_at: float
+    stretch: float = 1.0
+    """The factor by which the timeouts have been multiplied."""
     helpers: list[bytes] = msgspec.field(default_factory=list)
     nacks: set[bytes] = msgspec.field(default_factory=set)
     """The helpers that replied with a `Nack`."""
@@ -260,18 +262,28 @@ class FailureDetector:
             target,
             helpers_at=now + self._config.ack_timeout_s * stretch,
             ends_at=now + self._config.period_s * stretch,
+            stretch=stretch,
         )
         self._counters.probes += 1
         self._outbox.send(target.address, Ping(sequence, target.node), to=target.node)
 
     def _expire_probes(self, now: float) -> None:
         for sequence, probe in list(self._probes.items()):
+            if probe.deadline <= now:
+                self._allow_for_overload(now, probe)
             if probe.ends_at <= now:
                 del self._probes[sequence]
                 self._fail_probe(now, probe)
             elif probe.helpers_at <= now:
                 probe.helpers_at = NEVER
                 self._probe_indirectly(sequence, probe)
+
+    def _allow_for_overload(self, now: float, probe: Probe) -> None:
+        """Extend a probe if the members have become slower since its ping was sent."""
+        growth = max(0.0, self._membership.slowdown(now) - probe.stretch)
+        probe.stretch += growth
+        probe.helpers_at += self._config.ack_timeout_s * growth
+        probe.ends_at += self._config.period_s * growth
 
     def _probe_indirectly(self, sequence: int, probe: Probe) -> None:
         """Ping the target again, and ask a few other members to ping it too."""

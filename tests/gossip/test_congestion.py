@@ -88,6 +88,27 @@ def test_distance_does_not_delay_the_detection_of_a_failure(simulation):
     assert cluster.run_until(lambda: cluster.is_seen(5, State.DOWN), within_s=6.0) < 6.0
 
 
+def test_a_stall_stretches_the_timeouts_before_any_ack_is_late(cluster):
+    cluster.pause(5)
+    cluster.run_for(2.5)
+    cluster.resume(5)
+    cluster.run_for(0.1)
+    assert cluster.nodes[5].core.slowdown(cluster.now) > 0.9 * FACTOR_MAX
+    assert cluster.nodes[6].core.slowdown(cluster.now) < 0.5 * FACTOR_MAX
+
+
+def test_a_pending_probe_allows_for_an_overload_that_began_after_its_ping(cluster):
+    swim = cluster.nodes[5].core
+    cluster.split(range(5), range(5, 6), range(6, NODES))
+    cluster.run_until(lambda: swim.statistics().probes_waiting > 0, within_s=1.0)
+    failed = swim.statistics().probes_failed
+    swim._membership.congestion.allow_for(cluster.now, 10.0)
+    cluster.run_for(2.0)
+    assert swim.statistics().probes_failed == failed
+    cluster.run_for(3.0)
+    assert swim.statistics().probes_failed > failed
+
+
 def test_a_silent_member_is_soon_down_and_few_nodes_look_for_it(cluster):
     cluster.kill(5)
     assert cluster.run_until(lambda: cluster.is_seen(5, State.DOWN), within_s=6.0) < 6.0
