@@ -6,6 +6,7 @@ See docs/design/timeouts.md.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -26,21 +27,26 @@ def is_doubted(view: ClusterView, node: bytes) -> bool:
 
 @asynccontextmanager
 async def while_up(
-    view: Callable[[], ClusterView], node: bytes, *, suspect_s: Callable[[], float] | None = None
+    view: Callable[[], ClusterView],
+    node: bytes,
+    *,
+    suspect_s: float = math.inf,
+    slowdown: Callable[[], float] = lambda: 1.0,
 ) -> AsyncIterator[None]:
     """Cancel the block and raise `NodeUnavailable` if ``node`` is down, or goes down.
 
-    Once the block has run for ``suspect_s()``, a suspect node counts as down too. That time is a
-    function because it may grow, if overload is noticed only during the block.
+    Once the block has run for ``suspect_s``, a suspect node counts as down too. ``slowdown``
+    returns the factor by which overload currently extends that time, and the interval of checks.
     """
 
     async def watch() -> None:
         waited_s = 0.0
         while view().is_up(node):
-            if suspect_s and waited_s >= suspect_s() and is_doubted(view(), node):
+            factor = slowdown()
+            if waited_s >= suspect_s * factor and is_doubted(view(), node):
                 break
-            await trio.sleep(WATCH_S)
-            waited_s += WATCH_S
+            await trio.sleep(WATCH_S * factor)
+            waited_s += WATCH_S * factor
         scope.cancel()
 
     with trio.CancelScope() as scope:

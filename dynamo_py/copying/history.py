@@ -239,7 +239,7 @@ class PlacementHistory:
 
 def until_silent(context: BackgroundContext, node: bytes) -> AbstractAsyncContextManager[None]:
     """Like `while_up`, but give a suspect node only `SILENT_S`, or more if all nodes are slow."""
-    return while_up(context.view, node, suspect_s=lambda: SILENT_S * context.slowdown())
+    return while_up(context.view, node, suspect_s=SILENT_S, slowdown=context.slowdown)
 
 
 class HistoryInquiry:

@@ -215,6 +215,7 @@ class Background:
             self._view,
             is_bootstrapping=self.bootstrap.is_bootstrapping,
             interval_s=config.exchange_interval_s,
+            slowdown=self.context.slowdown,
         )
         self.tombstone_collector = TombstoneCollector(
             self._copies.replica,

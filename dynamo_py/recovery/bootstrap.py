@@ -383,7 +383,9 @@ class Bootstrap:
             for source in self._in_sync_replicas.sources(partition)
         }
         # Local sources come first, so that only the remaining records cross the long link.
-        return sorted(filter(view.is_up, sources), key=lambda node: (is_remote(view, node), node))
+        # Each node starts after its own id, or all nodes of a large join would queue at one source.
+        up = filter(view.is_up, sources)
+        return sorted(up, key=lambda node: (is_remote(view, node), node < view.me, node))
 
     async def _bootstrap_from(self, source: bytes) -> None:
         """Run an exchange with ``source`` for each partition that still needs it as a source."""

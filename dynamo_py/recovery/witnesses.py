@@ -90,7 +90,7 @@ class WitnessedBootstrap:
     async def _wait_for_failure(self) -> None:
         """Return when a needed node seems to have failed, or when no node is needed any more."""
         while True:
-            await trio.sleep(CHECK_S)
+            await trio.sleep(CHECK_S * self._context.slowdown())
             needed = set().union(*self._needed_nodes().values())
             if not needed or any(map(self._seems_failed, sorted(needed))):
                 return

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 
 import trio
 
@@ -148,7 +148,7 @@ class RosterSharing:
             # The other node may use any of these digests as the base of its reply.
             included = [*filter(roster.includes, shared), *roster.recent(BASES)]
             asked = ShareRoster(view.me, delta, included, encode_mask(partitions), list(removed))
-            async with while_up(lambda: self._membership.view, node, suspect_s=self._suspect_s):
+            async with self._until_silent(node):
                 reply = await ask(self._peers, view, node, asked)
             if await self._merge(reply.roster) and reply.is_stored:
                 self._shared[node] = (delta.digest, reply.roster.digest)
@@ -157,8 +157,9 @@ class RosterSharing:
             shared = (reply.roster.digest, reply.roster.base)
         raise NodeUnavailable("the roster keeps changing")
 
-    def _suspect_s(self) -> float:
-        return ASK_S * self._membership.slowdown()
+    def _until_silent(self, node: bytes) -> AbstractAsyncContextManager[None]:
+        slowdown = self._membership.slowdown
+        return while_up(lambda: self._membership.view, node, suspect_s=ASK_S, slowdown=slowdown)
 
     @property
     def is_shared(self) -> bool:

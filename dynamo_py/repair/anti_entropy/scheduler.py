@@ -88,7 +88,10 @@ class ExchangeScheduler:
         *,
         is_bootstrapping: Callable[[int], bool],
         interval_s: float,
+        slowdown: Callable[[], float],
     ) -> None:
+        """``slowdown`` returns the factor by which overload extends the pauses before retries."""
+        self._slowdown = slowdown
         self._anti_entropy = anti_entropy
         self._view = view
         self._interval_s = interval_s
@@ -188,7 +191,8 @@ class ExchangeScheduler:
             problems = {state.problem_kind for state in peer.pairs.values()}
             is_bootstrapping = PairProblem.BOOTSTRAPPING in problems
             pause_max_s = RETRY_BOOTSTRAPPING_S if is_bootstrapping else self._interval_s
-            pause_s = min(peer.backoff.take_pause_s(), pause_max_s, self._interval_s)
+            pause_s = min(peer.backoff.take_pause_s(), pause_max_s) * self._slowdown()
+            pause_s = min(pause_s, self._interval_s)
         # Keep an earlier time, if another round was requested while this round ran.
         peer.due = min(peer.due, trio.current_time() + pause_s)
         self._changed.set()

@@ -76,7 +76,7 @@ def differences(partition, node, count, *, is_overdue=True) -> ExchangeOutcome:
 def start(make_home, nursery, autojump_clock):
     """Starts the loop on node 0, given who owns the four tokens."""
 
-    def begin(owners, *, me=None) -> Any:
+    def begin(owners, *, me=None, slowdown=1.0) -> Any:
         home = make_home(owners)
         if me is not None:
             home.view = replace(home.view, me=me)
@@ -87,6 +87,7 @@ def start(make_home, nursery, autojump_clock):
             lambda: home.view,
             is_bootstrapping=bootstrapping.__contains__,
             interval_s=INTERVAL_S,
+            slowdown=lambda: slowdown,
         )
         nursery.start_soon(scheduler.run)
         return SimpleNamespace(
@@ -282,6 +283,14 @@ async def test_a_copy_is_compared_soon_after_a_long_bootstrap(start, node_id, au
     found.anti_entropy.bootstrapping = set()
     await trio.sleep(RETRY_BOOTSTRAPPING_S)
     assert state_of(found, 1, node_id(1)).problem == ""
+
+
+async def test_an_overload_makes_the_retries_rarer(start, node_id, autojump_clock):
+    calm, overloaded = start([0, 1, 0, 1]), start([0, 1, 0, 1], slowdown=4.0)
+    calm.anti_entropy.bootstrapping = overloaded.anti_entropy.bootstrapping = {1}
+    await trio.sleep(5 * RETRY_FIRST_S)
+    assert calm.anti_entropy.times(node_id(1))[1] == pytest.approx(RETRY_FIRST_S)
+    assert overloaded.anti_entropy.times(node_id(1))[1] == pytest.approx(4 * RETRY_FIRST_S)
 
 
 async def test_exchanges_in_flight_are_bounded(start, node_id, autojump_clock):
