@@ -33,6 +33,7 @@ from dynamo_py.http.protocol.exchange import (
 )
 from dynamo_py.http.riak.found import RiakValue, found_in
 from dynamo_py.http.riak.names import key_of, text_of, view_of
+from dynamo_py.http.riak.standard_json import standard_json
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import is_true, timeout_s_of, whole_number
 from dynamo_py.net.links.awaited_reply import AwaitedReply
@@ -234,7 +235,7 @@ def json_value(value: RiakValue) -> Any:
         text = body.decode()
         if kind != "application/json":
             return text
-        return msgspec.json.decode(body, type=msgspec.Raw)
+        return msgspec.json.decode(standard_json(body), type=msgspec.Raw)
     # The body is not what its content type says, or it is binary.
     try:
         return body.decode()

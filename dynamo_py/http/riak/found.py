@@ -28,6 +28,7 @@ from dynamo_py.http.protocol.exchange import TEXT, HttpRequest, HttpResponse
 from dynamo_py.http.protocol.responses import GZIP_TAG, clean, http_date, weights_in
 from dynamo_py.http.riak import dates, fields
 from dynamo_py.http.riak.conditions import has_conditions, refusal
+from dynamo_py.http.riak.standard_json import standard_json
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
 
@@ -219,6 +220,9 @@ def _value_of(sibling: Sibling, now_ms: int, properties: BucketProperties) -> Ri
         metadata = dict(sibling.fields)
     modified_s = _modified_s(sibling, now_ms)
     kind = _text(metadata, fields.CONTENT_TYPE) if metadata else ""
+    # In a bucket without this codec, a value with a content type is opaque, as it is in Riak.
+    if properties.codec == "json" and (not kind or "json" in kind.lower()):
+        body = standard_json(body)
     lines = (
         f"Content-Type: {kind or _guessed_type(body, properties)}\r\n"
         f"Last-Modified: {http_date(modified_s)}\r\n"
