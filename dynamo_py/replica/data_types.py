@@ -86,13 +86,14 @@ class TypeDraft:
         self._omitted_bytes = 0
 
     def apply(
-        self, change: bytes, timestamp: int, expires_ms: int, *, expires_if_new: bool = False
+        self, change: bytes, timestamp: int, expires_ms: int, *, has_default_ttl: bool = False
     ) -> None:
         """Apply ``change``. After `WrongState` or `InvalidRequest`, the value is unchanged.
 
         The value keeps its expiry time, unless ``expires_ms`` is a new time or `ENDS_EXPIRY`. A
         counter that has an expiry time gets no new time, so that it counts the events of one fixed
-        time window. With ``expires_if_new``, the new time applies only to a new value.
+        time window. With ``has_default_ttl``, the new time comes from the bucket, and a permanent
+        value stays permanent.
         """
         if NEVER_EXPIRES < self.expires_ms <= self._now_ms:  # The last change has made it expire.
             self._start_from(self._state.emptied().after_expiry(self.expires_ms))
@@ -109,7 +110,7 @@ class TypeDraft:
             )
         self._state, self._changed_at = state, now
         self.expires_ms = _expiry_after(
-            self._expiries_ms, self.data_type, expires_ms, expires_if_new=expires_if_new
+            self._expiries_ms, self.data_type, expires_ms, has_default_ttl=has_default_ttl
         )
         self._expiries_ms = [self.expires_ms]
 
@@ -142,13 +143,13 @@ def check_type(held_type: str, data_type: str) -> None:
 
 
 def _expiry_after(
-    current_ms: list[int], data_type: str, expires_ms: int, *, expires_if_new: bool
+    current_ms: list[int], data_type: str, expires_ms: int, *, has_default_ttl: bool
 ) -> int:
     """Return the expiry time after a change. ``current_ms`` has one for each live version."""
     if expires_ms == ENDS_EXPIRY:
         return NEVER_EXPIRES
     latest_ms = max(current_ms, default=NEVER_EXPIRES)
-    if not expires_ms or (expires_if_new and current_ms):
+    if not expires_ms or (has_default_ttl and NEVER_EXPIRES in current_ms):
         # Readers see no expiry time if any version lacks one, so the change keeps it that way.
         return NEVER_EXPIRES if NEVER_EXPIRES in current_ms else latest_ms
     is_in_window = latest_ms and data_type == COUNTER

@@ -320,18 +320,101 @@ def test_a_permanent_counter_stays_permanent_in_a_cluster():
     Simulation(seed=1, nodes=3, partitions=8).run(main)
 
 
-def test_a_forwarded_addition_does_not_carry_the_bucket_ttl():
-    put = Put(b"b\0k", b"", b"", b"id", 0, Quorum(), 0, data_type="counter")
+@pytest.mark.parametrize("data_type", ["counter", "set", "map"])
+def test_a_forwarded_change_does_not_carry_the_bucket_ttl(data_type):
+    put = Put(b"b\0k", b"", b"", b"id", 0, Quorum(), 0, data_type=data_type)
     assert apply_put_defaults(BucketProperties(ttl_ms=1000), put).ttl_ms == 0
 
 
-@pytest.mark.parametrize("ttl", [NEVER, 5000])
-def test_each_change_of_a_set_restarts_the_bucket_ttl(dynamo_store, ttl):
-    dynamo_store.admin.set_bucket("tags", ttl=HOLD_S)
-    tags = dynamo_store.bucket("tags")
-    tags.set_of("ann").add("new", ttl=ttl)
-    tags.set_of("ann").add("old")
-    assert tags.ttl("ann") == pytest.approx(HOLD_S, abs=60)
+EDITS = ("Bucket.update", "SetOf.add", "SetOf.remove", "MapOf.change")
+
+
+async def check_that_edits_restart_the_bucket_ttl_unless_permanent(store, name, resolver=None):
+    await store.admin.set_bucket(name, ttl=HOLD_S, resolver=resolver)
+    bucket = store.bucket(name, codec="json")
+    for call in EDITS:
+        create, edit = WRITES[call]
+        await create(bucket, f"{call} never", NEVER)
+        await create(bucket, f"{call} persisted", None)
+        await bucket.expire(f"{call} persisted", NEVER)
+        await create(bucket, f"{call} short", 50)
+        await create(bucket, f"{call} long", 5000)
+        ttls = []
+        for key in ("never", "persisted", "short", "long", "new"):
+            await edit(bucket, f"{call} {key}", None)
+            ttls.append(await bucket.ttl(f"{call} {key}"))
+        assert ttls == [None, None, *[pytest.approx(HOLD_S, abs=60)] * 3], call
+
+
+@pytest.mark.parametrize(
+    ("name", "resolver"), [("tags", None), ("tags", "fields"), ("strong/tags", None)]
+)
+async def test_an_edit_restarts_the_bucket_ttl_unless_the_value_is_permanent(name, resolver):
+    async with dynamo_py.open_node(None) as node:
+        await check_that_edits_restart_the_bucket_ttl_unless_permanent(node.store, name, resolver)
+
+
+@pytest.mark.slow
+def test_an_edit_leaves_a_value_permanent_in_a_cluster():
+    async def main(sim):
+        for name in ("tags", "strong/tags"):
+            await check_that_edits_restart_the_bucket_ttl_unless_permanent(sim.store, name)
+
+    Simulation(seed=1, nodes=4, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("name", ["tags", "strong/tags"])
+async def test_concurrent_changes_leave_a_set_permanent(name):
+    async with dynamo_py.open_node(None) as node:
+        await node.store.admin.set_bucket(name, ttl=HOLD_S)
+        tags = node.store.bucket(name)
+        await add_member(tags, "k", NEVER)
+        async with trio.open_nursery() as nursery:
+            for member in "abcdef":
+                nursery.start_soon(tags.set_of("k").add, member)
+        assert await tags.ttl("k") is None
+
+
+def test_a_transaction_restarts_the_bucket_ttl_unless_it_edits_a_permanent_value(dynamo_store):
+    dynamo_store.admin.set_bucket("strong/seats", ttl=HOLD_S)
+    seats = dynamo_store.bucket("strong/seats", codec="json")
+    for key in ("read", "unread", "deleted"):
+        seats.put(key, "sold", ttl=NEVER)
+    seats.put("held", "held", ttl=5000)
+    keys = ["read", "written", "unread", "deleted", "held", "new"]
+
+    def edit(tx):
+        tx.read_many(seats, ["read", "deleted", "held", "new"])
+        tx.write(seats, "written", "sold", ttl=NEVER)
+        tx.delete(seats, "deleted")
+        for key in keys * 2:
+            tx.write(seats, key, "edited")
+
+    dynamo_store.transaction(edit)
+    assert list(map(seats.ttl, keys)) == [None, None, *[pytest.approx(HOLD_S, abs=60)] * 4]
+
+
+@pytest.mark.parametrize("name", ["seats", "strong/seats"])
+def test_an_update_does_not_undo_a_concurrent_removal_of_the_expiry_time(dynamo_store, name):
+    dynamo_store.admin.set_bucket(name, ttl=HOLD_S)
+    seats = dynamo_store.bucket(name, codec="json")
+    seats.put("14C", "held")
+    seats.update("14C", lambda held: seats.expire("14C", NEVER) and "edited")
+    assert (seats.get("14C").one(), seats.ttl("14C")) == ("edited", None)
+
+
+@pytest.mark.parametrize("name", ["seats", "strong/seats"])
+def test_the_bucket_ttl_does_not_revive_a_value_that_expires_in_an_update(dynamo_store, name):
+    dynamo_store.admin.set_bucket(name, ttl=20)
+    seats = dynamo_store.bucket(name, codec="json")
+    seats.put("14C", "held")
+
+    def edit(held):
+        dynamo_store.advance_clock(21)
+        return "edited" if held else UNCHANGED
+
+    seats.update("14C", edit, timeout=60)
+    assert not seats.get("14C").exists
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.field_changes import Baseline, FieldChange, split_context
-from dynamo_py.causality.siblings import IF_NOT_EXPIRED
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED, NEVER_EXPIRES
 from dynamo_py.client import strong
 from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.results import (
@@ -67,6 +67,7 @@ from dynamo_py.client.updates.update_queue import (
 )
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.client.values.markers import DELETE, UNCHANGED
+from dynamo_py.client.values.origins import Origins
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -126,8 +127,8 @@ class Target(Struct, frozen=True):
     codec: Callable[[], Codec]
     fetched: Callable[[str | bytes, wire.Fetched], Fetched]
     undecoded: Callable[[str | bytes, wire.Fetched], Fetched]
-    encoded: Callable[[Any, Sequence[bytes]], bytes]
-    """Encodes a value, given the encoded values that it replaces."""
+    encoded: Callable[[Any, Sequence[bytes], Origins | None], bytes]
+    """Encodes a value, given the encoded values that it replaces and its elements' origins."""
     write: SendWrite
     has_new_codec: Callable[[Codec, Countdown], Awaitable[bool]]
     """Asks the cluster whether the bucket's codec differs from the given codec."""
@@ -169,6 +170,8 @@ class Update:
         """The value in this update's latest draft."""
         self._deletes_nothing = False
         """Whether this update's latest draft deletes only values that have already expired."""
+        self._origins: Origins | None = None
+        """The list elements of the value that the function has last received."""
         self._field_change: FieldChange | None = None
         """The record of changed fields in the draft that has this update's value."""
         self._kept: Fetched | None = None
@@ -338,6 +341,7 @@ class Update:
         """Run the user's function once, and return its result."""
         self._watch = watch = Watch(self._requests.writes.destination, self._watch)
         watch.read.add(self._target.routing_key)
+        self._origins = self._target.codec().origins_in(value)
         with watch:
             changed = _checked(self._change(value))
         if self._enclosing and changed is not UNCHANGED:
@@ -436,16 +440,18 @@ class Update:
             return Draft(data=None, ttl_ms=0, context=before.context)
         change = None
         if isinstance(origin, _ByField):
-            data = self._target.encoded(value, ())
-            data, change = prepared_update(self._target.codec(), *origin, value, data)
+            data = self._target.encoded(value, (), None)
+            codec = self._target.codec().for_edit(self._origins, value)
+            data, change = prepared_update(codec, *origin, value, data)
         else:
-            data = self._target.encoded(value, origin)
+            data = self._target.encoded(value, origin, self._origins)
         # Decode the value again, so that the caller gets it as a read would return it.
         self._value = self._decoded(data)
         self._field_change = change
         draft = replace(before, data=data, change=change)
         lifetime = self._lifetime
-        if lifetime is not UNSPECIFIED or self._target.properties.ttl_ms:
+        # The bucket's TTL restarts for an expiring value, but a permanent one stays permanent.
+        if lifetime is not UNSPECIFIED or (draft.ttl_ms and self._target.properties.ttl_ms):
             # This special `expiry_seen` makes the put fail if the value has expired meanwhile.
             seen = IF_NOT_EXPIRED if draft.checks_expiry else None
             return replace(
@@ -577,7 +583,9 @@ def unchanged_draft(found: Fetched, read: wire.Fetched, *, checks_expiry: bool =
     left_ms = ttl_ms(ttl_of(found))
     # With this, a node notices an `expire` that follows the read, and keeps its expiry time.
     expiry_seen = expiry_timestamp_in(read) if found.exists else None
-    expires_ms = read.now_ms + left_ms if left_ms else None
+    expires_ms = None
+    if found.exists:  # An exact time also keeps the bucket's TTL away from a permanent value.
+        expires_ms = read.now_ms + left_ms if left_ms else NEVER_EXPIRES
     return Draft(None, left_ms, plain_context(found), expiry_seen, expires_ms, checks_expiry)
 
 

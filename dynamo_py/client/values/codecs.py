@@ -16,12 +16,15 @@ import msgspec
 from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
 from dynamo_py.causality.field_changes import Digests, digests_of
 from dynamo_py.client.values.markers import DELETE, UNCHANGED
+from dynamo_py.client.values.origins import Origins
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.client.values.stored_forms import Form, keep_mark
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.value_types import V
+
+KeepUnknown = Callable[[bytes, Sequence[bytes]], bytes]
 
 
 class ValueCodec(Protocol[V]):
@@ -42,7 +45,7 @@ class Codec(msgspec.Struct, frozen=True):
     name: str
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
-    keep_unknown: Callable[[bytes, Sequence[bytes]], bytes] | None = None
+    keep_unknown: KeepUnknown | None = None
     """Adds the fields and the mark that ``decode`` ignores in the values that an update replaces to
     the update's encoded result. None if ``decode`` ignores nothing."""
     model: object = None
@@ -58,6 +61,18 @@ class Codec(msgspec.Struct, frozen=True):
     """Hashes the fields of an instance, if this is the codec of a typed bucket."""
     stored_digests: Callable[[bytes], Digests | None] = digests_of
     """Hashes the fields of stored JSON without decoding it, for comparison with ``digests``."""
+    keep_unknown_of_edit: Callable[[Origins, Any], KeepUnknown] | None = None
+    """Builds the ``keep_unknown`` of `for_edit`, if this is the codec of a typed bucket."""
+
+    def origins_in(self, read: Any) -> Origins | None:
+        """Note the list elements of a decoded value before a function edits it, for `for_edit`."""
+        return None if self.keep_unknown_of_edit is None else Origins(read)
+
+    def for_edit(self, origins: Origins | None, value: Any) -> Codec:
+        """Return a codec that recognizes the list elements of ``origins`` in ``value``."""
+        if origins is None or self.keep_unknown_of_edit is None:
+            return self
+        return msgspec.structs.replace(self, keep_unknown=self.keep_unknown_of_edit(origins, value))
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the codec as the call that builds it, because its functions may be closures."""

@@ -37,7 +37,7 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
     if isinstance(written, set | frozenset) and written == read:
         return _difference_in_equal_sets(written, read, path)
     # The parts are the fields or elements of a value. A scalar has None.
-    before, after = _parts(written), _parts(read)
+    before, after = parts_of(written), parts_of(read)
     if before is None or after is None:
         return None if _is_equivalent(written, read) else (path, _reason(written, read))
     # A tuple that is read back as a list is no difference, but another class is.
@@ -113,7 +113,7 @@ def _values(field: Any) -> Any:
     return field.value if isinstance(field, Enum) else field
 
 
-def _parts(value: Any) -> Mapping[Any, Any] | None:
+def parts_of(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields or elements of ``value`` by name or index, or None if it has none."""
     kind: type = type(value)
     if (names := _field_names(kind)) is not None:
@@ -174,7 +174,7 @@ def fill_in_defaults(value: Any) -> None:
 
     msgspec leaves such a default in the class when it decodes, and then omits it when it encodes.
     """
-    parts = _parts(list(value) if isinstance(value, set | frozenset) else value) or {}
+    parts = parts_of(list(value) if isinstance(value, set | frozenset) else value) or {}
     if is_dataclass(value) and hasattr(value, "__dict__"):
         for name in parts.keys() - vars(value).keys():
             if parts[name] is getattr(type(value), name, _ABSENT):
@@ -187,7 +187,7 @@ def fill_in_defaults(value: Any) -> None:
 
 def opaque_states(value: Any) -> Iterator[object]:
     """Yield the attributes of each object in ``value`` that `are_alike` cannot compare."""
-    if (parts := _parts(value)) is not None:
+    if (parts := parts_of(value)) is not None:
         for each in parts.values():
             yield from opaque_states(each)
     elif value is not None and _is_opaque(value):

@@ -12,14 +12,14 @@ does not declare.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache, partial
 from typing import Any
 
 from dynamo_py.causality.field_changes import Digests, digests_of
-from dynamo_py.client.values.codecs import Codec, refuse_non_value
+from dynamo_py.client.values.codecs import Codec, KeepUnknown, refuse_non_value
 from dynamo_py.client.values.converters import Converter, Converters, explain
 from dynamo_py.client.values.differences import (
     are_alike,
@@ -28,6 +28,7 @@ from dynamo_py.client.values.differences import (
     opaque_states,
     unordered,
 )
+from dynamo_py.client.values.origins import Origins, Path
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
@@ -39,6 +40,8 @@ from dynamo_py.observability.printable import excerpt
 MODELS_CACHED_MAX = 512
 """Maximum number of models whose codecs are cached. Building a codec can take milliseconds, and
 programs call `Store.bucket` for every request."""
+
+_Moves = Callable[[], Iterable[tuple[Path, Path]]] | None
 
 
 def model_codec(model: object) -> Codec:
@@ -63,6 +66,7 @@ def _new_codec(model: object) -> Codec:
         typed.mark,
         typed.digests,
         typed.stored_digests,
+        typed.keep_unknown_of_edit,
     )
 
 
@@ -137,30 +141,35 @@ class _Model:
             f" {_about(field, reason)}"
         )
 
-    def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
+    def keep_unknown_of_edit(self, origins: Origins, value: Any) -> KeepUnknown:
+        """Return `keep_unknown` for ``value``, an edit of the instance in ``origins``."""
+        return partial(self.keep_unknown, moves=partial(origins.moves, value))
+
+    def keep_unknown(self, data: bytes, replaced: Sequence[bytes], moves: _Moves = None) -> bytes:
         """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
         ``data`` is the result of an update, in the model's own form. ``replaced`` has the stored
-        siblings that the update replaces, which may be in the other library's form.
+        siblings that the update replaces, which may be in the other library's form. Raises
+        `InvalidRequest` if it is unclear to which list element an unknown field belongs.
         """
         form_of = self._converters.form_of
         own = self.mark
         # If the siblings differ in form, only those with unknown fields determine the result's.
         if len(set(map(form_of, replaced))) > 1:
-            replaced = list(filter(self._has_unknown_fields, replaced))
+            replaced, moves = list(filter(self._has_unknown_fields, replaced)), None
         form = merged_form(map(form_of, replaced)) or own
         if form is own:
-            return self._with_unknown_fields(data, replaced, own)
+            return self._with_unknown_fields(data, replaced, own, moves)
         # An unknown field may hold bytes, so a value that has any must keep its stored form.
         converter = self._converters.converter(form)
         try:
             converted = with_mark(self._checked(self.decode(data), converter), form)
         except InvalidRequest:
             # The value cannot be converted, which matters only if there are unknown fields.
-            if self._with_unknown_fields(data, replaced, own) == data:
+            if self._with_unknown_fields(data, replaced, own, moves) == data:
                 return data
             raise
-        kept = self._with_unknown_fields(converted, replaced, form)
+        kept = self._with_unknown_fields(converted, replaced, form, moves)
         # If no unknown field was added, use the model's own form after all.
         return data if kept == converted else kept
 
@@ -168,10 +177,10 @@ class _Model:
         form = self._converters.form_of(stored)
         read = self._complete(self.decode(stored))
         known = with_mark(self._converters.converter(form).dump(read), form)
-        return self._with_unknown_fields(known, [stored], form) != known
+        return self._with_unknown_fields(known, [stored], form, None) != known
 
     def _with_unknown_fields(
-        self, data: bytes, replaced: Sequence[bytes], form: Form | None
+        self, data: bytes, replaced: Sequence[bytes], form: Form | None, moves: _Moves
     ) -> bytes:
         """Add the unknown fields of ``replaced`` to ``data``, which has and keeps ``form``."""
         dump, load = self._converters.converter(form)
@@ -185,7 +194,7 @@ class _Model:
         def round_trip(stored: bytes) -> bytes:
             return with_mark(dump(self._complete(self._load(stored))), form)
 
-        kept = with_unknown_fields(data, replaced, round_trip, are_read_alike, self._aliases)
+        kept = with_unknown_fields(data, replaced, round_trip, are_read_alike, self._aliases, moves)
         return data if kept is data else with_mark(kept, form)
 
     def digests(self, value: Any) -> Digests | None:

@@ -5,6 +5,10 @@ every such update would delete the fields that the new code has added.
 
 A field is *unknown* if it disappears when the stored JSON is converted to the model and back.
 
+A list element has no name by which to find it again. If it has unknown fields, and an element of
+the result may or may not be its new version, the update fails. Keeping the fields could give them
+to another element, and dropping them could lose data.
+
 Throughout this module, ``old`` is a part of the stored JSON, ``known`` is that part after the
 conversion, and ``new`` is a part of the JSON that the update writes.
 """
@@ -13,7 +17,7 @@ from __future__ import annotations
 
 import operator
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -22,7 +26,10 @@ import msgspec
 
 from dynamo_py.client.values.differences import unordered
 from dynamo_py.client.values.exact_numbers import parse_exactly
+from dynamo_py.client.values.origins import Path, part_at
+from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.printable import excerpt
 
 log = get_logger(__name__)
 
@@ -30,6 +37,11 @@ _format = msgspec.json.encode
 
 ORDER_CHECKS_MAX = 256
 """Maximum number of times that an update checks the order of the lists in a stored value."""
+COMPARISONS_MAX = 100_000
+"""Maximum number of pairs of a missing and a new list element that an update compares. Any further
+pairs count as ambiguous."""
+ID = "id"
+"""The field that identifies an element within its list."""
 
 
 class _Unknown(NamedTuple):
@@ -40,6 +52,14 @@ class _Unknown(NamedTuple):
     value: Any
     has_moved: bool
     """Whether the object was found in another place than the one where it was stored."""
+
+
+class _Departed(NamedTuple):
+    """A part of the stored value that has left its place."""
+
+    old: Any
+    known: Any
+    is_element: bool
 
 
 class _Order:
@@ -168,12 +188,16 @@ def with_unknown_fields(
     round_trip: Callable[[bytes], bytes],
     are_read_alike: Callable[[bytes, bytes], bool],
     aliases: Mapping[str, str],
+    moves: Callable[[], Iterable[tuple[Path, Path]]] | None,
 ) -> bytes:
     """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
     ``replaced`` is ordered oldest first, and the newest value of a field wins. ``round_trip``
     converts JSON to the model and back. ``are_read_alike`` tests whether the model reads the same
     instance from two documents. ``aliases`` has the Python name for each alias in the model.
+    ``moves`` returns the result of `Origins.moves`, if ``data`` was derived from an instance.
+
+    Raises `InvalidRequest` if it is unclear to which list element an unknown field belongs.
     """
     rewrite = partial(_rewritten, round_trip)
     # A value that the conversion leaves unchanged has no unknown fields.
@@ -184,14 +208,26 @@ def with_unknown_fields(
         new = parse_exactly(data)
         unknown: list[_Unknown] = []
         lost: set[str] = set()
+        matchings = []
         for old, known in pairs:
             matching = _Matching(_Order(known, partial(rewrite, old), are_read_alike), aliases)
-            matching.match(parse_exactly(old), new)
+            # With siblings, the paths refer to the resolver's result, and not to a stored value.
+            matching.match(parse_exactly(old), new, moves() if moves and len(replaced) == 1 else ())
+            matchings.append(matching)
             unknown += matching.unknown
             lost |= matching.lost
     except ValueError:
         log.warning("an update cannot keep unknown fields of a value that is not standard JSON")
         return data
+    # An element that comes unchanged from one sibling is no new version of another's element.
+    stored = [rewrite(old) for old in replaced] if len(replaced) > 1 else []
+    if ambiguous := set().union(*(each.ambiguous(stored) for each in matchings)):
+        raise InvalidRequest(
+            "cannot tell which list elements should keep the stored fields"
+            f" {excerpt(', '.join(sorted(ambiguous)))}, which the model does not know. Nothing was"
+            " written: change the elements in place, give them a unique field 'id', or add the"
+            " fields to the model"
+        )
     if lost:
         _warn_of_loss(lost)
     if not unknown:
@@ -246,7 +282,8 @@ class _Matching:
     """Finds the object in a new document that belongs to each object of one stored value.
 
     1. An object that has a name, as a field or as an entry of a dict, is matched by that name.
-    2. An element of a list is matched by content within its list, because positions shift.
+    2. An element of a list is matched with the same Python object. Failing that, it is matched by
+       content or by its `ID` within its list, because positions shift.
     3. An object that has left its place is matched by content with the objects that are new in
        theirs, anywhere in the document. A changed object cannot be told from a new object, which
        must not inherit the fields of another.
@@ -261,28 +298,88 @@ class _Matching:
         self.unknown: list[_Unknown] = []
         self.lost: set[str] = set()
         """The names of the unknown fields whose objects may still exist, but were not found."""
-        self._departed: deque[tuple[Any, Any]] = deque()
-        """The ``old`` and ``known`` form of the parts that have left their places."""
+        self._ambiguous: set[str] = set()
+        """The unknown fields of elements that the model cannot tell apart."""
+        self._departed: deque[_Departed] = deque()
+        self._missing: list[tuple[dict[str, Any], set[str]]] = []
+        """The ``known`` form of each element that was not found, and the unknown fields in it."""
+        self._successors: dict[int, dict[str, Any]] = {}
+        """The new form of each element that is the same Python object, by `id` of ``known``."""
+        self._claimed: set[int] = set()
+        """The `id` of each value in `_successors`."""
+        self._paired: set[int] = set()
+        """The `id` of each object in the new document that has been matched."""
+        self._places: dict[int, set[tuple[int, str, int]]] = {}
+        """The positions of the unmatched elements by `id`, from the start and among the matched."""
+        self._has_stored_id: set[int] = set()
+        """The `id` of each missing element whose `ID` is stored, rather than a default."""
         self._arrived: list[Any] = []
         """The parts of the new document that are new in their places."""
         self._changed: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
         """The ``old``, ``known`` and new form of the changed objects that were matched by name."""
 
-    def match(self, old: Any, new: Any) -> None:
+    def match(self, old: Any, new: Any, moves: Iterable[tuple[Path, Path]]) -> None:
         """Fill `unknown` and `lost` for a stored value and the result of its update."""
+        for source, target in moves:
+            known = part_at(self._order.document, source, self._aliases)
+            successor = part_at(new, target, self._aliases)
+            if type(known) is type(successor) is dict:
+                self._successors[id(known)] = successor
+                self._claimed.add(id(successor))
         self._pair(old, self._order.document, new, has_moved=False)
         self._report_replacements()
         # The search is needed only if a part that has left its place has unknown fields.
-        if any(_names_in(before) - _names_in(read) for before, read in self._departed):
+        if any(_names_in(before) - _names_in(read) for before, read, _ in self._departed):
             self._follow_moves()
+
+    def ambiguous(self, siblings: Sequence[bytes]) -> set[str]:
+        """Return the unknown fields that may belong to a new element, but need not."""
+        if not self._missing:
+            return self._ambiguous
+        stored = {_format(each) for data in siblings for each in _objects_in(parse_exactly(data))}
+        new = [each for each in self._unmatched_in(self._arrived) if _format(each) not in stored]
+        ids = {_format(each[ID]) for each in new if each.get(ID) is not None}
+        without_id = [each for each in new if each.get(ID) is None]
+        ambiguous, comparisons = set(self._ambiguous), 0
+        for known, names in self._missing:
+            has_id = id(known) in self._has_stored_id
+            candidates = without_id if has_id else new
+            comparisons += len(candidates)
+            if (
+                (has_id and _format(known[ID]) in ids)
+                or comparisons > COMPARISONS_MAX
+                or any(self._may_be_edit(known, each) for each in candidates)
+            ):
+                ambiguous |= names
+        return ambiguous
+
+    def _may_be_edit(self, known: dict[str, Any], new: dict[str, Any]) -> bool:
+        """Return whether ``new`` has taken the place of the element ``known``, or resembles it."""
+        if self._places.get(id(known), set()) & self._places.get(id(new), set()):
+            return True
+        if not (new and (known.keys() <= new.keys() or new.keys() <= known.keys())):
+            return False
+        differing = {name for name in known.keys() & new.keys() if known[name] != new[name]}
+        texts = {name for name, each in known.items() if isinstance(each, str) and each}
+        return len(differing) < 2 or not texts or not texts <= differing
+
+    def _unmatched_in(self, parts: list[Any]) -> list[dict[str, Any]]:
+        """Return the objects in ``parts`` of the new document that are not matched yet."""
+        objects = {id(each): each for each in _objects_in(parts)}
+        return [
+            each
+            for number, each in objects.items()
+            if number not in self._paired and number not in self._claimed
+        ]
 
     def _pair(self, old: Any, known: Any, new: Any, *, has_moved: bool) -> None:
         """Match a part with the part ``new``, and collect its unknown fields at any depth."""
         if type(old) is type(known) is type(new) is dict:
+            self._paired.add(id(new))
             # The model also reads a field that was stored by name, but writes it under its alias.
             names = {alias: self._aliases.get(alias) for alias in known if alias not in old}
             old = old | {alias: old[name] for alias, name in names.items() if name in old}
-            if known != new:
+            if known != new and id(new) not in self._claimed:
                 self._changed.append((old, known, new))
             for name, value in old.items():
                 if name not in known:
@@ -290,56 +387,126 @@ class _Matching:
                 elif name in new:
                     self._pair(value, known[name], new[name], has_moved=has_moved)
                 else:
-                    self._departed.append((value, known[name]))
+                    self._departed.append(_Departed(value, known[name], is_element=False))
             self._arrived += [each for name, each in new.items() if name not in old]
         elif type(old) is type(known) is type(new) is list:
-            if self._is_in_order(old, known):
-                self._pair_elements(old, known, new, has_moved=has_moved)
-            else:
-                self._arrived.append(new)
+            self._pair_elements(self._elements(old, known), new, has_moved=has_moved)
         # The update has replaced the part with a value of another JSON type.
         elif isinstance(known, dict | list) or isinstance(new, dict | list):
-            self._departed.append((old, known))
+            self._departed.append(_Departed(old, known, is_element=False))
             self._arrived.append(new)
 
-    def _is_in_order(self, old: list[Any], known: list[Any]) -> bool:
-        """Return whether the model keeps the order of a list. If not, its fields are lost."""
+    def _elements(self, old: list[Any], known: list[Any]) -> list[tuple[Any, Any]]:
+        """Return the ``old`` and ``known`` form of each element, in the order of ``known``."""
         if self._order.is_kept(old, known):
-            return True
-        self.lost |= _names_in(old) - _names_in(known)
-        return False
+            return list(zip(old, known, strict=True))
+        # The model sorts or filters the list, so the instance's indexes may differ from these.
+        for each in _objects_in(known):
+            self._claimed.discard(id(self._successors.pop(id(each), None)))
+        if not (names := _names_in(old) - _names_in(known)):
+            return [(read, read) for read in known]
+        # Group by the fields that the model passes on as they are, to avoid quadratic time.
+        objects = [each for each in (*old, *known) if type(each) is dict]
+        shared = [
+            name
+            for name in (objects[0] if objects else ())
+            if all(type(each.get(name)) in (str, int) for each in objects)
+        ]
+
+        def key_of(element: Any) -> bytes:
+            return _format([element[name] for name in shared] if type(element) is dict else None)
+
+        groups: defaultdict[bytes, list[Any]] = defaultdict(list)
+        for before in old:
+            groups[key_of(before)].append(before)
+        elements = []
+        for read in known:
+            sources = {_format(each): each for each in groups[key_of(read)] if _agree(each, read)}
+            if len(sources) != 1:
+                self._ambiguous |= names
+                return [(read, read) for read in known]
+            elements.append((*sources.values(), read))
+        return elements
 
     def _pair_elements(
-        self, old: list[Any], known: list[Any], new: list[Any], *, has_moved: bool
+        self, elements: list[tuple[Any, Any]], new: list[Any], *, has_moved: bool
     ) -> None:
-        """Match the equal elements of two lists. The others count as departed or as arrived."""
-        unmatched: defaultdict[bytes, deque[Any]] = defaultdict(deque)
-        for element in new:
-            unmatched[_format(element)].append(element)
-        for before, read in zip(old, known, strict=True):
-            if same := unmatched[_format(read)]:
-                self._pair(before, read, same.popleft(), has_moved=has_moved)
+        """Match the elements of two lists. The others count as departed or as arrived."""
+        matches = self._matches(elements, new)
+        for index, (before, read) in enumerate(elements):
+            if index in matches:
+                self._pair(before, read, new[matches[index]], has_moved=has_moved)
             else:
-                self._departed.append((before, read))
-        self._arrived += [element for same in unmatched.values() for element in same]
+                self._departed.append(_Departed(before, read, is_element=True))
+        matched = set(matches.values())
+        self._arrived += [each for index, each in enumerate(new) if index not in matched]
+        for side, indexes in (([read for _, read in elements], set(matches)), (new, matched)):
+            unmatched = (index for index in range(len(side)) if index not in indexes)
+            for count, index in enumerate(unmatched):
+                places = {(id(new), "index", index), (id(new), "gap", index - count)}
+                self._places[id(side[index])] = places
+
+    def _matches(self, elements: list[tuple[Any, Any]], new: list[Any]) -> dict[int, int]:
+        """Return the index in ``new`` of each of the ``elements`` that can be recognized there."""
+        indexes = {id(each): index for index, each in enumerate(new)}
+        equal: defaultdict[bytes, deque[int]] = defaultdict(deque)
+        for index, each in enumerate(new):
+            if id(each) not in self._claimed:
+                equal[_format(each)].append(index)
+        matches: dict[int, int] = {}
+        first_match: dict[bytes, Any] = {}
+        for index, (before, read) in enumerate(elements):
+            if (successor := self._successors.get(id(read))) is not None:
+                if id(successor) in indexes:
+                    matches[index] = indexes[id(successor)]
+            elif same := equal[content := _format(read)]:
+                matches[index] = same.popleft()
+                first_match.setdefault(content, before)
+            elif (twin := first_match.get(content, before)) != before:
+                # Only some of several elements remain, which differ only in unknown fields.
+                self._ambiguous |= _names_in([twin, before]) - _names_in(read)
+        free = {index for same in equal.values() for index in same}
+        if free and len(matches) < len(elements):
+            old_ids, new_ids = _by_id(read for _, read in elements), _by_id(new)
+            for index, (before, read) in enumerate(elements):
+                if index in matches or id(read) in self._successors or type(before) is not dict:
+                    continue
+                key = _format(read.get(ID)) if ID in before and type(read) is dict else b""
+                if key in old_ids and key in new_ids and indexes[id(new_ids[key])] in free:
+                    matches[index] = indexes[id(new_ids[key])]
+        return matches
 
     def _follow_moves(self) -> None:
         """Match the objects that have left their places with the objects that have arrived."""
         # Comparing each departed object with all others would take quadratic time.
         groups: defaultdict[bytes, list[Any]] = defaultdict(list)
-        for each in _objects_in(self._arrived):
-            groups[self._order.group_of(each)].append(each)
-        unmatched: list[tuple[Any, Any]] = []
-        while groups and self._departed:
-            old, known = self._departed.popleft()
-            group = groups[self._order.group_of(known)]
-            if (index := self._order.index_of(known, group)) is not None:
-                self._pair(old, known, group.pop(index), has_moved=True)
-            else:
-                unmatched += self._take_apart(old, known)
+        grouped_count = 0
+        named: list[tuple[Any, Any]] = []
+        while self._departed:
+            # Matching an object that has both moved and changed can add to the arrived parts.
+            for each in self._unmatched_in(self._arrived[grouped_count:]):
+                groups[self._order.group_of(each)].append(each)
+            grouped_count = len(self._arrived)
+            old, known, is_element = self._departed.popleft()
+            if (new := self._successors.get(id(known))) is None:
+                group = groups[self._order.group_of(known)]
+                while group and id(group[0]) in self._paired:  # It has moved inside its parent.
+                    del group[0]
+                index = self._order.index_of(known, group)
+                new = None if index is None else group.pop(index)
+            if new is not None and id(new) not in self._paired:
+                self._pair(old, known, new, has_moved=True)
+                continue
+            objects = list(self._take_apart(old, known))
+            if not (is_element and objects):
+                named += objects
+            elif names := {name for before, read in objects for name in before if name not in read}:
+                self._missing.append((known, names))
+                if old.get(ID) is not None and ID in known:
+                    self._has_stored_id.add(id(known))
         # Without a new object that resembles it, an object has simply been removed.
-        new_names = {name for group in groups.values() for each in group for name in each}
-        for old, known in unmatched:
+        new_names = {name for each in self._unmatched_in(self._arrived) for name in each}
+        for old, known in named:
             if not new_names.isdisjoint(known):
                 self.lost |= old.keys() - known.keys()
 
@@ -350,11 +517,17 @@ class _Matching:
         its own.
         """
         if type(old) is type(known) is dict:
+            old = self._with_aliases(old, known)
             yield old, known
             for name in known:
                 yield from self._take_apart(old.get(name), known[name])
-        elif type(old) is type(known) is list and self._is_in_order(old, known):
-            self._departed += zip(old, known, strict=True)
+        elif type(old) is type(known) is list:
+            self._departed += [_Departed(*each, True) for each in self._elements(old, known)]
+
+    def _with_aliases(self, old: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
+        """Rename the fields that were stored by name, and that the model writes under an alias."""
+        names = {self._aliases.get(alias): alias for alias in known if alias not in old}
+        return {names.get(name, name): value for name, value in old.items()}
 
     def _report_replacements(self) -> None:
         """Report the objects that seem to have replaced another object under its name.
@@ -364,7 +537,9 @@ class _Matching:
         """
         sources = [(old, known) for old, known, _ in self._changed]
         sources += [
-            (old, known) for old, known in self._departed if type(old) is type(known) is dict
+            (old, known)
+            for old, known, _ in self._departed
+            if type(old) is type(known) is dict and id(known) not in self._successors
         ]
         with_unknown = [(old, known) for old, known in sources if old.keys() - known.keys()]
         if not with_unknown:
@@ -381,6 +556,15 @@ class _Matching:
                 self.lost |= old.keys() - known.keys()
 
 
+def _by_id(elements: Iterable[Any]) -> dict[bytes, Any]:
+    """Return the elements that have a unique `ID`, by the JSON of that field."""
+    groups: defaultdict[bytes, list[Any]] = defaultdict(list)
+    for each in elements:
+        if type(each) is dict and each.get(ID) is not None:
+            groups[_format(each[ID])].append(each)
+    return {key: group[0] for key, group in groups.items() if len(group) == 1}
+
+
 def _objects_in(document: Any) -> Iterator[dict[str, Any]]:
     if isinstance(document, dict):
         yield document
@@ -395,6 +579,9 @@ def _agree(old: Any, known: Any) -> bool:
         return all(_agree(value, known[name]) for name, value in old.items() if name in known)
     if isinstance(old, list) and isinstance(known, list):
         return len(old) == len(known) and all(map(_agree, old, known))
+    # A model may turn ``1`` into ``1.0``, whose text `parse_exactly` keeps.
+    if type(old) is int and type(known) is msgspec.Raw:
+        return bytes(known) == b"%d.0" % old
     return bool(old == known)
 
 
@@ -416,5 +603,5 @@ def _without(names: set[str], document: Any) -> Any:
 
 
 def _warn_of_loss(names: set[str]) -> None:
-    event = "an update drops fields of list elements that its model does not know"
+    event = "an update drops fields that its model does not know"
     log.warning(event, fields=",".join(sorted(names)))

@@ -18,6 +18,8 @@ from functools import lru_cache
 import mmh3
 import msgspec
 
+from dynamo_py.causality.data_types import DATA_TYPES
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED
 from dynamo_py.cluster.maps.index_history import (
     IndexHistory,
     entry_with,
@@ -349,12 +351,17 @@ def _with_codec_for(
     return properties if codec else properties._replace(codec=index.codec)
 
 
+def is_edit(put: Put) -> bool:
+    """Return whether ``put`` changes a CRDT, or is an update that restarts its value's TTL."""
+    return put.data_type in DATA_TYPES or put.expiry_seen == IF_NOT_EXPIRED
+
+
 def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
     """Return ``put`` with the bucket's defaults for the quorums and TTL that it does not set."""
     quorum = apply_write_defaults(properties, put.quorum)
-    # A put without a value is a delete, which gets no default TTL. Only a new counter gets it, so
-    # the node that applies an addition must still be able to tell that it has no TTL of its own.
-    has_default = put.value is not None and put.data_type != "counter"
+    # A put without a value is a delete, which gets no default TTL. Nor does a permanent value,
+    # so the node that applies an edit must still be able to tell that it has no TTL of its own.
+    has_default = put.value is not None and not is_edit(put)
     ttl_ms = put.ttl_ms or (properties.ttl_ms if has_default else 0)
     if quorum is put.quorum and ttl_ms == put.ttl_ms:
         return put

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import logging
 import math
 import subprocess
 import sys
@@ -511,10 +510,7 @@ SortedPrices = Annotated[list[Price], pydantic.AfterValidator(sorted)]
 def test_elements_that_the_model_normalizes_keep_their_own_unknown_fields(model, amounts):
     old = [{"amounts": [amount], "note": amount} for amount in amounts]
     new = after_update(model, lambda same: same, old)
-    if model is SortedPrices and amounts != sorted(amounts):
-        assert new == [{"amounts": [amount]} for amount in sorted(amounts)]
-    else:
-        assert new == old
+    assert new == (sorted(old, key=lambda each: each["note"]) if model is SortedPrices else old)
 
 
 Sorted = Annotated[
@@ -522,20 +518,9 @@ Sorted = Annotated[
 ]
 
 
-@pytest.mark.parametrize(
-    ("model", "change", "expected"),
-    [
-        (list[Address], lambda old: [Address("c"), old[1]], [{"city": "c"}, {"city": "a", "z": 2}]),
-        (Sorted, lambda old: old, [{"city": "a"}, {"city": "b"}]),
-    ],
-)
-def test_an_element_that_cannot_be_matched_loses_its_unknown_fields_with_a_warning(
-    model, change, expected, caplog
-):
-    with caplog.at_level(logging.WARNING, "dynamo_py"):
-        new = after_update(model, change, [{"city": "b", "z": 1}, {"city": "a", "z": 2}])
-    assert new == expected
-    assert "fields=z" in caplog.text
+def test_the_elements_of_a_list_that_the_model_sorts_keep_their_unknown_fields():
+    old = [{"city": "b", "z": 1}, {"city": "a", "z": 2}]
+    assert after_update(Sorted, lambda same: same, old) == old[::-1]
 
 
 @dataclass
@@ -585,7 +570,7 @@ def test_elements_keep_their_unknown_fields_if_they_move_between_nested_lists(mo
 @pytest.mark.parametrize(
     ("model", "old", "new", "is_logged"),
     [
-        (dict[str, list[Address]], {"a": [{"city": "x", "z": 1}]}, {"b": [Address("y")]}, True),
+        (dict[str, Address], {"a": {"city": "x", "z": 1}}, {"b": Address("y")}, True),
         (dict[str, list[Address]], {"a": [{"city": "x", "z": 1}]}, {"a": [], "b": []}, False),
         (tuple[list[Address], Any], [[{"city": "x", "z": 1}], 0], ([], {"city": "x"}), True),
         (
@@ -605,8 +590,8 @@ def test_a_move_that_cannot_be_followed_is_logged_but_a_removal_is_not(
 
 def test_a_new_element_does_not_inherit_the_fields_of_an_equal_part_of_a_removed_element():
     old = [{"age": 1, "address": {"city": "Oslo", "zip": 1}}]
-    new = after_update(list[DataclassUser], lambda _: [DataclassUser(2, Address("Oslo"))], old)
-    assert new == [{"age": 2, "address": {"city": "Oslo"}}]
+    with pytest.raises(InvalidRequest, match="'zip'"):
+        after_update(list[DataclassUser], lambda _: [DataclassUser(2, Address("Oslo"))], old)
 
 
 class Article(BaseModel):
@@ -617,12 +602,8 @@ class Article(BaseModel):
 
 def test_an_unchanged_element_with_a_generated_default_keeps_its_unknown_fields():
     old = [{"name": name, "note": name} for name in "abc"]
-    new = after_update(list[Article], lambda items: [Article(name="d"), items[2], items[0]], old)
-    assert [(each["name"], each.get("note")) for each in new] == [
-        ("d", None),
-        ("c", "c"),
-        ("a", "a"),
-    ]
+    new = after_update(list[Article], lambda items: [Article(name="d"), *items[::-1]], old)
+    assert [each.get("note") for each in new] == [None, "c", "b", "a"]
 
 
 def test_an_element_does_not_inherit_the_unknown_fields_of_an_element_with_another_id():

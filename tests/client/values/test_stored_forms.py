@@ -425,11 +425,14 @@ def test_an_object_that_was_stored_by_name_keeps_its_unknown_fields_under_its_al
     assert updated["nextStop"] == {"tags": [], "route": [1], "new": 1}
 
 
-@pytest.mark.parametrize("name", ["tags", "route"])
-def test_another_order_changes_an_element_with_a_list_but_not_one_with_a_set(name):
-    stored = {"stops": [{name: [0, 8], "new": 1}]}  # The two numbers collide in a set.
-    updated = after_update(stored, Trip(stops=[{name: [8, 0]}]))
-    assert ("new" in updated["stops"][0]) == (name == "tags")
+def test_another_order_changes_an_element_with_a_list_but_not_one_with_a_set():
+    def reordered(name):
+        stored = {"stops": [{name: [0, 8], "new": 1}]}  # The two numbers collide in a set.
+        return after_update(stored, Trip(stops=[{name: [8, 0]}]))
+
+    assert "new" in reordered("tags")["stops"][0]
+    with pytest.raises(InvalidRequest, match="'new'"):
+        reordered("route")
 
 
 def test_moving_an_object_and_filling_its_place_causes_a_warning(caplog):
