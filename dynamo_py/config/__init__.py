@@ -33,6 +33,8 @@ CBOR_DEPTH_MAX = 100
 """Maximum nesting depth of a CBOR value."""
 BUCKET_BYTES_MAX = 256
 NAME_CHARACTERS_MAX = 64
+PROCESSES_MAX = 100
+"""Maximum number of nodes that one command runs."""
 ZONE_CHARACTERS_MAX = 256
 PARTITIONS_MAX = 16_384
 """Maximum number of partitions in a cluster."""
@@ -164,7 +166,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: Annotated[str, "--data"]
     """Data directory of the node, which is created if it does not exist. Each node needs its own
     directory."""
-    processes: Annotated[int, Bounds(1, 100)] = 1
+    processes: Annotated[int, Bounds(1, PROCESSES_MAX)] = 1
     """Number of nodes to run in order to use several cores: the second is named NAME-2, stores its
     data in DATA-2 and adds 10 to each port, and so on. Typically, run one node for each core that
     the store may use."""

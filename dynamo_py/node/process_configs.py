@@ -7,22 +7,23 @@
 The first node uses the given configuration unchanged, so you can change the number of nodes from
 one start to the next. If ``machine`` is not set, the other nodes use the first node's name for it.
 That is also the first node's default machine name.
+
+A *surplus* node has a number above ``processes``. `surplus_nodes` decides whether it runs.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from itertools import count
 from pathlib import Path
 
 import msgspec
 
-from dynamo_py.config import WILDCARDS, NodeConfig
+from dynamo_py.config import PROCESSES_MAX, WILDCARDS, NodeConfig
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.runtime.environment import Sisters
-from dynamo_py.storage.directory import NODE_FILE, read_identity
+from dynamo_py.storage.directory import holds_node, read_identity
 
 PORT_STEP = 10
 """The difference between the corresponding ports of consecutive nodes."""
@@ -36,33 +37,31 @@ _ADDRESSES = (
 )
 
 
-def configs_of(config: NodeConfig) -> list[NodeConfig]:
-    """Return the configuration of each of the ``config.processes`` nodes.
+def configs_of(config: NodeConfig, surplus: Sequence[int] = ()) -> list[NodeConfig]:
+    """Return the configuration of the ``config.processes`` nodes, and of the ``surplus`` numbers.
 
     Raises `InvalidRequest` if ports collide, are missing, or would exceed 65535.
     """
-    if config.processes == 1:
+    numbers = [*range(2, config.processes + 1), *surplus]
+    if not numbers:
         return [config]
-    configs = [config, *(_nth_config(config, number) for number in range(2, config.processes + 1))]
+    configs = [config, *(_nth_config(config, number) for number in numbers)]
     _refuse_collisions(configs)
     return configs
 
 
-def missing_nodes(config: NodeConfig) -> Iterator[tuple[str, str]]:
-    """Yield the name and directory of each node left over from a start with more processes."""
-    for number in count(config.processes + 1):
-        directory = _directory(config, number)
-        if not (Path(directory) / NODE_FILE).exists():
-            return
-        yield _numbered(config.name, number), directory
+def surplus_numbers(config: NodeConfig) -> list[int]:
+    """Return the numbers above ``config.processes`` for which a data directory exists."""
+    numbers = range(config.processes + 1, PROCESSES_MAX + 1)
+    return [each for each in numbers if holds_node(Path(directory_of_node(config, each)))]
 
 
-def sisters_of(first: NodeConfig) -> Sisters:
+def sisters_of(first: NodeConfig, surplus: Sequence[int] = ()) -> Sisters:
     """Return the nodes of this server, including those left over from a start with more."""
-    directories = [first.data_dir, *(_directory(first, n) for n in range(2, first.processes + 1))]
-    if "processes" in first.given:
-        directories += (directory for _, directory in missing_nodes(first))
-    names = (first.name, *(_numbered(first.name, n) for n in range(2, first.processes + 1)))
+    configured = range(1, first.processes + 1)
+    left_over = surplus_numbers(first) if "processes" in first.given else surplus
+    directories = [directory_of_node(first, number) for number in (*configured, *left_over)]
+    names = (first.name, *(numbered(first.name, n) for n in (*configured[1:], *surplus)))
     return Sisters(
         lambda: _stored_ids(directories), have_default_machine=not first.machine, names=names
     )
@@ -81,7 +80,7 @@ def directories_on_other_disks(config: NodeConfig) -> list[str]:
     """Return the additional nodes' directories that miss a disk mounted at the first node's."""
     if not os.path.ismount(config.data_dir):
         return []
-    directories = (_directory(config, number) for number in range(2, config.processes + 1))
+    directories = (directory_of_node(config, number) for number in range(2, config.processes + 1))
     return [each for each in directories if not (os.path.ismount(each) or os.path.islink(each))]
 
 
@@ -90,9 +89,10 @@ def _nth_config(first: NodeConfig, number: int) -> NodeConfig:
     addresses = {name: _nth_address(first, name, number) for name in _ADDRESSES}
     config = msgspec.structs.replace(
         first,
-        name=_numbered(first.name, number),
-        data_dir=_directory(first, number),
+        name=numbered(first.name, number),
+        data_dir=directory_of_node(first, number),
         machine=first.machine or first.name,
+        processes=max(2, first.processes),  # A surplus node has to know that it has sisters.
         seeds=first.seeds or (_local_peer_address(first),),
         # `expect` is the number of nodes that found the cluster. Only the first node on each
         # machine takes part in that. The others keep the setting only if it exceeds the number of
@@ -103,13 +103,17 @@ def _nth_config(first: NodeConfig, number: int) -> NodeConfig:
     return config.checked()
 
 
-def _numbered(name: str, number: int) -> str:
+def numbered(name: str, number: int) -> str:
+    """Return the name of node ``number``, from 2 upwards, given the first node's ``name``."""
     return f"{name}-{number}"
 
 
-def _directory(first: NodeConfig, number: int) -> str:
+def directory_of_node(first: NodeConfig, number: int) -> str:
+    """Return the data directory of node ``number``, counted from 1."""
+    if number == 1:
+        return first.data_dir
     # The absolute path avoids a name such as ".-2".
-    return _numbered(str(Path(first.data_dir).absolute()), number)
+    return numbered(str(Path(first.data_dir).absolute()), number)
 
 
 def _nth_address(first: NodeConfig, setting: str, number: int) -> str | None:
@@ -125,7 +129,7 @@ def _nth_address(first: NodeConfig, setting: str, number: int) -> str | None:
     if nth_port > 65535:
         raise InvalidRequest(
             f"{first.label(setting)}: {address} leaves no port for node {number} of"
-            f" {first.processes}: each takes the port {PORT_STEP} above the one before"
+            f" {max(number, first.processes)}: each takes the port {PORT_STEP} above the one before"
         )
     return f"{host}:{nth_port}"
 

@@ -119,6 +119,7 @@ def test_a_dead_process_is_left_to_the_service_of_its_machine():
     assert finding.culprit == "node a2"
     assert finding.remedy.startswith("look for a2 in the log of the service on machine a")
     assert "`dyn-cli check --machine a`" in finding.remedy
+    assert "`processes` is high enough" in finding.remedy
 
 
 def test_a_machine_whose_name_another_region_uses_is_named_with_its_region():

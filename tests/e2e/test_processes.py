@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +15,8 @@ import trio
 
 import dynamo_py
 from dyn_cli.bench.servers import used
+from dynamo_py.config import NodeConfig
+from dynamo_py.node.surplus_nodes import surplus_members
 from ports import free_ports
 
 pytestmark = pytest.mark.slow
@@ -23,11 +25,18 @@ pytestmark = pytest.mark.slow
 class Command:
     """`dyn-cli node run --processes 2`, and its nodes."""
 
-    def __init__(self, directory: Path, stderr: int | None = None) -> None:
-        port = free_ports(nodes=2)
+    def __init__(
+        self,
+        directory: Path,
+        stderr: int | None = None,
+        *,
+        port: int = 0,
+        options: Sequence[str] = ("--processes", "2"),
+    ) -> None:
+        self.port = port = port or free_ports(nodes=2)
         self.addresses = [f"127.0.0.1:{port}", f"127.0.0.1:{port + 10}"]
         self.log = directory / "log"
-        arguments = [sys.executable, "-P", "-m", "dyn_cli", "node", "run", "--processes", "2"]
+        arguments = [sys.executable, "-P", "-m", "dyn_cli", "node", "run", *options]
         arguments += ["--name", "n1", "--data", str(directory / "n1"), "--partitions", "16"]
         arguments += ["--listen", self.addresses[0], "--peer-listen", f"127.0.0.1:{port + 1}"]
         if stderr is None:
@@ -95,6 +104,23 @@ async def test_a_signal_stops_all_nodes_and_then_the_command(command):
     lines = command.log.read_text().splitlines()
     for name in ("n1", "n1-2"):
         assert any(line.startswith(f"{name} | ") and "node stopped" in line for line in lines)
+
+
+async def test_a_member_runs_without_the_setting_until_it_has_left(command, tmp_path):
+    await wait_both_up(command)
+    command.process.terminate()
+    await trio.to_thread.run_sync(command.process.wait, 60)
+    lowered = Command(tmp_path, port=command.port, options=())
+    try:
+        await wait_both_up(lowered)
+        assert "dyn-cli cluster leave n1-2" in lowered.log.read_text()
+        async with dynamo_py.connect(lowered.addresses[0]) as store:
+            await store.admin.leave("n1-2", force=True)
+        await wait_until(lambda: len(lowered.nodes()) == 1)
+    finally:
+        lowered.process.terminate()
+        await trio.to_thread.run_sync(lowered.process.wait, 60)
+    assert surplus_members(NodeConfig(name="n1", data_dir=str(tmp_path / "n1"))) == []
 
 
 async def test_a_node_yields_to_other_programs_but_its_syncs_do_not_wait_for_a_core(command):

@@ -12,8 +12,8 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.node.process_configs import (
     configs_of,
     directories_on_other_disks,
-    missing_nodes,
     sisters_of,
+    surplus_numbers,
 )
 from dynamo_py.storage.directory import NODE_FILE, NodeIdentity, write_identity
 
@@ -83,7 +83,11 @@ def test_nodes_that_were_started_with_more_processes_are_found(tmp_path):
         (tmp_path / f"data-{number}").mkdir()
         (tmp_path / f"data-{number}" / "node.json").touch()
     now = config(data_dir=str(tmp_path / "data"), processes=1)
-    assert [name for name, _ in missing_nodes(now)] == ["n1-2", "n1-3"]
+    assert surplus_numbers(now) == [2, 3, 5]
+    first, fifth = configs_of(now, [5])
+    assert first == now
+    assert (fifth.name, fifth.listen, fifth.machine) == ("n1-5", "127.0.0.1:7740", "n1")
+    assert sisters_of(now, [5]).names == ("n1", "n1-5")
 
 
 def test_only_intact_directories_tell_the_ids_of_a_machines_nodes(tmp_path):

@@ -99,7 +99,8 @@ def _start_advice(down: Sequence[NodeStatus], found: Situation) -> str:
     check = command("check --machine", "MACHINE" if others else first.title)
     return (
         f"look for {listed(names)} in the log of {found.machines.services(names)}, which restarts"
-        f" crashed processes by itself; if a process hangs or is missing, run {check} and restart"
+        " crashed processes by itself; if a process is missing, make sure that"
+        f" {code('processes')} is high enough; if it hangs or is missing, run {check} and restart"
         " the service"
     )
 

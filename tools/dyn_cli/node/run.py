@@ -60,20 +60,19 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
     from dynamo_py.errors import InvalidRequest
     from dynamo_py.node import process
     from dynamo_py.node.process_configs import configs_of, sisters_of
+    from dynamo_py.node.surplus_nodes import surplus_members
     from dynamo_py.node.systemd.notifications import notifier_of
     from dynamo_py.observability.log import log_to_stderr, set_logging
 
     log_to_stderr(time.monotonic)
     set_logging(config.log_level, config.log_format)
     _offer_security(config)
-    # `config.given` has the settings that the user has set explicitly.
-    if "processes" in config.given:
-        _warn_of_missing_nodes(config)
+    surplus = surplus_members(config)
     notifier = notifier_of(os.environ)
-    sisters = sisters_of(config)
-    if config.processes > 1:
+    sisters = sisters_of(config, surplus)
+    if config.processes > 1 or surplus:
         try:
-            configs = configs_of(config)
+            configs = configs_of(config, surplus)
         except InvalidRequest as error:
             raise usage_error(message_of(error)) from None
         _warn_of_other_disks(config)
@@ -166,17 +165,3 @@ def _run_supervised(config: NodeConfig, notifier: Notifier | None, sisters: Sist
         final_status = service.final_status(error) if service else None
         return final_status or status_of(error)
     return ExitStatus.DONE
-
-
-def _warn_of_missing_nodes(config: NodeConfig) -> None:
-    """Warn about each node that has data here, but no longer runs because ``--processes`` fell."""
-    from dynamo_py.node.process_configs import missing_nodes
-    from dynamo_py.observability.log import get_logger
-
-    for name, directory in missing_nodes(config):
-        get_logger("dynamo_py.node.processes").warning(
-            "a node is not started: processes was higher before. Its replicas are missing. Let it"
-            " leave the cluster while it runs (dyn-cli cluster leave), then delete its directory",
-            node=name,
-            directory=directory,
-        )
