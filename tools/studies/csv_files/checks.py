@@ -137,6 +137,8 @@ def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
         if at < len(cells):
             whole, mark, fraction = cells[at].partition(layout.decimal)
             point = "." if mark else ""
+            if mark and whole in ("", "-"):
+                whole += "0"
             cells[at] = re.sub("[.,]", "", whole) + point + fraction
     # Missing, null and empty cells all count as equal.
     width = max(len(cells), len(stored))

@@ -273,6 +273,32 @@ def test_scientific_notation_is_a_number(read):
     assert read("id,x\n1,1.2E+05\n2,1e-05\n3,0e0\n").column("x") == [120000, 0.00001, 0]
 
 
+def test_a_fraction_may_omit_its_leading_zero(read):
+    found = read("id,x\n1,.097\n2,-.5\n3,.5e3\n4,\n5,2\n")
+    assert (found.column("x"), found.said) == ([0.097, -0.5, 500, None, 2], "")
+    assert read("id;x\n1;,097\n2;-,5\n").column("x") == [0.097, -0.5]
+    assert read("id;x\n1;,5\n2;1.250\n", decimal=",").column("x") == [0.5, 1250]
+    assert read("id,x\n.5,.5\n").rows == [{"id": ".5", "x": 0.5}]
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        *("+.5", "+5", "5.", "5.e3", "+1e5", " 1e5", "01.5", "1.5D+03", "\u2212.5", "0\u00b75"),
+        *(".05%", "$.05", "-$5", "($5)", "(5 %)", "1_000", "1,00,000"),
+    ],
+)
+def test_a_column_with_another_spelling_of_numbers_is_reported(read, cell):
+    found = read(f'id,x\n1,"{cell}"\n2,"{cell}"\n')
+    assert found.column("x") == [cell, cell]
+    assert "x as text, since line 2" in found.said
+
+
+@pytest.mark.parametrize("missing", ["NA", ".", "#N/A", "NaN", "-Inf"])
+def test_a_few_numbers_among_placeholders_are_reported(read, missing):
+    assert "x as text" in read(f"id,x\n1,{missing}\n2,{missing}\n3,.5\n").said
+
+
 def test_a_key_stays_as_it_is_written(read):
     assert read("id;n\n1,5;1,5\n2,10;2\n").rows[0] == {"id": "1,5", "n": 1.5}
 

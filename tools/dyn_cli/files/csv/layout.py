@@ -34,7 +34,7 @@ _ROWS_COMPARED = 200
 """Maximum number of rows that are examined to detect the delimiter and the header."""
 _SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
 """Matches a first line such as ``sep=;``, which declares the delimiter for Excel."""
-_DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S[^\s@]*+@\S+\.\w++|\\N|[0-9a-f-]{32,36}")
+_DATA = re.compile(rb"[-+]?\.?\d[\d.,:/ T+-]*|\S[^\s@]*+@\S+\.\w++|\\N|[0-9a-f-]{32,36}")
 """Matches cells that are data rather than column names: numbers, dates, email addresses, NULL and
 UUIDs."""
 _LABELS_MAX = 20
@@ -46,7 +46,7 @@ _COMMENT = re.compile(rb"#(?!\d)")
 ``#1001``."""
 _TITLE_BYTES_MAX = 100
 """Maximum number of bytes of a skipped title line that are shown to the user."""
-_NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
+_NUMBER = re.compile(rb"[-+]?(?:\d+(?:[.,]\d+)?|\.\d+)")
 _TOTAL = re.compile(rb"(?:grand |sub)?totals?|sum|summe|gesamt|average|mean", re.I)
 """Matches the label of a row of totals, which spreadsheets often have above the header."""
 _SORT_LABEL = re.compile(rb"\W*(?:sorted|grouped) by\W", re.I)

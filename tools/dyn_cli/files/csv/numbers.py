@@ -27,17 +27,20 @@ _OTHER_MARK = {".": ",", ",": "."}
 def _number(mark: str, *, has_groups: bool) -> re.Pattern[bytes]:
     """Return a pattern for an empty cell or a number with the decimal separator ``mark``.
 
-    With ``has_groups``, the other mark may separate thousands.
+    With ``has_groups``, the other mark may separate thousands. A fraction may omit the zero before
+    its mark, as in ``.097``.
     """
     whole = r"0|[1-9]\d*"
     if has_groups:
         whole += rf"|[1-9]\d{{0,2}}(?:[{_OTHER_MARK[mark]}]\d{{3}})+"
-    return re.compile(rf"(?:-?(?:{whole})(?:[{mark}]\d+)?(?:[eE][+-]?\d+)?)?".encode())
+    fraction = rf"[{mark}]\d+"
+    unsigned = rf"(?:{whole})(?:{fraction})?|{fraction}"
+    return re.compile(rf"(?:-?(?:{unsigned})(?:[eE][+-]?\d+)?)?".encode())
 
 
 _PLAIN = {mark: _number(mark, has_groups=False) for mark in ".,"}
-"""For each decimal separator, a pattern that matches an empty cell or a number in JSON syntax with
-that separator."""
+"""For each decimal separator, a pattern that matches an empty cell or a number with that separator
+and no thousands separators."""
 _GROUPED = {mark: _number(mark, has_groups=True) for mark in ".,"}
 """Like `_PLAIN`, but the patterns also allow the other character as a thousands separator."""
 _THOUSANDS = re.compile(rb"-?[1-9]\d{0,2}[.,]\d{3}")
@@ -53,18 +56,31 @@ _CODE = re.compile(rb"\d{2,}[eE]\d+")
 only one digit before the exponent."""
 _SHORT_CODE = re.compile(rb"\d[eE]\d+")
 _ALMOST_A_NUMBER = re.compile(
-    r"[^\w\s]?\s?(?!0\d)(?:\d{1,3}(?:[., '\u2019]\d{3})+|\d+)(?:[.,]\d+)?\s?[^\w\s]?"
+    r"""
+    (?:[^\w\s]\s?){0,3}                                 # -$5, ($5), +5
+    (?: (?!0\d) (?:\d{1,3} (?:,\d\d)* (?:[.,_ '\u2019]\d{3})+ | \d+) (?:[.,]\d*)?  # 1,00,000 and 5.
+      | \d* [.,\u00b7] \d+                              # $.05, 01.5
+    )
+    (?:[eE][-+\u2212]?\d+ | [dD][-+]\d+)?               # Fortran writes 1.5D+03.
+    (?:\s?[^\w\s]){0,2}                                 # 5%, (5 %), 5-
+    """,
+    re.VERBOSE,
 )
-"""Matches a number with thousands separators, a currency sign, a percent sign or an unusual minus
-sign."""
+"""Matches a number with thousands separators, a currency sign, a percent sign, an unusual sign or
+exponent, or padding with zeros before a fraction."""
+_MISSING = re.compile(rb"\s*(?:[-.?]*|#?n/?a|null|none|[-+]?(?:nan|inf|infinity))\s*", re.I)
+"""Matches the usual placeholders for a missing or infinite number."""
 
 
 def as_json(cell: bytes, decimal: str) -> bytes:
     """Rewrite the number in ``cell`` in JSON syntax, with a decimal point and no thousands
     separators."""
     if decimal == ".":
-        return cell.replace(b",", b"")
-    return cell.replace(b".", b"").replace(b",", b".")
+        number = cell.replace(b",", b"")
+    else:
+        number = cell.replace(b".", b"").replace(b",", b".")
+    # JSON requires a digit before the point.
+    return number.replace(b".", b"0.", 1) if number.startswith((b".", b"-.")) else number
 
 
 @dataclass
@@ -185,7 +201,8 @@ class NumberFinder:
         the column is text. Returns None if the column is obviously text.
 
         Text is surprising if earlier blocks ``had_numbers``, if at most half of the cells are text,
-        or if the cell is almost a number, such as ``$1,000``.
+        if the cell is almost a number, such as ``$1,000``, or if the only text among numbers is a
+        placeholder such as ``NA``.
         """
 
         def is_number(cell: bytes, mark: str) -> bool:
@@ -200,7 +217,12 @@ class NumberFinder:
             return None  # A leading zero marks text, such as a postal code.
         filled_cells = sum(map(bool, cells))
         is_rare = are_numbers.count(False) <= filled_cells / 2
-        return first if had_numbers or is_rare or _ALMOST_A_NUMBER.fullmatch(text) else None
+        if had_numbers or is_rare or _ALMOST_A_NUMBER.fullmatch(text):
+            return first
+        texts = [cell for cell, is_one in zip(cells, are_numbers, strict=True) if not is_one]
+        has_numbers = len(texts) < filled_cells
+        are_placeholders = all(len(c) <= _CELL_BYTES_MAX and _MISSING.fullmatch(c) for c in texts)
+        return first if has_numbers and are_placeholders else None
 
     def decide(self, guesses: list[str]) -> tuple[list[int], str]:
         """Return the indexes of the numeric columns, and the decimal separator.
