@@ -8,7 +8,8 @@
 5. Copy the partitions whose logs do not reach back that far.
 6. Make sure that release 0.3 rejects the chain, and store the increment's manifest.
 
-An interrupted increment is started again instead of resumed, so that it can still be a cut.
+An interrupted increment is started again instead of resumed, so that it can still be a cut. So is
+an increment whose cut the nodes have lost.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ from dynamo_py.backup.taking import (
     RecordCopier,
     SavedPage,
     SavePage,
+    restarting,
 )
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
 from dynamo_py.causality import EMPTY, decode_record
@@ -79,6 +81,12 @@ async def take_increment(
     Raises `BackupError` without changing anything if the chain is damaged, or is of another cluster
     or scope. After any other error, the chain's earlier states can still be restored.
     """
+    return await restarting(run, lambda run: _attempt_increment(run, place, read_settings))
+
+
+async def _attempt_increment(
+    run: BackupRun, place: BackupPlace, read_settings: ReadSettings
+) -> Manifest:
     requests = run.requests
     await run.check_rights()
     is_damaged = await run.has_known_damage()

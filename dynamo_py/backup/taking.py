@@ -4,6 +4,9 @@ A *range* is the set of keys in one partition that start with one prefix. `READE
 concurrently, one page at a time. A single task writes the pages to a file in the order in which
 they arrive. After each completed file, it stores a `Receipt` with the last key read from each
 range, so that a later run can resume (see `dynamo_py.backup.unfinished`).
+
+Nodes keep a cut in memory, so a restart loses it. The backup then starts again with a new cut (see
+`restarting`).
 """
 
 from __future__ import annotations
@@ -66,6 +69,9 @@ the commits of a node that uses the same disk."""
 LEVEL = 1
 """The zstd compression level. At higher levels, compressing takes longer than the nodes need to
 deliver the data."""
+RESTARTS_MAX = 3
+"""Maximum number of times that a backup starts again because the nodes have lost its cut. The last
+attempt continues without a cut, because such a backup is better than no backup."""
 DAMAGED = Cut(b"", 0, "the store is damaged")
 """Stands in for the cut of a store with known damage."""
 DAMAGED_WAIT_S = 0.5
@@ -80,6 +86,8 @@ class BackupProgress(NamedTuple):
     partitions: int
     partitions_done: int
     keys: int
+    restarts: int = 0
+    """The number of times that the backup has started again."""
 
 
 class SavedPage(NamedTuple):
@@ -106,6 +114,10 @@ class UnreadPartitions(Exception):
         """The last error of each of these partitions."""
 
 
+class _CutLost(Exception):
+    """The nodes have lost the cut, and the backup should start again."""
+
+
 class BackupRun(NamedTuple):
     """The parameters of one run of the backup command."""
 
@@ -117,6 +129,8 @@ class BackupRun(NamedTuple):
     wait_s: float
     """The time without progress after which the run gives up on a partition."""
     on_progress: Callable[[BackupProgress], object]
+    restarts: int = 0
+    """The number of earlier attempts of this run that have lost their cut."""
 
     async def check_rights(self) -> None:
         """Raise `PermissionDenied` unless the user may read the keys in the scope."""
@@ -142,6 +156,21 @@ class BackupRun(NamedTuple):
         )
 
 
+async def restarting(
+    run: BackupRun, attempt: Callable[[BackupRun], Awaitable[Manifest]]
+) -> Manifest:
+    """Repeat ``attempt`` while it loses its cut, up to `RESTARTS_MAX` times.
+
+    Each attempt claims the folder like a new run, so its files have their own names. The attempt
+    that finishes removes the files of the others.
+    """
+    while True:
+        with suppress(_CutLost):
+            return await attempt(run)
+        run = run._replace(restarts=run.restarts + 1)
+        run.on_progress(BackupProgress(run.requests.partitions, 0, 0, run.restarts))
+
+
 async def take_full(
     run: BackupRun, place: BackupPlace, read_settings: ReadSettings, *, starts_chain: bool = False
 ) -> Manifest:
@@ -150,6 +179,12 @@ async def take_full(
     With ``starts_chain``, all nodes must have a change log, and the backup gets the format of a
     chain immediately, so that its first increment does not have to overwrite the manifest.
     """
+    return await restarting(run, lambda run: _attempt_full(run, place, read_settings, starts_chain))
+
+
+async def _attempt_full(
+    run: BackupRun, place: BackupPlace, read_settings: ReadSettings, starts_chain: bool
+) -> Manifest:
     requests = run.requests
     await run.check_rights()
     is_damaged = await run.has_known_damage()
@@ -167,9 +202,10 @@ async def take_full(
         # region. If this run has no positions to compare, ask the nodes instead.
         if not wanted.positions:
             await check_resumable(requests, run.scope, files.description.positions)
-        # The receipts of the intact files that an interrupted run has left.
+        # The receipts of the intact files that an interrupted run has left. After a restart,
+        # the files in the folder belong to the lost cut.
         adopted = []
-        while receipt := await trio.to_thread.run_sync(files.adopt_next):
+        while not run.restarts and (receipt := await trio.to_thread.run_sync(files.adopt_next)):
             adopted.append(receipt)
         # This reader of the current records is used if there is no cut. It is created first, so
         # that an unsuccessful wait for a cut counts towards its timeout.
@@ -319,6 +355,16 @@ class RecordCopier:
             await self._write_all(arriving, self._files)
         if self._unread:
             raise UnreadPartitions(self._unread)
+        await self._restart_if_cut_is_lost()
+
+    async def _restart_if_cut_is_lost(self) -> None:
+        """Raise `_CutLost` if the nodes have lost the cut, and another attempt is worthwhile."""
+        is_lost = bool(self.cut.id) and not self.is_cut
+        # A degraded backup has already waited for the replicas in vain.
+        if is_lost and not self.is_degraded and self._run.restarts < RESTARTS_MAX:
+            # The next attempt must not take the folder back from a later run.
+            await trio.to_thread.run_sync(self._files.check_claim)
+            raise _CutLost
 
     async def _write_all(
         self, pages: trio.MemoryReceiveChannel[SavedPage], backup: UnfinishedBackup
@@ -328,6 +374,7 @@ class RecordCopier:
         file_s = FILE_S
         try:
             async for page in pages:
+                await self._restart_if_cut_is_lost()
                 if current is None:
                     current = _RecordFile(backup.new_file(), self._requests.monotonic())
                 await trio.to_thread.run_sync(current.add, page, self._run.scope)
@@ -357,7 +404,8 @@ class RecordCopier:
         # A position of None marks a range that has been read to its end.
         complete_ranges = sum(last_key is None for last_key in self._read.values())
         done = complete_ranges // len(self._run.scope.prefixes)  # One range per prefix.
-        self._run.on_progress(BackupProgress(self._requests.partitions, done, self._keys))
+        partitions = self._requests.partitions
+        self._run.on_progress(BackupProgress(partitions, done, self._keys, self._run.restarts))
 
 
 class _RecordFile:

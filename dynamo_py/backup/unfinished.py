@@ -165,6 +165,10 @@ class UnfinishedBackup:
         self.files.append(receipt.file)
         self._previous = _checksum(receipt)
 
+    def check_claim(self) -> None:
+        """Raise `BackupError` if another run has taken over the folder."""
+        self._claim.check()
+
     def finish(self, manifest: Manifest) -> None:
         """Store the manifest, and remove the files that are no longer needed."""
         marker = f"run-{self._claim.run}.commit"

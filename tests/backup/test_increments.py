@@ -131,6 +131,40 @@ def test_a_copied_partition_replaces_only_its_own_keys(simulate, monkeypatch, sc
     simulate(story, nodes=1)
 
 
+@pytest.mark.parametrize("take", [back_up, add_increment])
+@pytest.mark.parametrize("losses", [1, taking.RESTARTS_MAX + 1])
+def test_a_backup_starts_again_if_a_restart_loses_its_cut(simulate, monkeypatch, take, losses):
+    write = taking.RecordCopier.write
+
+    async def story(trial):
+        attempts = 0
+
+        async def write_during_restart(copier, read):
+            nonlocal attempts
+            attempts += 1
+            if attempts <= losses:
+                trial.sim.crash(1)
+                trial.sim.restart(1)
+                await trio.sleep(5)
+                await trial.store.bucket("plain").overwrite(f"late{attempts}", b"x")
+            await write(copier, read)
+
+        await trial.change(10)
+        if take is add_increment:
+            await back_up(trial.place, trial.store)
+            await trial.change(10)
+        monkeypatch.setattr(taking.RecordCopier, "write", write_during_restart)
+        manifest = await take(trial.place, trial.store)
+        assert attempts == min(losses, taking.RESTARTS_MAX) + 1
+        assert bool(manifest.cut) == (losses <= taking.RESTARTS_MAX)
+        listed = {file.name for file in (manifest.settings, *manifest.records)}
+        assert set(read_chain(trial.place).last.place.names()) == {"manifest.json", *listed}
+        assert any(row.key == "late1" for row in rows_in(trial.place))
+        await trial.add_and_compare()
+
+    simulate(story, nodes=1)
+
+
 def test_a_resumed_backup_is_no_cut_but_its_increment_is(simulate, monkeypatch):
     def interrupt(progress):
         if progress.keys > 5:
