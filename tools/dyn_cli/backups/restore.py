@@ -100,7 +100,7 @@ def restore(
     from dyn_cli.backups.restore_job import Flags, run_restore
     from dynamo_py.backup.format import scope_of
 
-    chosen = Flags(**flags)
+    chosen = Flags(**flags, has_empty_prefix="" in prefixes)
     if chosen.merge and chosen.replace:
         raise usage_error("--merge and --replace exclude each other")
     if chosen.dry_run and chosen.verify:

@@ -18,7 +18,7 @@ import click
 from msgspec.structs import replace
 
 from dyn_cli.backups import backup_report, restore_report
-from dyn_cli.framework.bulk_options import WAIT_S, describe_faults
+from dyn_cli.framework.bulk_options import WAIT_S, describe_faults, reporting_aborts
 from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.estimates import ProgressEstimate
@@ -52,10 +52,12 @@ T = TypeVar("T")
 
 _STARTED = True
 """The only content of a restore's progress file."""
+_PARTIAL = "the restore is unfinished, so the store may hold partial data"
+_UNVERIFIED = "the restore is unfinished, because the written keys have not been verified"
 
 
 class Flags(NamedTuple):
-    """The boolean options of the `restore` command."""
+    """The boolean settings of the `restore` command."""
 
     merge: bool
     replace: bool
@@ -63,6 +65,8 @@ class Flags(NamedTuple):
     force: bool
     dry_run: bool
     verify: bool
+    has_empty_prefix: bool
+    """Whether a ``--prefix`` is empty, which may come from an unset shell variable."""
 
 
 class _ChosenState(NamedTuple):
@@ -221,6 +225,17 @@ class _Run:
         with suppress(OSError):
             self._progress_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._job.save(_STARTED)
+        with reporting_aborts(lambda: _PARTIAL):
+            settings = await self._write()
+        with reporting_aborts(lambda: _UNVERIFIED):
+            result = await self._step("verifying", restoration.verify)
+        if not restoration.differences(result):
+            self._job.finish()
+        return restore_report.of_restore(restoration, result, settings)
+
+    async def _write(self) -> SettingsReport:
+        """Restore the settings, and then the keys."""
+        restoration = self._restoration
         settings = await self._apply_settings(is_dry_run=False)
         # Print the changes now, because they would never be shown if the run were interrupted.
         for line in settings.changes:
@@ -230,10 +245,7 @@ class _Run:
         if settings.has_changed_resolver:
             await self._step("comparing the cluster with the backup", restoration.survey_again)
         await self._step("restoring", restoration.write)
-        result = await self._step("verifying", restoration.verify)
-        if not restoration.differences(result):
-            self._job.finish()
-        return restore_report.of_restore(restoration, result, settings)
+        return settings
 
     async def _warn_of_older_nodes(self) -> None:
         """Warn if any node is too old to keep the original write times of restored values."""
@@ -341,6 +353,11 @@ class _Run:
                 " --merge or --replace"
             )
         would_lose_data = flags.replace and (counts[KeyStatus.NEWER] or counts[KeyStatus.EXTRA])
+        if would_lose_data and flags.has_empty_prefix:
+            raise usage_error(
+                "--prefix is empty, and --replace would replace or delete keys with any prefix:"
+                " nothing was restored; omit --prefix if you mean that"
+            )
         if would_lose_data and not flags.force:
             if not sys.stdin.isatty():
                 raise usage_error(

@@ -11,7 +11,7 @@ from dyn_cli.files.columns import Columns, choose_columns
 from dyn_cli.files.importing import Importer, RowSource
 from dyn_cli.files.ledger import Ledger
 from dyn_cli.files.plans import FileSource, ImportOptions, ReadingPlan, find_plan
-from dyn_cli.framework.bulk_options import WAIT_S
+from dyn_cli.framework.bulk_options import WAIT_S, reporting_aborts
 from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store
@@ -115,8 +115,18 @@ def _run(
     still has the keys that the run stored.
     """
     unit = ledger.unit
+    importer: Importer | None = None
+
+    def partial_state() -> str:
+        if not (ledger.done.stored or (importer and importer.has_sent_rows)):
+            return ""
+        return (
+            "the import is unfinished, so the store may hold partial data:"
+            f" at least {counted(ledger.done.stored, unit)} stored so far"
+        )
 
     async def run(store: Store) -> None:
+        nonlocal importer
         wait_s = settings.timeout_s or WAIT_S
         importer = Importer(store, ledger, source, columns, bucket, wait_s=wait_s)
         with progress_line("checking the progress of an earlier run"):
@@ -128,7 +138,7 @@ def _run(
         with progress_line(f"importing {ledger.path}") as show:
             await importer.run(lambda: show(f"{counted(ledger.done.rows, unit)} read"))
 
-    with as_os_errors(), closing(ledger):
+    with as_os_errors(), closing(ledger), reporting_aborts(partial_state):
         with_store(settings._replace(may_create_store=True), run, timeout_s=None)
 
 

@@ -157,6 +157,8 @@ class Importer:
         self._columns = columns
         self._bucket = bucket
         self._wait_s = wait_s
+        self.has_sent_rows = False
+        """Whether this run may have stored rows, even if the ledger has not counted any."""
         self._offset_ms = 0.0
         """The offset to add to the local monotonic clock to get the cluster's time."""
 
@@ -263,6 +265,7 @@ class Importer:
                 entries = [each.entry for each in batch]
                 async with self._uploads.room(sum(each.size_bytes for each in entries)):
                     now_ms = int(requests.monotonic() * 1000 + self._offset_ms)
+                    self.has_sent_rows = True
                     outcomes = await store_entries(
                         self._store, entries, now_ms, wait_s=self._wait_s
                     )

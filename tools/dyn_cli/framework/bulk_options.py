@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
 
 from dyn_cli.framework.command import for_this_store
+from dyn_cli.framework.failures import die_of
 from dyn_cli.framework.key_options import checked_bucket
 from dyn_cli.framework.output import counted, note, span
 from dyn_cli.framework.terminal import progress_line
@@ -67,6 +73,41 @@ prefixes_option = click.option(
     callback=_checked_prefixes,
     help="Include only keys with this prefix. May be repeated.",
 )
+
+
+@contextmanager
+def reporting_aborts(state: Callable[[], str]) -> Iterator[None]:
+    """Tell the user what a job leaves behind if an error or a signal ends the block.
+
+    ``state`` describes the partial result, or returns "" if the job has changed nothing.
+    """
+
+    def report() -> None:
+        if text := state():
+            note(f"{text}; run the same command again to resume")
+
+    def report_and_die(number: int, _frame: object) -> None:
+        # An exception from this handler could surface inside the event loop's own code.
+        try:
+            report()
+        finally:
+            die_of(number)
+            os._exit(128 + number)  # PID 1 in a container survives its own signal.
+
+    # Ctrl-C arrives as an exception. Python allows signal handlers only in the main thread.
+    is_main = threading.current_thread() is threading.main_thread()
+    ending = (signal.SIGTERM, signal.SIGHUP) if is_main else ()
+    fatal = [number for number in ending if signal.getsignal(number) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, report_and_die)
+    try:
+        yield
+    except BaseException:
+        report()
+        raise
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
 
 
 def describe_faults(faults: list[FileFault]) -> str:
