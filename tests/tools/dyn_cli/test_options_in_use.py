@@ -141,3 +141,28 @@ def test_a_suggested_command_acts_on_the_same_key_of_the_same_store(shell, node)
     assert node.addresses["client"] in suggested
     assert run(suggested) == 0
     assert shell(f"get {key}").out.endswith("VALUE")
+
+
+@pytest.mark.slow
+def test_an_empty_prefix_selects_all_keys_but_deletes_none(shell):
+    shell("set a old")
+    for line in ("backup copy", "export all.jsonl"):
+        out, err = shell(f"{line} --prefix ''")
+        assert ("1 key" in out, "--prefix is empty" in err) == (True, True)
+    for mode in ("", "--merge", "--replace"):
+        shell("delete a")
+        assert "--prefix is empty" in shell(f"restore copy {mode} --prefix ''").err
+        assert shell("get a").out == "old"
+    shell("set b new")
+    shell("restore copy --replace --force --prefix ''", status=2)
+    assert shell("get b").out == "new"
+    assert "NODE is empty" in shell("scrub ''").err
+
+
+@pytest.mark.slow
+def test_an_empty_data_directory_is_the_working_directory_only_if_that_holds_a_store(capsys):
+    assert run(["--data", "", "restore", shlex.split(BACKUP)[0]]) == 2
+    assert os.listdir() == []
+    open_node(data_dir=".", partitions=4).close()
+    assert run(["--data", "", "set", "k", "v"]) == 0
+    assert "--data is empty" in capsys.readouterr().err

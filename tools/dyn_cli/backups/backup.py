@@ -28,6 +28,7 @@ from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import ExitStatus, OutputFailed, Refused, TimedOut
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 from dyn_cli.framework.output import Answer, counted, note
+from dyn_cli.framework.rules import FILTERS, strict
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
@@ -39,7 +40,8 @@ if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
 
 
-@command("backup")
+# With only the last of several prefixes, the backup would lack keys that the user has named.
+@command("backup", rules={"--prefix": strict(FILTERS)})
 @click.argument("directory", metavar="DIR")
 @buckets_option
 @prefix_option
@@ -249,10 +251,14 @@ async def _save(
     from dynamo_py.errors import DynamoError
 
     resume_hint = ", and it goes on" if resumes and not is_incremental else ""
-    estimate = ProgressEstimate()
+    estimate, restarts = ProgressEstimate(), 0
     with progress_line("reading keys") as show:
 
         def on_progress(progress: BackupProgress) -> None:
+            nonlocal estimate, restarts
+            if progress.restarts > restarts:
+                estimate, restarts = ProgressEstimate(), progress.restarts
+                note("starting again, because the store has lost the backup's snapshot")
             share = progress.partitions_done / progress.partitions
             suffix = estimate.suffix(share, progress.keys)
             show(f"{counted(progress.keys, 'key')} saved, {share:.0%} of the ring{suffix}")

@@ -18,7 +18,6 @@ from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import ExitStatus, Refused
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, SECONDS, Number, Settings, UserPath
 from dyn_cli.framework.output import note, print_json, print_text
-from dyn_cli.framework.rules import TUNES
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
@@ -50,7 +49,7 @@ def bench_commands() -> None:
 
 # Options that are not parameters of `run` arrive in ``common``, named like the fields of
 # `LoadPlan`.
-@bench_commands.command("run", rules={"--dir": TUNES})
+@bench_commands.command("run")
 @click.option(
     "--workload",
     "workloads",

@@ -23,7 +23,7 @@ from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, message_of
 from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import Answer, counted
-from dyn_cli.framework.rules import TUNES
+from dyn_cli.framework.rules import CONTENT
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -33,7 +33,7 @@ CHECK_S = 10.0
 """How long `check` waits by default for differing replicas to become equal."""
 
 
-@command("repair", rules={"--bucket": TUNES})
+@command("repair", rules={"--bucket": CONTENT})
 @click.option(
     "--bucket",
     expose_value=False,

@@ -332,15 +332,17 @@ def _properties(bucket: str, found: BucketProperties) -> Answer:
 
 
 def _read_all(texts: Iterable[str]) -> dict[str, Any]:
-    """Parse all ``NAME=VALUE``. Only ``index`` may have several values, which are combined."""
+    """Parse all ``NAME=VALUE``. Several ``index`` are combined. Otherwise, the last one wins."""
     properties: dict[str, Any] = {}
     for name, value in map(_read, texts):
         earlier = properties.setdefault(name, value)
         if earlier == value:
             continue
         if name != "index" or None in (earlier, value):
-            raise usage_error(f"{name} has several values: give it only once")
-        properties[name] = ",".join(dict.fromkeys(f"{earlier},{value}".split(",")))
+            note(f"{name} has several values, and only the last one is used")
+            properties[name] = value
+        else:
+            properties[name] = ",".join(dict.fromkeys(f"{earlier},{value}".split(",")))
     return properties
 
 
@@ -356,8 +358,9 @@ def _read(text: str) -> tuple[str, object]:
 
         return name, Never.NEVER
     if name == "index":
-        if not value.strip(", "):  # Probably an unset variable, which must not drop the indexes.
-            raise usage_error(f"{text!r} names no field: to remove the indexes, write index=none")
+        if not value.strip(", "):
+            note(f"{text!r} names no field, so it removes the indexes: write index=none for that")
+            return name, None
         return name, value
     # `possible` describes the valid values for the error message. It starts as the text for `ttl`,
     # the only property that reaches the end of the block.

@@ -30,7 +30,6 @@ from dyn_cli.framework.output import (
     shown,
     typed,
 )
-from dyn_cli.framework.rules import FILTERS
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -44,7 +43,7 @@ CURSOR_FILE_BYTES_MAX = 1024 * 1024
 """Maximum number of bytes that are read from a cursor file. Every cursor is shorter."""
 
 
-@command("changes", rules={"--prefix": FILTERS})
+@command("changes")
 @bucket_option
 @click.option("--prefix", default="", help="Print only keys with this prefix.")
 @click.option(

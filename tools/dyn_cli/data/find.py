@@ -15,7 +15,7 @@ from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.key_options import bucket_option
 from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import note
-from dyn_cli.framework.rules import CONTENT, FILTERS
+from dyn_cli.framework.rules import CONTENT
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -81,7 +81,7 @@ def _may_need_parse(asked: list[Any], typed: tuple[str | None, ...], warning: st
 @command(
     "find",
     context_settings={"ignore_unknown_options": True},
-    rules={"--prefix": FILTERS, "--from": CONTENT},
+    rules={"--from": CONTENT},
 )
 @click.argument("field")
 @click.argument("value", required=False)

@@ -39,7 +39,7 @@ from dyn_cli.framework.output import (
     shown,
     typed,
 )
-from dyn_cli.framework.rules import FILTERS
+from dyn_cli.framework.rules import OPTIONAL
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket, Store
@@ -62,7 +62,7 @@ _ttl = click.option(
 # These commands read and write raw bytes, regardless of the bucket's codec.
 
 
-@command("get")
+@command("get", rules={"--from": OPTIONAL})
 @one_key
 @quorum_options(
     r="Number of replicas that must respond.  [default: the bucket's r, otherwise a majority]",
@@ -85,6 +85,7 @@ async def get(
       dyn-cli get alice
       dyn-cli get logo > logo.png
     """
+    options["node"] = options["node"] or None
     if options["node"] is not None:
         without_effect("--r", "--pr", reason="with --from, which reads one replica")
     found = await store.bucket(bucket, codec="raw").get(key, timeout=timeout_s, **options)
@@ -316,7 +317,7 @@ def context_text(result: Fetched | Stored) -> str:
     return base64.urlsafe_b64encode(result.context.to_bytes()).decode()
 
 
-@command("scan", rules=dict.fromkeys(("start_of_keys", "--prefix", "--start", "--stop"), FILTERS))
+@command("scan")
 @click.argument("start_of_keys", metavar="[PREFIX]", default="")
 @bucket_option
 @click.option("--prefix", default="", help="List only keys with this prefix (the same as PREFIX).")
@@ -374,7 +375,7 @@ def scan(
     )
 
 
-@command("count", rules={"prefix": FILTERS})
+@command("count")
 @click.argument("prefix", default="")
 @bucket_option
 def count_keys(settings: Settings, bucket: str, prefix: str) -> Answer:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dyn_cli.dev import BASE_PORT, DIRECTORY, NODES, PARTITIONS, REPLICAS
-from dyn_cli.framework.checks import is_given
-from dyn_cli.framework.command import CommandGroup, settings_of, usage_error
+from dyn_cli.framework.checks import is_given, is_given_empty
+from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.failures import ExitStatus, Refused
 from dyn_cli.framework.options import Number, Settings, Type, UserPath
 from dyn_cli.framework.output import (
@@ -24,7 +24,7 @@ from dyn_cli.framework.output import (
     print_json,
     print_text,
 )
-from dyn_cli.framework.rules import OPTIONAL, TUNES
+from dyn_cli.framework.rules import OPTIONAL
 
 if TYPE_CHECKING:
     from dyn_cli.dev.cluster import DevCluster
@@ -87,10 +87,7 @@ def dev_commands() -> None:
     """
 
 
-# A script may pass the same --node to all its commands. `_opened` rejects another cluster's node.
-_dev_command = partial(
-    dev_commands.command, acts_on="the dev cluster in --dir", rules={"--node": TUNES}
-)
+_dev_command = partial(dev_commands.command, acts_on="the dev cluster in --dir")
 
 
 @_dev_command("up")
@@ -172,6 +169,8 @@ def down(settings: Settings, directory: Path, purge: bool) -> Answer:
     """
     import trio
 
+    if purge:
+        _check_is_named(directory, settings)
     cluster = _opened(directory)
     with cluster.directory.locked():
         trio.run(cluster.down)
@@ -194,7 +193,7 @@ def status(settings: Settings, directory: Path) -> Answer:
     return Answer(_document(cluster), (_table(cluster),))
 
 
-@_dev_command("add", rules={"--node": TUNES, "--region": OPTIONAL})
+@_dev_command("add", rules={"--region": OPTIONAL})
 @_directory_option
 @click.option(
     "--stage", is_flag=True, help="Only stage the join. `dyn-cli cluster commit` applies it."
@@ -327,16 +326,22 @@ def logs(settings: Settings, number: int, directory: Path, follow: bool, lines: 
 
 
 def _opened(directory: Path) -> DevCluster:
-    """Open the cluster, and raise a usage error if ``--node`` names a node that it lacks."""
     from dyn_cli.dev.cluster import DevCluster
 
-    cluster = DevCluster.open(directory)
-    if is_given("--node"):
-        own = {node.client for node in cluster.nodes}
-        for address in settings_of(click.get_current_context()).nodes:
+    return DevCluster.open(directory)
+
+
+def _check_is_named(directory: Path, settings: Settings) -> None:
+    """Raise a usage error if the command line may mean another target than ``directory``."""
+    if is_given_empty("--dir"):
+        raise usage_error("--dir is empty: nothing was deleted; write . for the working directory")
+    if is_given("--data") and not is_given("--dir"):
+        raise usage_error("--data does not select a dev cluster: nothing was deleted; use --dir")
+    if is_given("--node") and not is_given("--dir"):
+        own = {node.client for node in _opened(directory).nodes}
+        for address in settings.nodes:
             if address.replace("localhost:", "127.0.0.1:") not in own:
                 raise usage_error(f"{address} is not a node of the dev cluster in {directory}")
-    return cluster
 
 
 def _with_node(directory: Path, number: int) -> DevCluster:

@@ -17,6 +17,7 @@ from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, Refused
 from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
 from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.framework.output import Answer, counted, note
+from dyn_cli.framework.rules import LITERAL, strict
 from dyn_cli.framework.terminal import progress_line
 
 if TYPE_CHECKING:
@@ -87,7 +88,8 @@ def _check_is_file(path: Path) -> None:
         raise Refused(f"{path} is no file: name one, so that the command can go on in it")
 
 
-@command("export")
+# With only the last of several buckets, the file would lack keys that the user has named.
+@command("export", rules={"--bucket": strict(LITERAL)})
 @click.argument("file", type=UserPath(path_type=Path))
 @bucket_option
 @click.option(

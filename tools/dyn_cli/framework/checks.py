@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from itertools import islice
 
@@ -16,14 +16,17 @@ import click
 
 from dyn_cli.framework.options import PathText
 from dyn_cli.framework.output import note
-from dyn_cli.framework.rules import Rule
+from dyn_cli.framework.rules import FOLDER, Rule
 
 _GIVEN, _RULES = "dyn_cli.given_options", "dyn_cli.rules"
 _NEGATIVE_NUMBER = re.compile(r"-(\.?\d[\d_.eE+-]*|Infinity)")
 _LONG_OPTION = re.compile(r"--([a-z][a-z0-9-]*(=.*)?)?", re.DOTALL)
 """Matches ``--`` and any word that looks like a long option, including a mistyped one."""
-_LEASE_OPTIONS = {"--ttl", "--wait"}
-"""Options that released scripts write after a locked command, and most likely mean for the lock."""
+_LEADING_ARGUMENTS = 2
+"""Number of arguments that may look like options, such as the FIELD and VALUE of `find`. A later
+one would silently become an optional argument, such as the end of a range."""
+_TYPO_SIMILARITY = 0.8
+"""Minimum similarity to an option's name at which a word counts as a misspelling of it."""
 _Part = str | tuple[click.Option, tuple[str, ...]]
 """An argument, the word ``--``, or an option with its values."""
 
@@ -64,6 +67,11 @@ def is_given(name: str) -> bool:
     return context is not None and name in context.meta.get(_GIVEN, {})
 
 
+def is_given_empty(name: str) -> bool:
+    """Return whether the last value of this option on the current command line is empty."""
+    return is_given(name) and click.get_current_context().meta[_GIVEN][name] == ("",)
+
+
 def without_effect(*names: str, reason: str) -> None:
     """Report those of the named options that the user has given, although they will not be used.
 
@@ -91,6 +99,7 @@ def _parts_of(ctx: click.Context, words: Sequence[str]) -> Iterator[_Part]:
         for name in (*each.opts, *each.secondary_opts)
     }
     rest = iter(words)
+    arguments = 0
     for word in rest:
         is_argument = word == "-" or not word.startswith("-")
         # For a group, the first argument is the name of a command, which gets the other words.
@@ -98,6 +107,7 @@ def _parts_of(ctx: click.Context, words: Sequence[str]) -> Iterator[_Part]:
             yield word
             return
         if is_argument:
+            arguments += 1
             yield word
             continue
         name, equals, attached = word.partition("=")
@@ -105,24 +115,45 @@ def _parts_of(ctx: click.Context, words: Sequence[str]) -> Iterator[_Part]:
         if option is None:
             # A command that takes negative numbers lets click treat unknown options as arguments.
             if ctx.ignore_unknown_options and not _NEGATIVE_NUMBER.fullmatch(word):
-                raise click.NoSuchOption(name, None, get_close_matches(name, known), ctx)
+                if arguments >= _LEADING_ARGUMENTS or _resembles_option(word, known):
+                    raise click.NoSuchOption(name, None, get_close_matches(name, known), ctx)
+                note(f"{name} is taken as an argument: put -- before it if you mean that")
+            arguments += 1
         elif option.is_flag:
             yield option, ()
         else:
             separate = tuple(islice(rest, option.nargs - len(equals)))
             for value in separate:
-                # An unset shell variable without quotes leaves no word at all.
                 if value in known or _LONG_OPTION.fullmatch(value):
-                    advice = f": if that is the value, write {name}=VALUE" * (option.nargs == 1)
-                    following = value.partition("=")[0]
-                    raise click.UsageError(f"{name} has no value before {following}{advice}", ctx)
+                    _report_option_as_value(ctx, option, value, known)
             yield option, (attached, *separate) if equals else separate
+
+
+def _resembles_option(word: str, known: Iterable[str]) -> bool:
+    """Return whether ``word`` is ``--``, one of the ``known`` options, or a misspelling of one."""
+    name = word.partition("=")[0]
+    return word == "--" or bool(get_close_matches(name, list(known), cutoff=_TYPO_SIMILARITY))
+
+
+def _report_option_as_value(
+    ctx: click.Context, option: click.Option, value: str, known: Iterable[str]
+) -> None:
+    """Reject a value that is probably the next option, and warn of any other that looks like one.
+
+    An unset shell variable without quotes leaves no word at all. ``--prefix $P --dry-run`` would
+    then lose its ``--dry-run``.
+    """
+    name, following = option.opts[0], value.partition("=")[0]
+    advice = f": if that is the value, write {name}=VALUE" * (option.nargs == 1)
+    if _resembles_option(value, known) or option.nargs > 1:
+        raise click.UsageError(f"{name} has no value before {following}{advice}", ctx)
+    note(f"{following} is taken as the value of {name}{advice}")
 
 
 def _canonical(option: click.Option, value: str) -> str:
     """Return the same text for all spellings of one path, such as ``d``, ``d/`` and ``./d``."""
     is_path = isinstance(option.type, click.Path | click.File | PathText)
-    if not is_path or value == "-" or "\0" in value:
+    if not is_path or value in ("", "-") or "\0" in value:
         return value
     return os.path.realpath(value if os.path.lexists(value) else os.path.expanduser(value))
 
@@ -136,13 +167,12 @@ def _check_program(ctx: click.Context, name: str, parts: Sequence[_Part]) -> Non
     later = parts[in_program[0] + 1 :]
     taken = ["/".join(part[0].opts) for part in later if not isinstance(part, str)]
     usage = " ".join([ctx.command_path, *ctx.command.collect_usage_pieces(ctx)])
-    if "--" in later:
-        note(f"the command does not receive {' and '.join([*taken, '--'])}: write {usage}")
-    elif taken and set(taken) <= _LEASE_OPTIONS:
-        note(f"the command does not receive {' and '.join(taken)}: write {usage}")
-    elif taken:
-        text = f"{taken[0]} could be meant for dyn-cli or for the command: write {usage}"
+    # With `df -h`, dyn-cli would print its own help, and exit with 0 without running the program.
+    if asks_for_help := [each for each in taken if "--help" in each]:
+        text = f"{asks_for_help[0]} could be meant for dyn-cli or for the command: write {usage}"
         raise click.UsageError(text, ctx)
+    if lost := taken + ["--"] * ("--" in later):
+        note(f"the command does not receive {' and '.join(lost)}: write {usage}")
 
 
 def _check_target_of_pairs(ctx: click.Context, parts: Sequence[_Part], names: str) -> None:
@@ -174,7 +204,7 @@ def _check_arguments(ctx: click.Context, words: Sequence[str], rules: Mapping[st
 
 
 def _check_not_empty(ctx: click.Context, label: str, value: str, rule: Rule) -> None:
-    """Reject an empty value, which usually comes from an unset shell variable.
+    """Report an empty value, which usually comes from an unset shell variable.
 
     A command would take it for an omitted value, and act on everything or on a default target.
     """
@@ -183,7 +213,8 @@ def _check_not_empty(ctx: click.Context, label: str, value: str, rule: Rule) -> 
         state = "blank" if value else "empty"
         raise click.UsageError(f"{label} is {state}, and must have a value if it is given", ctx)
     if not value and rule.warning_if_empty:
-        note(f"{label} is empty, so {rule.warning_if_empty}: omit it if you mean that")
+        advice = "write ." if rule.warning_if_empty == FOLDER.warning_if_empty else "omit it"
+        note(f"{label} is empty, so {rule.warning_if_empty}: {advice} if you mean that")
 
 
 def _report_repetition(ctx: click.Context, name: str, rule: Rule) -> None:

@@ -78,6 +78,8 @@ def settings_of(ctx: click.Context) -> Settings:
 
 
 def _data_problem(named: str) -> str:
+    if not named:
+        return "--data is empty: give a directory, or . for the working directory"
     if _STORE_URL.match(named):
         return (
             "--data takes a directory, not a URL: give only the path, or put the URL in DYN_URL."
@@ -164,7 +166,8 @@ def _store_options() -> dict[str, list[str]]:
     context = click.get_current_context(silent=True)
     collected = context.meta.get(_META_KEY, {}) if context else {}
     data = collected.get("data_directory")
-    return {"node": list(collected.get("asked_nodes", ())), "data": [data] if data else []}
+    nodes = list(collected.get("asked_nodes", ()))
+    return {"node": nodes, "data": [] if data is None else [data or "."]}
 
 
 def _collect(ctx: click.Context, param: click.Parameter, value: Any) -> Any:

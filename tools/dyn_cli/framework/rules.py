@@ -3,11 +3,15 @@
     rule      second, different value   no effect   empty value   blank value
     TUNES     overrides the first       warning     rejected      rejected
     SETS      overrides, with warning   warning     rejected      rejected
+    LITERAL   overrides, with warning   warning     rejected      used
+    FILTERS   overrides, with warning   warning     warning       used
+    OPTIONAL  overrides, with warning   warning     warning       used
+    FOLDER    overrides, with warning   warning     warning       used
+    CONTENT   overrides, with warning   warning     used          used
     SELECTS   rejected                  rejected    rejected      rejected
-    LITERAL   rejected                  rejected    rejected      used
-    FILTERS   rejected                  rejected    warning       used
-    OPTIONAL  rejected                  rejected    warning       used
-    CONTENT   rejected                  rejected    used          used
+
+Scripts depend on released command lines. A rule may reject such a line only if the line deleted
+data or access that the user had not named, or gave a wrong result. `strict` adds these rejections.
 
 An option with ``multiple=True`` uses all its values, whatever its rule is. `RULES` goes by name,
 because an option means the same in most commands. A command declares its exceptions with
@@ -23,7 +27,7 @@ class Rule(NamedTuple):
     """How repetition, lack of effect and empty values are treated."""
 
     selects: bool
-    """Whether the value chooses the command's target, and therefore must never be dropped."""
+    """Whether dropping the value would give a wrong result, or act on the wrong target."""
     warns_if_overridden: bool = False
     may_be_blank: bool = False
     may_be_empty: bool = False
@@ -41,45 +45,60 @@ SETS = Rule(selects=False, warns_if_overridden=True)
 """Like `TUNES`, but a user might expect that all values are used."""
 SELECTS = Rule(selects=True)
 """The value chooses what the command acts on, or is a condition for acting."""
-LITERAL = Rule(selects=True, may_be_blank=True)
-"""Like `SELECTS`, for a text such as a key, in which a space is an ordinary character."""
-FILTERS = LITERAL._replace(may_be_empty=True, warning_if_empty="it excludes no key")
-"""Like `LITERAL`, for a command that only lists keys. Scripts use an empty filter to list all."""
-OPTIONAL = FILTERS._replace(warning_if_empty="it has no effect")
-"""Like `FILTERS`, for any other value whose absence is harmless."""
-CONTENT = Rule(selects=True, may_be_blank=True, may_be_empty=True)
+LITERAL = SETS._replace(may_be_blank=True)
+"""Like `SETS`, for a text such as a key, in which a space is an ordinary character."""
+CONTENT = LITERAL._replace(may_be_empty=True)
 """The value is data to store, compare or pass on, so an empty value has no special meaning."""
+FILTERS = CONTENT._replace(warning_if_empty="it excludes no key")
+"""Like `LITERAL`, for a value that narrows a set of keys. Scripts use an empty filter for all."""
+OPTIONAL = CONTENT._replace(warning_if_empty="it has no effect")
+"""Like `FILTERS`, for any other value whose absence is harmless."""
+FOLDER = CONTENT._replace(warning_if_empty="it names the working directory")
+"""Like `LITERAL`, for the path of a directory."""
+
+
+def strict(rule: Rule) -> Rule:
+    """Return ``rule`` for a value that must not be dropped, because the result would be wrong."""
+    return rule._replace(selects=True)
+
 
 _NAMES = (
     # Options of all commands.
-    (SELECTS, "--node --data"),
+    (SETS, "--node"),
+    (FOLDER, "--data"),
     (TUNES, "--json --timeout --version"),
     # Keys and values. Arguments go by the name of their parameter, and default to `SELECTS`.
-    (LITERAL, "--bucket --prefix --start --stop --from bucket key prefix start_of_keys name field"),
-    (CONTENT, "--to value to members"),
+    (LITERAL, "--bucket bucket key name field"),
+    (FILTERS, "--prefix --start --stop prefix start_of_keys"),
+    (CONTENT, "--to --value value to members"),
     (CONTENT._replace(is_program=True), "program"),
     (SELECTS._replace(pair_names="r|w|dw|pr|pw|resolver|codec|ttl|index"), "properties"),
-    (SELECTS, "--key-base64 --file --context --if-absent --sibling --minimum --maximum --never"),
-    (SELECTS, "--cursor-file --where"),
+    (SELECTS, "--key-base64 --if-absent --never"),
+    (SETS, "--file --context --sibling --minimum --maximum --cursor-file --where --from"),
     (OPTIONAL, "--cursor"),
     (TUNES, "--r --pr --w --dw --pw --ttl --wait --limit --reverse --values --parse --follow"),
     # Files and backups.
-    (LITERAL, "--as --key --value"),
-    (SELECTS, "--check --keep --incremental --merge --replace --at --dry-run --verify --columns"),
-    (SELECTS, "--snapshot"),
+    (LITERAL, "--as"),
+    (OPTIONAL, "--key"),
+    (SETS, "--keep --at --columns"),
+    (SELECTS, "--check --incremental --merge --replace --dry-run --verify --snapshot"),
     (TUNES, "--force --skip-damaged --unlisted --format --encoding --header-line --quoting"),
     (TUNES, "--decimal --text --unwrap --codec"),
     (TUNES._replace(may_be_blank=True), "--delimiter"),
     # The cluster.
-    (SELECTS, "--machine --region --partition --stage --above --for"),
+    (SELECTS, "--machine --partition --stage --for"),
+    (SETS, "--region --above"),
     (TUNES, "--all --once --interval --replicas"),
-    (OPTIONAL._replace(selects=False), "--ignore"),
+    (OPTIONAL, "--ignore seed"),
     (SELECTS._replace(pair_names=".*"), "changes"),
     # Security.
-    (SELECTS, "--host --admin --authority --user --token --no-password --role"),
+    (SELECTS, "--authority --token --no-password --role"),
+    (SETS, "--host --admin --user"),
     # Dev clusters and benchmarks.
-    (SELECTS, "--dir --regions --secure --purge --output"),
-    (SETS._replace(may_be_blank=True, may_be_empty=True), "--zone"),
+    (SELECTS, "--regions --secure --purge"),
+    (FOLDER, "--dir"),
+    (SETS, "--output"),
+    (CONTENT, "--zone"),
     (TUNES, "--nodes --base-port --partitions --detach --weight --lines"),
     (TUNES, "--workload --keys --records --sample --value-bytes --overlap --prepare --seed"),
     (TUNES, "--in-flight --separate --rate --seconds --operations --warm-up --turns --again"),

@@ -12,7 +12,7 @@ from dyn_cli.framework.command import command
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, note
-from dyn_cli.framework.rules import TUNES
+from dyn_cli.framework.rules import FOLDER
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING
 from dynamo_py.node import salvage as salvaging
@@ -22,7 +22,7 @@ _DIRECTORY = click.Path(readable=False, path_type=Path)
 _NOUNS = {Space.RECORDS: "records", Space.HINTS: "hints", Space.META: "metadata rows"}
 
 
-@command("salvage", acts_on="DAMAGED_DIR", rules={"--node": TUNES, "--data": TUNES})
+@command("salvage", acts_on="DAMAGED_DIR", rules={"damaged_dir": FOLDER, "new_dir": FOLDER})
 @click.argument("damaged_dir", type=_DIRECTORY)
 @click.argument("new_dir", type=_DIRECTORY)
 @click.option(

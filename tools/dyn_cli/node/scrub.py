@@ -12,6 +12,7 @@ from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 from dyn_cli.framework.output import Answer, counted
+from dyn_cli.framework.rules import OPTIONAL
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.client import scrubbing
 from dynamo_py.errors import DynamoError
@@ -19,7 +20,7 @@ from dynamo_py.storage.engine import is_caused_by_damage
 from dynamo_py.wire.client.scrub import NodeScrub, ScrubReport
 
 
-@command("scrub")
+@command("scrub", rules={"node": OPTIONAL})
 @click.argument("node", required=False)
 def scrub(settings: Settings, node: str | None) -> Answer:
     """Verify the stored data of all nodes, or of NODE, now.

@@ -12,7 +12,7 @@ import click
 from msgspec import NODEFAULT
 
 from dyn_cli.framework import options
-from dyn_cli.framework.rules import CONTENT, RULES, SELECTS, SETS, TUNES
+from dyn_cli.framework.rules import CONTENT, RULES, SETS, TUNES
 from dynamo_py import config
 from dynamo_py.config import ADDRESS, SECTIONS, SETTINGS, is_named_alike
 from dynamo_py.config.values import Setting, choices_of
@@ -26,12 +26,12 @@ SETTING_RULES = {
         for each in SETTINGS.values()
         if each.option
     },
-    **dict.fromkeys(_IDENTITY, SELECTS),
+    **dict.fromkeys(_IDENTITY, SETS),
     # An empty value overrides the file with the default, in which the node shares no failures.
     **dict.fromkeys(("--zone", "--machine"), RULES["--zone"]),
     "--region": CONTENT,  # With an empty name, the node joins the cluster's only region.
 }
-"""The rules of the options of `node run`. Only those that say which node to run select."""
+"""The rules of the options of `node run`. A later value always overrides an earlier one."""
 
 
 def with_setting_options(command: F) -> F:

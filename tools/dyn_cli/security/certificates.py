@@ -17,14 +17,12 @@ from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command
 from dyn_cli.framework.options import Settings, UserPath
 from dyn_cli.framework.output import Answer
-from dyn_cli.framework.rules import TUNES
+from dyn_cli.framework.rules import FOLDER
 
 if TYPE_CHECKING:
     from dyn_cli.security.files import SecurityFiles
 
-_local_command = partial(
-    command, acts_on="the files in DIR", rules={"--node": TUNES, "--data": TUNES}
-)
+_local_command = partial(command, acts_on="the files in DIR", rules={"directory": FOLDER})
 _directory = click.argument("directory", metavar="DIR", type=UserPath(path_type=Path))
 
 

@@ -19,6 +19,7 @@ from dyn_cli.framework.connection import ask
 from dyn_cli.framework.failures import Refused
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import PROGRAM, Answer, TextTable, is_terminal, note, typed
+from dyn_cli.framework.rules import LITERAL, strict
 
 if TYPE_CHECKING:
     from dynamo_py.client.admin import Admin
@@ -195,7 +196,11 @@ def _right_arguments(function: Callable[..., Answer]) -> Callable[..., Answer]:
     return function
 
 
-@command("grant")
+_RIGHT_RULES = dict.fromkeys(("--bucket", "--prefix"), strict(LITERAL))
+"""An empty prefix would cover the whole bucket, and a dropped value would leave wrong rights."""
+
+
+@command("grant", rules=_RIGHT_RULES)
 @_right_arguments
 def grant(settings: Settings, user: str, role: str | None, **what: Any) -> Answer:
     """Grant a right or a role to a user.
@@ -243,7 +248,7 @@ def _without_wildcard(bucket: str, prefix: str) -> str:
     return "grant the right on each bucket, or on a bucket type, as in --bucket strong/"
 
 
-@command("revoke")
+@command("revoke", rules=_RIGHT_RULES)
 @_right_arguments
 def revoke(settings: Settings, user: str, role: str | None, **what: Any) -> Answer:
     """Revoke a right or a role from a user.

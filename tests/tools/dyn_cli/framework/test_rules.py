@@ -1,4 +1,4 @@
-"""No option is silently ignored, and an empty value never widens an action.
+"""No option is silently ignored, and an empty value never widens an action silently.
 
 The tests walk the command trees, so they also cover every command and option that is added later.
 """
@@ -14,7 +14,7 @@ import click
 import pytest
 
 from dyn_cli.framework.command import Command, CommandGroup
-from dyn_cli.framework.rules import RULES, SELECTS
+from dyn_cli.framework.rules import RULES
 from dyn_cli.main import TASKS, cli, run
 from dynamo_py.client.admin import Admin
 from dynamo_py.config import SETTINGS
@@ -35,6 +35,7 @@ MAY_BE_EMPTY = {
     *("set value", "put value", "sadd members", "srem members", "lock program"),
     *("find value", "find to", "find --from", "find --to", "dev add --zone"),
     *("node run --zone", "node run --machine", "node run --region"),
+    *("import --value", "repair --bucket"),
 }
 """The only parameters that may be empty. An empty value of these never selects more."""
 WARN_IF_EMPTY = {
@@ -42,8 +43,20 @@ WARN_IF_EMPTY = {
     *("changes --prefix", "find --prefix", "scan --stop"),
     *("scan --cursor", "find --cursor", "changes --cursor"),
     *("config get node", "doctor --ignore", "cluster wait --ignore", "dev add --region"),
+    *("backup --prefix", "export --prefix", "restore --prefix", "import --key", "get --from"),
+    *("scrub node", "cluster join seed"),
+    *("salvage damaged_dir", "salvage new_dir"),
+    *(f"security {name} directory" for name in ("init", "renew", "revoke-certificate")),
 }
-"""The filters of commands that only list keys, and values whose absence is harmless."""
+"""Filters, directories, and values whose absence is harmless. So are --dir and --data."""
+REJECTED_IF_REPEATED = {
+    *("backup --prefix", "export --bucket", "check --machine"),
+    *(f"cluster {name} --machine" for name in ("leave", "remove", "replace", "drain")),
+    *(f"security {name} --bucket" for name in ("grant", "revoke")),
+    *(f"security {name} --prefix" for name in ("grant", "revoke")),
+    *(f"security {name} --role" for name in ("grant", "revoke")),
+}
+"""The options whose last value alone would give a wrong result."""
 
 
 def options_of(command: click.Command) -> list[click.Option]:
@@ -88,7 +101,8 @@ def test_every_rule_belongs_to_a_parameter():
     assert set(RULES) - names == set()
 
 
-def test_a_second_value_is_used_or_rejected_unless_the_option_only_tunes(verdict):
+def test_a_second_value_is_used_or_reported_unless_the_option_only_tunes(verdict):
+    rejected = set()
     for path, command in COMMANDS.items():
         for option in with_values(command):
             name = option.opts[0]
@@ -99,6 +113,9 @@ def test_a_second_value_is_used_or_rejected_unless_the_option_only_tunes(verdict
             else:
                 assert f"{name} has several values" in said, (path, name)
                 assert said.startswith("rejected") is rule.selects, (path, name)
+                if rule.selects:
+                    rejected.add(f"{path.partition(' ')[2]} {name}")
+    assert rejected == REJECTED_IF_REPEATED
 
 
 def test_the_same_value_may_be_repeated(verdict):
@@ -107,7 +124,7 @@ def test_the_same_value_may_be_repeated(verdict):
         assert verdict(command, words * 2) == "", path
 
 
-def test_an_empty_value_is_rejected_unless_it_is_content(verdict):
+def test_an_empty_value_is_reported_unless_it_is_content(verdict):
     accepted, warned = set(), set()
     for path, command in COMMANDS.items():
         lines = {each.opts[0]: written(each, "") for each in with_values(command)}
@@ -117,6 +134,8 @@ def test_an_empty_value_is_rejected_unless_it_is_content(verdict):
             said, label = verdict(command, words), f"{path.partition(' ')[2]} {name}"
             if " is empty" not in said:
                 accepted.add(label)
+            elif name in ("--dir", "--data") and label != "node run --data":
+                assert "names the working directory" in said, label
             elif not said.startswith("rejected"):
                 warned.add(label)
     assert (accepted, warned) == (MAY_BE_EMPTY, WARN_IF_EMPTY)
@@ -132,15 +151,41 @@ def test_a_blank_value_is_rejected_unless_it_is_literal(verdict):
 def test_an_option_is_never_taken_as_the_value_of_another(verdict):
     for path, command in COMMANDS.items():
         for option in with_values(command):
-            said = verdict(command, written(option, "--dry-rnu"))
-            assert "has no value before --dry-rnu" in said, (path, option.name)
+            said = verdict(command, written(option, "--timeuot"))
+            assert "has no value before --timeuot" in said, (path, option.name)
 
 
-@pytest.mark.parametrize("word", ["--dry-rnu", "-x"])
-def test_an_unknown_option_is_never_taken_as_an_argument(word):
+def test_a_misspelled_option_is_never_taken_as_an_argument():
     for command in COMMANDS.values():
         with pytest.raises(click.NoSuchOption):
-            command.make_context("command", [word])
+            command.make_context("command", ["--timeuot"])
+
+
+def test_an_unknown_option_is_never_taken_as_the_end_of_a_range():
+    with pytest.raises(click.NoSuchOption):
+        COMMANDS["dyn-cli find"].make_context("find", ["city", "Paris", "--desc"])
+
+
+@pytest.mark.parametrize(
+    ("line", "values", "warning"),
+    [
+        ("backup d --prefix ''", {"prefix": ""}, "--prefix is empty"),
+        ("backup d --prefix --x", {"prefix": "--x"}, "--x is taken as the value of --prefix"),
+        ("incr --x", {"key": b"--x"}, "--x is taken as an argument"),
+        ("find name -x", {"value": "-x"}, "-x is taken as an argument"),
+        ("get k --bucket a --bucket b", {"bucket": "b"}, "only the last one"),
+        ("lock a job --node h:1 b", {"program": ("job", "b")}, "does not receive --node"),
+        ("lock a job --timeout 3", {"program": ("job",)}, "does not receive --timeout"),
+        ("node run --data a --data b", {"data_dir": "b"}, "only the last one"),
+        ("node run --name a --name b", {"name": "b"}, "only the last one"),
+        ("dev status --dir ''", {"directory": Path()}, "--dir is empty"),
+        ("bucket set b index=", {"properties": {"index": None}}, "removes the indexes"),
+        ("bucket set b ttl=1 ttl=2", {"properties": {"ttl": 2}}, "only the last one"),
+    ],
+)
+def test_a_doubtful_line_of_release_0_5_works_with_a_warning(line, values, warning, capsys):
+    test_a_valid_line_keeps_all_its_values(line, values)
+    assert warning in capsys.readouterr().err
 
 
 def test_an_option_without_a_rule_gets_the_strictest_one(verdict):
@@ -174,8 +219,10 @@ def test_a_valid_line_keeps_all_its_values(line, values):
 
 
 def test_a_value_before_the_command_counts_as_the_first(capsys, tmp_path):
-    assert run(["--data", f"{tmp_path}/a", "get", "k", "--data", f"{tmp_path}/b"]) == 2
-    assert "--data has several values" in capsys.readouterr().err
+    assert run(["--data", f"{tmp_path}/a", "get", "k", "--data", f"{tmp_path}/b"]) == 5
+    warning, error = capsys.readouterr().err.splitlines()
+    assert "--data has several values" in warning
+    assert f"{tmp_path}/b" in error
 
 
 @pytest.mark.parametrize("other", ["d/", "./d", "{}/d", "~/d", "link"])
@@ -200,7 +247,7 @@ def test_lock_takes_no_option_away_from_its_job_silently(verdict):
     for option in [*options_of(lock), click.Option(["--help"], is_flag=True)]:
         words = option.opts[:1] if option.is_flag else written(option, "1")
         said = verdict(lock, ["name", "job", *words, "file"])
-        if words[0] in ("--ttl", "--wait"):
+        if words[0] != "--help":
             assert said.startswith(f"dyn-cli: the command does not receive {words[0]}"), said
         else:
             assert said.startswith(f"rejected: {words[0]} could be meant for dyn-cli"), said
@@ -317,8 +364,6 @@ def test_a_command_that_does_not_connect_reports_a_connection_option(
         if (path, name) != ("dyn-cli node run", "--data"):  # That is the node's own directory.
             monkeypatch.setattr(command, "_function", lambda settings, **_: calls.append(settings))
             calls.clear()
-            is_rejected = command.rules[name] == SELECTS
-            assert run_with(path, name, value) == (2 if is_rejected else 0), path
-            assert len(calls) == (not is_rejected), path
+            assert (run_with(path, name, value), len(calls)) == (0, 1), path
             assert f"{name} has no effect" in capsys.readouterr().err, path
             assert f"  {name} " not in command.get_help(click.Context(command))
