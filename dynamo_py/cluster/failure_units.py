@@ -117,7 +117,7 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
     A machine that has a primary can stand in only for its own primaries, and any other machine for
     one primary. W copies are then on as many machines as W primaries, and they still are after any
     of the hints have been delivered. A machine on its own counts as one replica, even if N is so
-    large that it has several primaries.
+    large that it has several primaries. Reads have a stricter rule, which is `count_for_read`.
     """
 
     primaries: tuple[bytes, ...]
@@ -156,6 +156,25 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
         primaries_on = Counter(map(self._machine_of, self.primaries))
         nodes_on = Counter(map(self._machine_of, nodes))
         return sum(min(count, primaries_on[machine] or 1) for machine, count in nodes_on.items())
+
+    def count_for_read(self, nodes: Collection[bytes], in_sync: Collection[bytes]) -> int:
+        """Like `count`, for the answers to a read. ``in_sync`` are the primaries with all writes.
+
+        A primary's sister has at most a few hints, so it cannot speak for its machine. It only
+        completes a majority, and only if each write to a majority has reached one of ``in_sync``.
+        With N = 4, for example, two primaries then serve reads without the other two.
+        """
+        count = self.count(self.without_sisters(nodes))
+        majority = len(self.primaries) // 2 + 1
+        others = [node for node in self.primaries if node not in in_sync]
+        if len(others) >= majority and not self.is_one_disk(others):
+            return count
+        return max(count, min(self.count(nodes), majority))
+
+    def without_sisters(self, nodes: Iterable[bytes]) -> list[bytes]:
+        """Return ``nodes`` without the fallbacks that share a machine with a primary."""
+        used = set(map(self._machine_of, self.primaries))
+        return [n for n in nodes if n in self.primaries or self._machine_of(n) not in used]
 
     def may_stand_in(self, fallback: bytes, primary: bytes, chosen: Mapping[bytes, bytes]) -> bool:
         """Return whether ``fallback`` counts in the place of ``primary``.

@@ -64,6 +64,37 @@ def test_a_machine_counts_for_as_many_replicas_as_it_has_primaries(primaries, no
     assert machines.count(nodes.split()) == count
 
 
+@pytest.mark.parametrize(
+    ("primaries", "in_sync", "others", "count"),
+    [
+        ("a0 b0 c0", "", "a1 b1 c1", 0),
+        ("a0 b0 c0", "a0", "b1 c1", 1),
+        ("a0 b0 c0", "a0 b0", "c1", 2),
+        ("a0 b0 c0", "a0", "b0 c1", 2),
+        ("a0 b0 c0", "a0", "b1 d0 d1", 2),
+        ("a0", "", "a1", 0),
+        ("a0 b0", "a0", "b1", 2),
+        ("a0 b0", "", "a0 b1", 1),
+        ("a0 a1 b0 c0", "b0 c0", "b1 c1", 3),
+        ("a0 a1 b0 c0", "b0", "b1 c1 a2", 1),
+        ("a0 a1 b0 b1 c0", "a0 c0", "a2 b2", 2),
+        ("a0 a1 a2 b0 c0", "b0 c0", "b1", 3),
+        ("a0 a1 b0", "b0", "b1", 2),
+    ],
+)
+def test_a_sister_counts_for_a_read_only_if_no_write_can_be_missed(
+    primaries, in_sync, others, count
+):
+    machines = ReplicaMachines.of(tuple(primaries.split()), layout(4, 4, 4, 4))
+    assert machines.count_for_read(f"{in_sync} {others}".split(), in_sync.split()) == count
+
+
+def test_without_machines_every_answer_counts_for_a_read():
+    machines = ReplicaMachines.of(("a0", "b0", "c0"), {})
+    for nodes in subsets(list(layout(2, 2, 2))):
+        assert machines.count_for_read(nodes, nodes & {"a0", "b0"}) == len(nodes)
+
+
 def test_the_copies_for_two_primaries_never_share_a_machine():
     draw, primaries = random.Random(1), ("a0", "b0", "c0")
     for _ in range(200):

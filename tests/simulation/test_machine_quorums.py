@@ -158,6 +158,88 @@ def test_a_former_primary_keeps_a_write_whose_hint_gossip_has_not_announced(monk
     cluster(2, 2, 2, 2).run(main)
 
 
+def primaries_of(sim, name):
+    """The numbers of the key's primaries, ordered by machine."""
+    view = sim.nodes[1].view
+    primaries = view.route(view.partition_of(b"orders\0" + name.encode())).primaries
+    return [k for k, node in sorted(sim.nodes.items()) if node.view.me in primaries]
+
+
+async def crash(sim, numbers):
+    for k in numbers:
+        sim.crash(k)
+    await until(lambda: all(len(node.view.up) == len(sim.nodes) for node in sim.nodes.values()))
+
+
+def test_a_get_waits_for_slow_primaries_instead_of_believing_their_sisters():
+    async def main(sim):
+        bucket = sim.store.bucket("orders")
+        for k in sim.numbers_on("c"):
+            for machine in "ab":
+                sim.slow((k, sim.numbers_on(machine)[0]), delay_s=0.4)
+        for key in KEYS:
+            await bucket.get(key)
+            written = await bucket.overwrite(f"new {key}", b"paid")
+            assert (await bucket.get(f"new {key}")).exists or written.degraded
+
+    cluster(2, 2, 2).run(main)
+
+
+@pytest.mark.parametrize("down_count", [2, 3])
+def test_no_read_succeeds_on_the_sisters_of_primaries_that_are_down(down_count):
+    async def main(sim):
+        bucket = sim.store.bucket("orders")
+        documents = sim.store.bucket("documents", codec="json")
+        await documents.ensure_index("state")
+        primaries = primaries_of(sim, "k0")
+        alike = (f"n{n}" for n in range(1000) if primaries_of(sim, f"n{n}") == primaries)
+        counter, hinted = bucket.counter(next(alike)), next(alike)
+        await bucket.put("k0", b"paid", w=3)
+        await bucket.put(hinted, b"old", w=3)
+        await counter.add(1000)
+        await crash(sim, primaries[:down_count])
+        await bucket.put(hinted, b"new")
+
+        async def collect(results):
+            return [each async for each in results]
+
+        for read in (
+            lambda: bucket.get("k0"),
+            lambda: bucket.get(hinted),
+            lambda: bucket.update("k0", lambda value: b"lost"),
+            lambda: bucket.expire("k0", 60),
+            lambda: collect(bucket.scan(timeout=1)),
+            lambda: collect(documents.find("state", "paid", timeout=1)),
+            counter.value,
+        ):
+            with pytest.raises(QuorumNotMet, match=rf"{3 - down_count} of the 2 replicas.* down"):
+                await read()
+        with pytest.raises(QuorumNotMet):
+            await counter.add(1)
+        many = await bucket.get_many(["k0", hinted])
+        assert [type(each) for each in many.values()] == [QuorumNotMet] * 2
+        if down_count == 2:
+            assert (await bucket.get("k0", r=1)).values == (b"paid",)
+
+    cluster(2, 2, 2).run(main)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "replicas", "down_count"), [((2, 2, 2, 2), 3, 2), ((2, 2), 2, 1), ((3, 3, 3), 4, 2)]
+)
+def test_a_degraded_get_succeeds_on_another_machine_or_with_half_of_the_primaries(
+    sizes, replicas, down_count
+):
+    async def main(sim):
+        bucket = sim.store.bucket("orders")
+        await bucket.put("k0", b"paid", w="all")
+        await crash(sim, primaries_of(sim, "k0")[:down_count])
+        found = await bucket.get("k0")
+        assert (found.values, found.degraded) == ((b"paid",), True)
+
+    cluster(*sizes, replicas=replicas).run(main)
+
+
 def test_one_of_only_two_machines_stays_writable():
     async def main(sim):
         assert "on 2 machines" in " ".join((await sim.store.admin.status()).warnings)

@@ -92,12 +92,15 @@ def _count(name: str, asked: int, n: int, stands_for: int, *, default: int) -> i
     return min(asked, n)
 
 
-def missing_nodes(view: ClusterView, partition: int, needs: Needs) -> tuple[str, ...]:
+def missing_nodes(
+    view: ClusterView, partition: int, needs: Needs, *, is_read: bool = False
+) -> tuple[str, ...]:
     """Return the names of the down primaries if the quorum is impossible without them."""
     route = view.route(partition)
     down = [view.name_of(node) for node in route.primaries if not view.is_up(node)]
     primaries_up = view.up.intersection(route.primaries)
-    replicas_up = route.machines.count((*primaries_up, *route.fallbacks_up))
+    machines, up = route.machines, (*primaries_up, *route.fallbacks_up)
+    replicas_up = machines.count_for_read(up, primaries_up) if is_read else machines.count(up)
     is_possible = replicas_up >= needs.answers and len(primaries_up) >= needs.primaries
     return () if is_possible else tuple(down)
 
@@ -241,7 +244,7 @@ class GetTally:
 
     Only a reply from a primary whose replica is in sync counts towards R. The code calls such a
     reply a *vote*. If there are too few votes, other replies count as well, and the get is
-    degraded.
+    degraded. `ReplicaMachines.count_for_read` says which fallbacks count.
     """
 
     def __init__(self, machines: ReplicaMachines, needs: Needs) -> None:
@@ -294,7 +297,10 @@ class GetTally:
         needed = self._needs.answers
         if self.primaries < self._needs.primaries or len(self._answers) < needed:
             return False
-        return self.primaries >= needed or self._machines.count(self._answers) >= needed
+        if self.primaries >= needed:
+            return True
+        in_sync = [node for node, is_voting in self._answers.items() if is_voting]
+        return self._machines.count_for_read(self._answers, in_sync) >= needed
 
     @property
     def awaited(self) -> Collection[bytes]:
