@@ -5,9 +5,9 @@ counters (see `dynamo_py.caches.numbers`), so that many clients can add to them 
 integer that `CacheEntries.set_many` or an earlier release stored as a plain value is converted to a
 counter on the first addition.
 
-A value is replaced with a single write, so readers never see the key as missing in between. A node
-rejects a write that would replace a counter if other clients have added to the counter since it was
-read. The call then reads the key again and retries.
+A value is replaced with a single write, so readers never see the key as missing in between. Writes
+go to the key's arbiter, which determines their order. It rejects a write that is derived from a
+plain value if the key has changed since it was read. The call then reads the key again and retries.
 
 A `HeldValue`, named ``held`` below, is the state of a key as it was read before a write. Its
 ``winner`` is the sibling that readers get, or None if the key has no value.
@@ -24,14 +24,18 @@ from functools import cached_property, partial, wraps
 from itertools import filterfalse, islice
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from msgspec.structs import replace
+
 from dynamo_py.caches.numbers import COUNTER, HeldValue, is_number
 from dynamo_py.caches.outages import CircuitBreaker
 from dynamo_py.caches.stores import Nodes, breaker_at
 from dynamo_py.causality import Sibling as RecordSibling
-from dynamo_py.causality import decode_context
+from dynamo_py.causality import decode_context, timestamp_at
 from dynamo_py.causality.data_types import (
     END,
+    IF_ALIVE,
     TYPE_FIELD,
+    Operation,
     TypeState,
     data_type_of,
     encode_change,
@@ -46,6 +50,7 @@ from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.codecs import RAW
 from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.errors import (
+    ConditionFailed,
     DynamoError,
     InvalidRequest,
     NodeUnavailable,
@@ -206,7 +211,7 @@ class CacheEntries:
             with suppress(WrongState):
                 if self._low_level.set_cached(bucket, key, data, **lifetime) is not None:
                     return
-        self._replace(key, lambda held: self._put(key, held, value, ttl))
+        self._replace(key, lambda held: self._put(key, held, value, ttl, replaces_all=True))
 
     def set_many(self, values: Mapping[str, Any], ttl: TtlLike) -> None:
         """Store many values. If some fail, raise `SomeFailed` after writing the others."""
@@ -291,19 +296,31 @@ class CacheEntries:
                     return total
                 # Convert the plain integer to a counter, and add to it below.
                 self._write(key, held, held.as_counter(value), left_s, **kept)
-            # Pass the remaining TTL. If the counter has expired since the read, the new counter
-            # then gets an expiry time too.
-            with _not_repeated(key):
-                return self._low_level.put(
-                    routing_key(self._bucket.name, key),
-                    encode_change(addition(amount)),
-                    b"",
-                    data_type=COUNTER,
-                    expiry_seen=seen if left_s else None,
-                    **lifetime_of(left_s)._asdict(),
-                ).amount
+            change = addition(amount)
+            if winner is None:
+                return self._add(key, change, ttl, seen)
+            try:
+                # If the counter is gone, a node before release 0.7 creates a new counter instead of
+                # rejecting the addition. That counter needs the remaining TTL.
+                return self._add(key, replace(change, seen=IF_ALIVE), left_s, seen)
+            except ConditionFailed:
+                if must_exist:
+                    raise KeyError(key) from None
+                return self._add(key, change, ttl, seen)
 
         return self._replace(key, add)
+
+    def _add(self, key: str, change: Operation, ttl: TtlLike, expiry_seen: int) -> int:
+        """Send the addition ``change``, and return the counter's new value."""
+        with _not_repeated(key):
+            return self._low_level.put(
+                routing_key(self._bucket.name, key),
+                encode_change(change),
+                b"",
+                data_type=COUNTER,
+                expiry_seen=expiry_seen if ttl else None,
+                **lifetime_of(ttl)._asdict(),
+            ).amount
 
     @_guarded
     def touch(self, key: str, ttl: TtlLike) -> bool:
@@ -343,34 +360,14 @@ class CacheEntries:
     @_guarded
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""
-        deleted = self._bucket.delete(key)
-        if deleted.siblings_count > 1:
-            self._delete_rest(key)
-        return bool(deleted.acked)
+        return bool(self._bucket.delete(key).acked)
 
     def delete_many(self, keys: Collection[str]) -> None:
         """Delete many keys. If some fail, raise `SomeFailed` after deleting the others."""
         self._write_many(keys, partial(self._delete_many, keys))
 
     def _delete_many(self, keys: Collection[str]) -> None:
-        deleted = self._bucket.delete_many(keys)
-        for key in set(keys).intersection(deleted):
-            if deleted[key].siblings_count > 1:
-                self._delete_rest(key)
-
-    def _delete_rest(self, key: str) -> None:
-        """Reset and delete a counter that survived its delete because of concurrent additions.
-
-        Callers use this if a delete reports more than one sibling: its own tombstone, and a value
-        that it did not cover. A plain value is left alone, as a write that came after the delete.
-        """
-
-        def reset(held: HeldValue) -> None:
-            if held.is_counter:
-                self._write(key, held, held.assigned(0), held.ttl_of(held.record.siblings[-1]))
-                self._bucket.delete(key)
-
-        self._replace(key, reset)
+        self._bucket.delete_many(keys)
 
     @_guarded
     def clear(self, prefix: bytes = b"", keep: Callable[[str | bytes], bool] | None = None) -> None:
@@ -379,6 +376,8 @@ class CacheEntries:
         Values that are written concurrently may survive. With ``keep``, so may an expired value
         that `touch` revives.
         """
+        # The second pass must not delete the values that are written after the first pass.
+        started_ms = 0 if keep else self._held("clear").now_ms
         # These deletes use the bucket's own quorums, which may be larger than a majority.
         scanned = self._bucket.scan(prefix)
         keys = filterfalse(keep, scanned) if keep else scanned
@@ -393,7 +392,9 @@ class CacheEntries:
         is_everywhere = self._low_level.requests.properties_of(name).w == EVERYWHERE
         ignored = (WrongState,) if is_everywhere else (QuorumNotMet, WrongState)
         with suppress(*ignored):
-            self._low_level.delete_keys(bucket_prefix(name) + prefix)
+            self._low_level.delete_keys(
+                bucket_prefix(name) + prefix, until=timestamp_at(started_ms) - 1
+            )
 
     def _value(self, entry: Sibling) -> Any:
         return entry.value if entry.type else self._loads(entry.value)

@@ -5,7 +5,8 @@ additions (see `dynamo_py.causality.data_types`). The counter's value is the tot
 assign a value, a client writes one more sum under the reserved actor `ASSIGNING_ACTOR`: the new
 value minus all other sums that the client has read. As a result:
 
-- Concurrent additions are added to the assigned value, whichever node accepts them.
+- The key's arbiter replaces its counter with the result, and so orders the assignment against its
+  own additions. Additions that other nodes accept concurrently are added to the assigned value.
 - Among concurrent assignments the newest wins, because a merge keeps the newer of an actor's two
   entries.
 - Every reader sees an ordinary counter, including the cache backends of earlier releases.

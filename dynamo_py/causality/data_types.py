@@ -35,7 +35,7 @@ from typing import Any, Literal, TypeVar, get_args
 import msgspec
 
 from dynamo_py.causality.siblings import TYPE_FIELD as TYPE_FIELD
-from dynamo_py.causality.siblings import Sibling, SiblingWithFields
+from dynamo_py.causality.siblings import Record, Sibling, SiblingWithFields
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
 
 DataType = Literal["counter", "set", "map"]
@@ -55,6 +55,9 @@ them."""
 EXPIRY_ACTOR = 2
 """The reserved actor id whose part has no entries, and stores `TypeState.expired_ms` as the time
 that it has seen. Every release keeps the higher time in a merge. Nodes use random 64-bit ids."""
+IF_ALIVE = {EXPIRY_ACTOR: 0}
+"""The `Operation.seen` of an addition that must fail if its counter is missing or has expired. No
+read returns these times, and nodes before release 0.7 ignore them in an addition."""
 DEPTH_MAX = 16
 """Maximum number of names in a field's path, counting the enclosing maps and the field itself."""
 
@@ -88,7 +91,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     seen: dict[int, int] | None = None
     """The per-actor times that the client saw when it read the value (`TypeState.seen_times`).
     Removing, dropping and unsetting affect only entries up to these times. With None, they affect
-    all entries that the replica has."""
+    all entries that the replica has. `IF_ALIVE` makes the operation conditional."""
 
     @property
     def names(self) -> set[str]:
@@ -526,6 +529,11 @@ def data_type_of(sibling: Sibling) -> str:
     if type(sibling) is not SiblingWithFields:
         return ""
     return dict(sibling.fields).get(TYPE_FIELD, b"").decode(errors="replace")
+
+
+def has_data_type(record: Record) -> bool:
+    """Return whether ``record`` has a version of a counter, set or map, even an expired one."""
+    return any(map(data_type_of, record.siblings))
 
 
 def merged_state(siblings: Iterable[Sibling], data_type: str) -> TypeState:

@@ -55,6 +55,7 @@ class LowLevelClient:
         data_type: str = "",
         if_absent: bool = False,
         if_unchanged: bool = False,
+        replaces_all: bool = False,
         expires_ms: int | None = None,
         expiry_seen: int | None = None,
     ) -> messages.Stored:
@@ -75,6 +76,7 @@ class LowLevelClient:
             fields=dict(fields),
             data_type=data_type,
             if_unchanged=if_unchanged,
+            replaces_all=replaces_all,
             expires_ms=expires_ms,
             expiry_seen=expiry_seen,
         )
@@ -95,14 +97,17 @@ class LowLevelClient:
             requests, properties, routing, value, Lifetime(ttl_ms, expires_ms), left, is_cache=True
         )
 
-    async def delete_keys(self, prefix: bytes) -> int:
+    async def delete_keys(self, prefix: bytes, *, until: int = 0) -> int:
         """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.
 
+        Keeps the keys that were written after the hybrid timestamp ``until``, unless that is 0.
         Returns the number of deleted keys that had a value.
         """
         with as_one_call(self.requests) as requests:
             timeout_s = Patience(self._default.call_s)
-            return await whole_buckets.delete_keys(requests, prefix, timeout_s=timeout_s)
+            return await whole_buckets.delete_keys(
+                requests, prefix, timeout_s=timeout_s, until=until
+            )
 
     async def pause(self, seconds_max: float) -> None:
         """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""

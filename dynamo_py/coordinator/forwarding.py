@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import trio
 
+from dynamo_py.causality.data_types import DATA_TYPES
 from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.replicas.in_flight import InFlight
@@ -54,6 +55,17 @@ class Asked(NamedTuple):
     """The primaries that have failed, and certainly did not apply the request."""
     silent: list[bytes]
     """The primaries whose outcome is unknown, so they may have applied the request."""
+
+
+def has_missed_arbiter(view: ClusterView, partition: int, put: Put) -> bool:
+    """Return whether ``put`` is a new change of a CRDT that should be passed to the arbiter.
+
+    Only the arbiter can order a change against a delete. A client that knows the ring chooses
+    another primary only if the arbiter is slow or has failed, so its choice stands.
+    """
+    if put.ring or put.attempt or put.data_type not in DATA_TYPES:
+        return False
+    return view.me != next(filter(view.is_up, view.route(partition).primaries), view.me)
 
 
 class Forwarding:

@@ -15,6 +15,7 @@ import msgspec
 
 from dynamo_py.causality import Context, Record, Sibling, SiblingWithFields, later
 from dynamo_py.causality.data_types import (
+    IF_ALIVE,
     Operation,
     TypeState,
     data_type_of,
@@ -26,7 +27,7 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.causality.excerpts import excerpt_for, with_excerpt
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import ConditionFailed, InvalidRequest, WrongState
 
 COUNTER = "counter"
 STATE_BYTES_MAX = 2 * 1024 * 1024
@@ -99,6 +100,8 @@ class TypeDraft:
             self._start_from(self._state.emptied().after_expiry(self.expires_ms))
             self._expiries_ms = []
         operation, now = decode_change(change), later(timestamp, self._changed_at)
+        if operation.seen == IF_ALIVE and not self._expiries_ms:
+            raise ConditionFailed("the counter has expired or was deleted since it was read")
         state = self._state.changed(operation, self._actor, now)
         size_bytes = self._omitted_bytes + len(encode_state(state))
         # A merge can exceed the limit, so a change that only removes must always be possible. Such

@@ -112,7 +112,7 @@ def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> Sibling
 def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     """Return the sibling ``new``, which is written to ``held``, with the expiry stamp it needs.
 
-    A CRDT that keeps its expiry time also keeps its stamp. A CRDT that replaces an earlier value,
+    A CRDT that keeps its expiry time also keeps its stamp. A CRDT that is created again,
     or that gets a new expiry time, is stamped with its own time. A merge therefore cannot give it
     the result of an older change. Every CRDT gets a stamp, so that a merge can recognize the writes
     of older releases, which have none. A plain value needs no stamp.
@@ -128,14 +128,17 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
         return new if is_latest else with_dormant_stamp(new)
     if not (held.siblings or new.expires_ms):
         return with_expiry(new, new.expires_ms, FIRST_STAMP)
-    # The CRDT keeps its expiry time if a live version has the same type and expiry time.
+    # The CRDT keeps its expiry time if a live version has the same type and expiry time. So does a
+    # counter to which a cache converts a plain integer, or it would override a concurrent `expire`.
+    is_restored = bool(original_timestamp_of(new.write_id))
+    types = (data_type,) if is_restored else (data_type, "")
     stamps = [
         _stamp_to_inherit(each)
         for each in held.values(now_ms)
-        if each.expires_ms == new.expires_ms and data_type_of(each) == data_type
+        if each.expires_ms == new.expires_ms and data_type_of(each) in types
     ]
     # A restored value that has had no `expire` must not inherit the stamp of one.
-    if original_timestamp_of(new.write_id):
+    if is_restored:
         stamps = [each for each in stamps if not each.is_change]
     if stamps:
         return with_expiry(new, new.expires_ms, max(stamps))

@@ -918,6 +918,7 @@ class LowLevelClient:
         data_type: str = "",
         if_absent: bool = False,
         if_unchanged: bool = False,
+        replaces_all: bool = False,
         expires_ms: int | None = None,
         expiry_seen: int | None = None,
     ) -> messages.Stored:
@@ -932,6 +933,7 @@ class LowLevelClient:
                 data_type=data_type,
                 if_absent=if_absent,
                 if_unchanged=if_unchanged,
+                replaces_all=replaces_all,
                 expires_ms=expires_ms,
                 expiry_seen=expiry_seen,
             )
@@ -948,12 +950,13 @@ class LowLevelClient:
             self._calls.set_cached(bucket, key, value, ttl_ms=ttl_ms, expires_ms=expires_ms)
         )
 
-    def delete_keys(self, prefix: bytes) -> int:
+    def delete_keys(self, prefix: bytes, *, until: int = 0) -> int:
         """Delete the routing keys with ``prefix``, including expired keys, as a bucket drop does.
 
+        Keeps the keys that were written after the hybrid timestamp ``until``, unless that is 0.
         Returns the number of deleted keys that had a value.
         """
-        return self._runner.run(self._calls.delete_keys(prefix))
+        return self._runner.run(self._calls.delete_keys(prefix, until=until))
 
     def pause(self, seconds_max: float) -> None:
         """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""
@@ -1009,9 +1012,10 @@ class Transaction:
         """Replace the value of ``key`` when the transaction commits. This sends no request.
 
         The value expires after ``ttl`` seconds, or never with ``ttl=NEVER``. Without ``ttl``, the
-        bucket's TTL applies. If you have read the key, the write acts like `Bucket.update`: the
-        value keeps its expiry time if neither TTL is set, and it keeps stored fields that the model
-        does not know. So pass ``ttl=NEVER`` to make an expiring value permanent.
+        bucket's TTL applies. If you have read or written the key, the write acts like
+        `Bucket.update`: a permanent value stays permanent, an expiring value keeps its expiry time
+        if neither TTL is set, and stored fields that the model does not know are kept. So pass
+        ``ttl=NEVER`` to make an expiring value permanent.
         """
         return self._calls.write(original(bucket), key, value, ttl=ttl)
 
@@ -1442,8 +1446,10 @@ class Bucket(Generic[V]):
         """Delete the values of ``key`` that ``context`` covers.
 
         Without a context, the call reads the key first and deletes the values that it finds. A
-        value that another client writes concurrently survives. In a strong bucket, a delete without
-        a context is unconditional, and a delete with an outdated context raises `ConditionFailed`.
+        value that another client writes concurrently survives. A concurrent change of a counter,
+        set or map, or a concurrent write under last-write-wins, takes effect either before or after
+        the delete. In a strong bucket, a delete without a context is unconditional, and a delete
+        with an outdated context raises `ConditionFailed`.
 
         ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
         returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
@@ -1509,13 +1515,15 @@ class Bucket(Generic[V]):
         updates of a key through the same `Store` are queued, and share reads and writes.
 
         Returns an `Updated`, whose ``value`` is the value that was stored. In a typed bucket,
-        stored fields that the model does not know are kept.
+        stored fields that the model does not know are kept. If it is unclear to which list element
+        such a field belongs, the call raises `InvalidRequest` and writes nothing.
 
         If ``change`` returns `UNCHANGED`, nothing is written, not even a new ``ttl``. The result
         then has the current value, and its ``acked`` is empty.
 
         The new value expires after ``ttl`` seconds, or never with ``ttl=NEVER``. Without ``ttl``,
-        the bucket's TTL applies. If the bucket has none, the value keeps its expiry time.
+        a permanent value stays permanent. A new or expiring value gets the bucket's TTL, or keeps
+        its expiry time if the bucket has none.
 
         Clients that reach different nodes, as in a network split, can still create siblings.
         ``resolve`` merges them before ``change`` runs. It is a function that receives the list of

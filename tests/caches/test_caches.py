@@ -178,7 +178,7 @@ def test_an_increment_that_rewrites_a_value_keeps_its_exact_expiry_time(
 
 
 def test_clear_deletes_the_listed_keys_if_it_has_no_majority(django_cache, store, monkeypatch):
-    def fail(self, prefix):
+    def fail(self, prefix, until):
         raise QuorumNotMet("too few replicas", required=2)
 
     monkeypatch.setattr(type(store.low_level), "delete_keys", fail)
@@ -193,7 +193,7 @@ def test_clear_does_not_leave_live_values_to_a_delete_that_waits_only_for_a_majo
     """With r=1 and w=all, a reader could otherwise still get a value after `clear` has returned."""
     left = []
 
-    def delete_keys(self, prefix):
+    def delete_keys(self, prefix, until):
         left.append(django_cache.get("alice"))
 
     monkeypatch.setattr(type(store.low_level), "delete_keys", delete_keys)

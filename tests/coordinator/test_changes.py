@@ -53,8 +53,9 @@ async def add_all(world, *calls):
 
 
 async def add_to(world, keys):
+    """Add 1 to each key, as a client that has chosen this node by its ring."""
     puts = [
-        Put(key, ONE, b"", id_of(len(world.peers.asked) + at), 0, Quorum(), 0, data_type="counter")
+        Put(key, ONE, b"", id_of(len(world.peers.asked) + at), 0, Quorum(), 1, data_type="counter")
         for at, key in enumerate(keys)
     ]
     found = Outcomes()

@@ -537,19 +537,18 @@ class Router:
         return [arbiter, *(address for address in order if address != arbiter)]
 
     def for_change(self, partition: int, order: list[str], now: float) -> list[str] | None:
-        """Return ``order`` starting with the arbiter, or None if that node is far or has stalled.
+        """Return ``order`` starting with the arbiter, or None if that node has stalled.
 
         Any primary can change a CRDT. But changes that meet at one node share their read and write,
-        and create no siblings that would have to be merged. So if all primaries are slow, the
-        arbiter keeps the changes.
+        and create no siblings that would have to be merged. Only the arbiter can order them against
+        a delete. So the arbiter keeps the changes if it is far, or if all primaries are slow.
         """
         order, puts = self.arbiter_first(partition, order), self._stats.puts
-        is_avoided = order[0] in puts.far or puts.expected_s(order[0], now) > ARBITER_S_MAX
-        if not is_avoided:
+        if puts.expected_s(order[0], now) <= ARBITER_S_MAX:
             return order
         others = (each for each in self._usable(partition) if each != order[0])
         has_faster = any(puts.expected_s(each, now) <= ARBITER_S_MAX for each in others)
-        return None if has_faster or order[0] in puts.far else order
+        return None if has_faster else order
 
     def _usable(self, partition: int) -> list[str]:
         """Return the primaries that are not marked as down and have not failed recently."""

@@ -280,7 +280,12 @@ async def _has_properties(requests: Requests, bucket: str, timeout_s: float) -> 
 
 
 async def delete_keys(
-    requests: Requests, prefix: bytes, *, timeout_s: float, on_progress: OnProgress | None = None
+    requests: Requests,
+    prefix: bytes,
+    *,
+    timeout_s: float,
+    on_progress: OnProgress | None = None,
+    until: int = 0,
 ) -> int:
     """Delete the routing keys that start with ``prefix``, and return how many were deleted.
 
@@ -290,7 +295,7 @@ async def delete_keys(
     remain. It does not wait for a damaged only replica, and raises `Damaged` instead. If the bucket
     has ``w="everywhere"``, it then waits for the other regions.
 
-    Transactions that hold any of the keys are awaited first.
+    Transactions that hold any of the keys are awaited first. ``until`` is as in `wire.Scan`.
     """
     await await_commits(
         requests, [prefix], lambda scan: ask_for(requests, scan, timeout_s=timeout_s)
@@ -312,6 +317,7 @@ async def delete_keys(
             requests.ring_digest,
             with_contexts=True,
             deletes=True,
+            until=until,
             further=part.further,
         )
         page = await ask_for(requests, message, timeout_s=timeout_s)

@@ -66,9 +66,9 @@ class NodeOrder:
             if message.needs_arbiter or (is_change and self._pacing.is_overloading(message.key)):
                 return self._router.arbiter_first(partition, order)
             if is_change and (shared := self._router.for_change(partition, order, now)):
-                order = shared
+                return shared
             # `is_suspect` is a cheap test of whether the node could be slow at all.
-            elif measured is not None and measured.is_suspect(order[0], now):
+            if measured is not None and measured.is_suspect(order[0], now):
                 order = self._around_slow(message, partition, order, measured, now, is_bulk)
             if measured is not None and now >= measured.next_trial_s:
                 return self._with_trial(message, partition, order, measured, now, is_bulk)

@@ -3,6 +3,9 @@
 An overwrite has to replace the key's current values. If a get would read only this node's replica
 anyway, the new values replace the local values in a single step. Otherwise, a batch of gets first
 reads the current contexts.
+
+A counter, set or map is replaced through its key's arbiter instead, which also applies its changes.
+A concurrent change carries the whole value, and would otherwise bring the old contents back.
 """
 
 from __future__ import annotations
@@ -16,13 +19,22 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from dynamo_py.causality import NOTHING_SEEN, Context, decode_record, encode_context
+from dynamo_py.causality import (
+    NOTHING_SEEN,
+    Context,
+    decode_outline,
+    decode_record,
+    encode_context,
+    has_fields,
+)
+from dynamo_py.causality.data_types import has_data_type
 from dynamo_py.cluster.maps.buckets import apply_read_defaults
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import Outcomes
 from dynamo_py.coordinator.bucket_kinds import check_sorted
 from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.coordinator.retries import Retry
@@ -158,7 +170,9 @@ class BulkWriter:
         if page.further:
             partition_of = self._coordinator.view.partition_of
             deletes = [replace(each, partition=partition_of(each.key)) for each in deletes]
-        written = await self._put_all(deletes, deadline)
+        # With ``until``, the client has asked to keep later writes.
+        typed = set() if scan.until else await self._with_data_types(page, deadline)
+        written = await self._delete_all(deletes, typed, scan, page, deadline)
         failed = [n for n in range(len(keys)) if not isinstance(written[n], Stored)]
         # An expired key was already invisible, so it does not count as deleted. Subtract these keys
         # here, because clients of release 0.3 do not. If the result is negative, the reply's
@@ -174,6 +188,51 @@ class BulkWriter:
             is_damaged=page.is_damaged,
             further=page.further,
         )
+
+    async def _with_data_types(self, page: ScanPage, deadline: float) -> set[int]:
+        """Return the positions of the page's keys that hold a counter, set or map."""
+        typed, unknown = set(), []
+        for number, key in enumerate(page.keys):
+            own = self._coordinator.own_outline(key)
+            if has_data_type(own):
+                typed.add(number)
+            elif encode_context(own.context()) != page.contexts[number]:
+                unknown.append(number)  # The scan has found other versions than this node has.
+        gets = [Get(page.keys[number], Quorum(), 0) for number in unknown]
+        found = await self._coordinator.get_all(gets, deadline=deadline) if gets else []
+        return typed | {n for n, each in zip(unknown, found, strict=True) if _is_typed(each)}
+
+    async def _delete_all(
+        self,
+        deletes: Sequence[PutRequest],
+        typed: set[int],
+        scan: Scan,
+        page: ScanPage,
+        deadline: float,
+    ) -> Outcomes:
+        """Run the page's ``deletes``. Those in ``typed`` replace all versions at their arbiter."""
+        coordinator, batch, remote = self._coordinator, [], []
+        for each in deletes:
+            if each.number not in typed:
+                batch.append(each)
+            elif is_first_primary_up(coordinator.view, each.partition):
+                batch.append(replace(each, write=replace(each.write, is_last_alone=True)))
+            else:
+                remote.append(each)
+        written = await self._put_all(batch, deadline)
+
+        async def forward(delete: PutRequest) -> None:
+            number, write_id = delete.number, delete.write.write_id
+            context = page.contexts[number]
+            put = Put(delete.key, None, context, write_id, 0, scan.quorum, 0, replaces_all=True)
+            try:
+                written[number] = await coordinator.carry_out(put, deadline=deadline)
+            except DynamoError as error:
+                written[number] = without_frames(error)
+
+        if remote:
+            await for_each(remote, forward, at_once=VALUES_MAX)
+        return written
 
     def _requests(
         self,
@@ -249,9 +308,10 @@ class BulkWriter:
         Values that cannot be batched are not written, and are missing from the result.
         """
         failed = {n: each for n, each in found.items() if isinstance(each, DynamoError)}
+        skipped = failed.keys() | {n for n, each in found.items() if _is_typed(each)}
         puts: list[PutRequest] = []
         for partition, put, numbers in portions:
-            to_write = [n for n in numbers if n not in failed] if failed else numbers
+            to_write = [n for n in numbers if n not in skipped] if skipped else numbers
             if to_write:
                 values = [message.values[n] for n in to_write]
                 # A key that was not read has the context None, which replaces all local values.
@@ -270,9 +330,10 @@ class BulkWriter:
                 put = msgspec.structs.replace(put, replaces_all=True)
                 return await self._coordinator.carry_out(put, deadline=deadline)
             get = Get(put.key, Quorum(), put.ring)
-            seen = _seen(await self._coordinator.carry_out(get, deadline=deadline))
+            found = await self._coordinator.carry_out(get, deadline=deadline)
+            seen = _seen(found)
             assert seen is not None, "it was read"
-            put = msgspec.structs.replace(put, context=encode_context(seen))
+            put = replace(put, context=encode_context(seen), replaces_all=_is_typed(found))
             return await self._coordinator.carry_out(put, deadline=deadline)
         except DynamoError as error:
             return without_frames(error)
@@ -327,6 +388,12 @@ def _seen(found: Outcome | None) -> Context | None:
         return None
     assert isinstance(found, Fetched), "a get is answered by nothing else"
     return NOTHING_SEEN if found.record is None else decode_record(found.record).context()
+
+
+def _is_typed(found: Outcome) -> bool:
+    """Return whether a get has found a counter, set or map."""
+    record = found.record if isinstance(found, Fetched) else None
+    return record is not None and has_fields(record) and has_data_type(decode_outline(record))
 
 
 def _put(message: OverwriteMany, value: NewValue, attempt: int) -> Put:

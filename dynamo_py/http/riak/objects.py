@@ -9,7 +9,8 @@ from typing import TypeVar
 
 import trio
 
-from dynamo_py.causality import decode_context
+from dynamo_py.causality import decode_context, decode_outline
+from dynamo_py.causality.data_types import has_data_type
 from dynamo_py.causality.field_changes import with_baseline
 from dynamo_py.client.results import plain_context
 from dynamo_py.client.updates.backoff import pause_s_max
@@ -346,6 +347,11 @@ class Objects(Resource):
             if is_delete and not found.values:
                 await self._delete_without_value(request, key, reply, found.context, write)
                 raise await self.not_found(request, key)
+            is_unconditional = is_delete and not _is_conditional(request)
+            if is_unconditional and has_data_type(decode_outline(reply.record or b"")):
+                # A concurrent change carries the whole CRDT, so it must not survive as a sibling.
+                await self.put(request, key, None, found.context, replaces_all=True)
+                return
             with suppress(ConditionFailed):
                 if is_delete or is_strong(key):
                     await write(found.context)
