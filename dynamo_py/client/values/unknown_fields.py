@@ -206,32 +206,30 @@ def with_unknown_fields(
         return data
     try:
         new = parse_exactly(data)
-        unknown: list[_Unknown] = []
-        lost: set[str] = set()
         matchings = []
         for old, known in pairs:
             matching = _Matching(_Order(known, partial(rewrite, old), are_read_alike), aliases)
             # With siblings, the paths refer to the resolver's result, and not to a stored value.
             matching.match(parse_exactly(old), new, moves() if moves and len(replaced) == 1 else ())
             matchings.append(matching)
-            unknown += matching.unknown
-            lost |= matching.lost
     except ValueError:
         log.warning("an update cannot keep unknown fields of a value that is not standard JSON")
         return data
     # An element that comes unchanged from one sibling is no new version of another's element.
     stored = [rewrite(old) for old in replaced] if len(replaced) > 1 else []
-    if ambiguous := set().union(*(each.ambiguous(stored) for each in matchings)):
-        raise InvalidRequest(
-            "cannot tell which list elements should keep the stored fields"
-            f" {excerpt(', '.join(sorted(ambiguous)))}, which the model does not know. Nothing was"
-            " written: change the elements in place, give them a unique field 'id', or add the"
-            " fields to the model"
-        )
-    if lost:
+    _refuse_ambiguous(set().union(*(each.ambiguous(stored) for each in matchings)))
+    if lost := set().union(*(each.lost for each in matchings)):
         _warn_of_loss(lost)
+    unknown = [field for each in matchings for field in each.unknown]
     if not unknown:
         return data
+    return _with_fields(new, unknown, partial(are_read_alike, data))
+
+
+def _with_fields(
+    new: Any, unknown: Sequence[_Unknown], is_read_alike: Callable[[bytes], bool]
+) -> bytes:
+    """Encode the document ``new`` with those ``unknown`` fields that the model ignores."""
 
     def add(fields: Sequence[_Unknown]) -> bool:
         """Add ``fields`` to the new document, unless that changes how the model reads it."""
@@ -240,7 +238,7 @@ def with_unknown_fields(
             if each.name not in each.owner:
                 each.owner[each.name] = each.value
                 added.append(each)
-        if are_read_alike(data, _format(new)):
+        if is_read_alike(_format(new)):
             return True
         for each in added:
             del each.owner[each.name]
@@ -600,6 +598,16 @@ def _without(names: set[str], document: Any) -> Any:
     if isinstance(document, dict):
         return {name: _without(names, each) for name, each in document.items() if name not in names}
     return [_without(names, each) for each in document] if isinstance(document, list) else document
+
+
+def _refuse_ambiguous(names: set[str]) -> None:
+    if names:
+        raise InvalidRequest(
+            "cannot tell which list elements should keep the stored fields"
+            f" {excerpt(', '.join(sorted(names)))}, which the model does not know. Nothing was"
+            " written: change the elements in place, give them a unique field 'id', remove and add"
+            " elements in separate updates, or add the fields to the model"
+        )
 
 
 def _warn_of_loss(names: set[str]) -> None:
