@@ -27,6 +27,8 @@ OUTLIERS = 2
 """Number of slow members that are ignored, because they say nothing about the cluster."""
 HALF_LIFE_S = 20.0
 """Time in which the factor halves once the acks are fast again."""
+STALL_HALF_LIFE_S = 3.0
+"""The same after a stall. It is short, because a pause of all members is often no overload."""
 PINGS_MAX = 64
 """Maximum number of unanswered pings whose times are kept."""
 
@@ -52,6 +54,8 @@ class Congestion:
         too few members to displace the round trips of former partners."""
         self._peak = 1.0
         self._peak_at = 0.0
+        self._stall = 1.0
+        self._stall_at = 0.0
 
     def factor(self, now: float) -> float:
         """Return the multiplier for timeouts and gossip intervals, from 1 to `FACTOR_MAX`."""
@@ -88,13 +92,20 @@ class Congestion:
         sample_size = partners // 2 + OUTLIERS
         slowest_first = sorted(timeouts_s[-sample_size:], reverse=True)
         if len(slowest_first) > OUTLIERS:
-            self.allow_for(now, slowest_first[OUTLIERS])
+            wanted = slowest_first[OUTLIERS] / self._config.ack_timeout_s
+            self._peak = min(FACTOR_MAX, max(wanted, self.factor(now)))
+            self._peak_at = now
 
-    def allow_for(self, now: float, delay_s: float) -> None:
-        """Raise the factor until the ack timeout covers ``delay_s``."""
-        wanted = delay_s / self._config.ack_timeout_s
-        self._peak = min(FACTOR_MAX, max(wanted, self.factor(now)))
-        self._peak_at = now
+    def record_stall(self, now: float, stall_s: float) -> None:
+        """Record that this node has just been unable to run for ``stall_s``."""
+        wanted = stall_s / self._config.ack_timeout_s
+        self._stall = min(FACTOR_MAX, max(wanted, self.stall_factor(now)))
+        self._stall_at = now
+
+    def stall_factor(self, now: float) -> float:
+        """Like `factor`, for the first seconds after a stall, until acks can show an overload."""
+        decay: float = 0.5 ** (max(0.0, now - self._stall_at) / STALL_HALF_LIFE_S)
+        return max(1.0, self._stall * decay)
 
     def forget(self, node: bytes) -> None:
         """Discard a member's round trips, for example because its connection was lost."""

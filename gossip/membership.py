@@ -120,8 +120,11 @@ class Membership:
 
     def slowdown(self, now: float) -> float:
         """Return the multiplier for the intervals of gossip and push-pulls."""
-        # Local health reacts first, before the late acks have arrived.
-        return max(self.congestion.factor(now), self._health.multiplier) if self.is_sparse else 1
+        if not self.is_sparse:
+            return 1
+        # Stalls and local health react first, before the late acks have arrived.
+        congestion = self.congestion
+        return max(congestion.factor(now), congestion.stall_factor(now), self._health.multiplier)
 
     def partners(self) -> list[Member]:
         """Return the live members that this node contacts regularly. Do not modify the result."""

@@ -365,9 +365,8 @@ class Swim:
             return
         self._counters.stalls += 1
         self._health.worse()
-        if self._membership.is_sparse:
-            # Work such as a new ring stalls all members at once, before any late ack can show it.
-            self._membership.congestion.allow_for(now, late)
+        # Work such as a new ring stalls all members at once, before any late ack can show it.
+        self._membership.congestion.record_stall(now, late)
         self._membership.postpone(late)
         for detector in self._detectors:
             detector.postpone(late)

@@ -97,12 +97,23 @@ def test_a_stall_stretches_the_timeouts_before_any_ack_is_late(cluster):
     assert cluster.nodes[6].core.slowdown(cluster.now) < 0.5 * FACTOR_MAX
 
 
+@pytest.mark.parametrize("pause_s", [2.0, 30.0])
+def test_a_pause_of_all_members_hardly_delays_the_detection_of_a_failure(cluster, pause_s):
+    for number in range(NODES):
+        cluster.pause(number)
+    cluster.run_for(pause_s)
+    for number in range(NODES):
+        cluster.resume(number)
+    cluster.kill(5)
+    assert cluster.run_until(lambda: cluster.is_seen(5, State.DOWN), within_s=10.0) < 10.0
+
+
 def test_a_pending_probe_allows_for_an_overload_that_began_after_its_ping(cluster):
     swim = cluster.nodes[5].core
     cluster.split(range(5), range(5, 6), range(6, NODES))
     cluster.run_until(lambda: swim.statistics().probes_waiting > 0, within_s=1.0)
     failed = swim.statistics().probes_failed
-    swim._membership.congestion.allow_for(cluster.now, 10.0)
+    swim._membership.congestion.record_stall(cluster.now, 10.0)
     cluster.run_for(2.0)
     assert swim.statistics().probes_failed == failed
     cluster.run_for(3.0)
