@@ -97,7 +97,7 @@ class DynamoPyCache(BaseCache):
             self.key_prefix = prefix  # Otherwise, keep the prefix of a subclass.
         self.check_connection = like_redis.get("check_connection", False)
         if self._flask_prefix is None:
-            self._apply_flask_config(_withheld_flask_config(self))
+            self._apply_flask_config(_withheld_flask_config())
         self._is_endless = default_timeout is NEVER
         timeout = 0 if self._is_endless else default_timeout
         super().__init__(timeout)  # type: ignore[arg-type, unused-ignore]
@@ -117,10 +117,10 @@ class DynamoPyCache(BaseCache):
                 raise RuntimeError(f"could not connect to the store: {error}") from error
 
     def _apply_flask_config(self, config: Mapping[str, Any]) -> None:
-        if prefix := config.get("CACHE_KEY_PREFIX"):
-            self._flask_prefix = prefix
-            if not inspect.getattr_static(self, "key_prefix"):  # A property may need a request.
-                self.key_prefix = prefix
+        prefix = self._flask_prefix = config.get("CACHE_KEY_PREFIX") or ""
+        # A property may need a request.
+        if prefix and not inspect.getattr_static(self, "key_prefix"):
+            self.key_prefix = prefix
         for_redis = [name for name in config if name.startswith("CACHE_REDIS_") and config[name]]
         warn_of_ignored(for_redis, "set url and bucket in CACHE_OPTIONS")
 
@@ -237,19 +237,17 @@ def _text(key: object) -> str:
     return str.__str__(key) if isinstance(key, str) else str(key)
 
 
-def _withheld_flask_config(cache: DynamoPyCache) -> Mapping[str, Any]:
-    """Return the settings of Flask-Caching if it is creating ``cache`` without passing them.
+def _withheld_flask_config() -> Mapping[str, Any]:
+    """Return the settings of Flask-Caching if it is creating its backend without passing them.
 
-    It does that if ``CACHE_TYPE`` contains "cachelib", and a subclass may drop them too. Only its
-    stack frame has them then. Without ``CACHE_KEY_PREFIX``, tenants would get each other's pages.
+    It does that if ``CACHE_TYPE`` contains "cachelib", and a subclass or factory may drop them too.
+    Only its stack frame has them then. Without ``CACHE_KEY_PREFIX``, tenants would share pages.
     """
     frame = inspect.currentframe()
-    frame = frame and frame.f_back
-    while frame and frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is cache:
+    # A cache that is created by an import is not the backend.
+    while frame and frame.f_code.co_name != "<module>":
+        if frame.f_globals.get("__name__") == "flask_caching" and "cache_factory" in frame.f_locals:
+            config: Mapping[str, Any] = frame.f_locals.get("config", {})
+            return config
         frame = frame.f_back
-    if frame is None or frame.f_globals.get("__name__") != "flask_caching":
-        return {}
-    config: Mapping[str, Any] | None = frame.f_locals.get("config")
-    if config is None:
-        warn_of_ignored(["CACHE_KEY_PREFIX"], "use dynamo_py.caches.flask.DynamoPyCache")
-    return config or {}
+    return {}

@@ -6,6 +6,7 @@ import asyncio
 import enum
 import json
 import sys
+import types
 from datetime import timedelta
 from decimal import Decimal
 
@@ -112,6 +113,15 @@ def test_a_subclass_that_drops_the_settings_of_flask_keeps_its_tenant(flask_cach
             super().__init__(*args, **options)
 
     flask_cache(CACHE_TYPE=install(Dropping), CACHE_KEY_PREFIX="north:").set("a", 1)
+    assert flask_cache().get("a") is None
+    assert flask_cache(CACHE_KEY_PREFIX="north:").get("a") == 1
+
+
+def test_a_factory_that_gets_no_settings_keeps_its_tenant(flask_cache, monkeypatch):
+    module = types.ModuleType("my_cachelib")
+    module.create = lambda *args, **options: cachelib.DynamoPyCache(*args, **options)
+    monkeypatch.setitem(sys.modules, "my_cachelib", module)
+    flask_cache(CACHE_TYPE="my_cachelib.create", CACHE_KEY_PREFIX="north:").set("a", 1)
     assert flask_cache().get("a") is None
     assert flask_cache(CACHE_KEY_PREFIX="north:").get("a") == 1
 
