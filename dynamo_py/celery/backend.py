@@ -270,8 +270,7 @@ class ResultBackend(KeyValueStoreBackend):
             self.set(key, value)
         else:
             ttl_s = self._failure_ttl_s if state == states.FAILURE else self._ttl_s
-            # ``update_state`` may pass None, which release 0.6 could not read.
-            self._results.write(key, ensure_bytes(value), state or "", ttl_s)
+            self._results.write(key, ensure_bytes(value), state, ttl_s)
 
     # --- chords -----------------------------------------------------------------------------------
 

@@ -27,8 +27,8 @@ _RANKS = {"SUCCESS": 2, "FAILURE": 1, "REVOKED": 1}
 
 
 class _Header(msgspec.Struct, frozen=True, omit_defaults=True):
-    state: str | None
-    """Older releases stored None if a task called ``update_state`` without a state."""
+    state: object
+    """Text, but older releases stored whatever a task had passed to ``update_state``."""
     write_id: str = ""
     pieces_count: int = 0
 
@@ -59,6 +59,8 @@ class TaskResults:
         found = self._bucket.get(key)
         if not force and any(header.state == "SUCCESS" for header, _ in _entries(found)):
             return
+        # ``update_state`` passes any object. The payload keeps it, and the header needs text.
+        state = str.__str__(state) if isinstance(state, str) else ""
         header = _Header(state)
         if len(payload) > PIECE_BYTES_MAX:
             starts = range(0, len(payload), PIECE_BYTES_MAX)
@@ -101,7 +103,7 @@ class TaskResults:
         if not (entries := _entries(found)):
             return None
         # The entries are sorted newest first, so the newest wins among equal ranks.
-        header, payload = max(entries, key=lambda entry: _RANKS.get(entry[0].state or "", 0))
+        header, payload = max(entries, key=lambda entry: _RANKS.get(str(entry[0].state), 0))
         if not header.pieces_count:
             return payload
         pieces = [self._bucket.get(piece_key).one(b"") for piece_key in header.piece_keys(key)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -67,10 +68,11 @@ def test_a_result_follows_the_states_until_it_succeeds(app, serializer):
     assert app.AsyncResult("t").state == "PENDING"
 
 
-@pytest.mark.parametrize("state", [None, ""])
-def test_progress_without_a_state_neither_blocks_nor_replaces_a_success(app, node, state):
+@pytest.mark.parametrize("state", [None, "", 50, 0.5, True, celery.states.state("PROGRESS")])
+def test_progress_with_any_state_neither_blocks_nor_replaces_a_success(app, node, state):
     key = app.backend.get_key_for_task("t")
-    node.store.bucket("celery").put(key, b'{"state":null}\n{"status": null, "result": 0}')
+    older = json.dumps({"state": state}) + '\n{"status": null, "result": 0}'
+    node.store.bucket("celery").put(key, older.encode())
     app.backend.store_result("t", {"at": 1}, state)
     app.backend.mark_as_done("t", 42)
     app.backend._set_with_state(key, b"{}", state)  # As if Celery's own check had come too early.
