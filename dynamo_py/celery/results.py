@@ -53,7 +53,7 @@ class TaskResults:
         return [self._payload(key, found) for key, found in pairs]
 
     def write(
-        self, key: str, payload: bytes, state: str, ttl_s: float | None, *, force: bool = False
+        self, key: str, payload: bytes, state: object, ttl_s: float | None, *, force: bool = False
     ) -> None:
         """Replace the payload of ``key``. A success is replaced only with ``force``."""
         found = self._bucket.get(key)
