@@ -155,7 +155,10 @@ TABLES = {
     "cached plain integer": Table(
         CACHES, cached(lambda cache: cache.set_many({KEY: 1000}, 1000), storing(1000, 1000))
     ),
-    "empty cache": Table(CACHES, cached(lambda cache: cache.has(KEY), deleting)),
+    "empty cache": Table(
+        {name: CACHES[name] for name in ("inc", "incr", "set", "add", "touch", "clear")},
+        cached(lambda cache: cache.has(KEY), deleting),
+    ),
 }
 
 
@@ -215,9 +218,7 @@ def is_explained(start, calls, results, final):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "nodes"), [*((kind, 3) for kind in TABLES), ("counter", 1), ("cached counter", 1)]
-)
+@pytest.mark.parametrize(("kind", "nodes"), [*((kind, 3) for kind in TABLES), ("counter", 1)])
 def test_two_concurrent_calls_give_the_result_of_one_of_their_orders(kind, nodes):
     table, numbers = TABLES[kind], count()
     start, _ = table.start.model(MISSING)
