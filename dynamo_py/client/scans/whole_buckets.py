@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
@@ -297,9 +298,7 @@ async def delete_keys(
 
     Transactions that hold any of the keys are awaited first. ``until`` is as in `wire.Scan`.
     """
-    await await_commits(
-        requests, [prefix], lambda scan: ask_for(requests, scan, timeout_s=timeout_s)
-    )
+    await await_commits(requests, [prefix], partial(ask_for, requests, timeout_s=timeout_s))
     walk = PartitionWalk(requests, [prefix], on_progress=on_progress, finishes_steps=True)
     incomplete: set[int] = set()
     damaged: set[int] = set()
@@ -321,13 +320,8 @@ async def delete_keys(
             further=part.further,
         )
         page = await ask_for(requests, message, timeout_s=timeout_s)
-        # A node leaves strong keys for the client to delete. It leaves all keys to the client if it
-        # runs release 0.2, is not a primary, or has reached too few replicas.
-        if len(page.contexts) != len(page.keys):
-            raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
-        rest = list(zip(page.keys, page.contexts, strict=True))
-        deleted = page.deleted + await delete_each(requests, rest, timeout_s)
-        walk.progress.keys += max(0, deleted - page.expired)  # Expired keys do not count.
+        deleted = await _finish_page(requests, page, timeout_s)
+        walk.progress.keys += deleted
         # A degraded page may have missed keys. Wait for its replicas, unless some partition has
         # already timed out, so that the call fails anyway.
         if not page.degraded:
@@ -345,6 +339,17 @@ async def delete_keys(
     _check_all_deleted(damaged, incomplete, requests.partitions)
     await confirm_prefix(requests, prefix, timeout_s=max(timeout_s, PREFIX_S))
     return walk.progress.keys
+
+
+async def _finish_page(requests: Requests, page: wire.ScanPage, timeout_s: float) -> int:
+    """Delete the keys that the node has left, and return how many the whole page has deleted."""
+    # A node leaves strong keys for the client to delete. It leaves all keys to the client if it
+    # runs release 0.2, is not a primary, or has reached too few replicas.
+    if len(page.contexts) != len(page.keys):
+        raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
+    rest = list(zip(page.keys, page.contexts, strict=True))
+    deleted = page.deleted + await delete_each(requests, rest, timeout_s)
+    return max(0, deleted - page.expired)  # Expired keys do not count.
 
 
 def _check_all_deleted(damaged: set[int], incomplete: set[int], partitions: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass, field
 
 from dynamo_py.client.routing.attempts import (
     are_final,
@@ -59,6 +60,18 @@ UPLOAD_S_MAX = 120.0
 SLOW_LINK_S = Patience(600)
 """Replaces a `Patience` while a node reports a slow link to its replicas. Gradual growth would add
 a copy of the records to that link's queue with each attempt."""
+
+
+@dataclass(slots=True)
+class _MissedLinks:
+    """The addresses that had no link when one request tried them."""
+
+    count: int = 0
+    """The number of such addresses in the current round."""
+    skipped: list[str] = field(default_factory=list)
+    """The addresses that were still being dialed."""
+    awaited: set[str] = field(default_factory=set)
+    """The arbiters for whose dials the request has waited."""
 
 
 class Retrier:
@@ -159,16 +172,14 @@ class Retrier:
         starts another round, in the order that is best by then. If the request's arbiter is still
         being dialed, the request waits briefly, and returns to that node as soon as it has a link.
         """
-        session, nodes, dials = self._session, self._nodes, self._dials
+        session, nodes = self._session, self._nodes
         address, *untried = order
         if untried and session.links.is_new(address):
             untried.insert(1, address)  # The best node is still being dialed, so try it again.
         errors: list[DynamoError] = []  # The errors of this round.
-        skipped: list[str] = []  # The addresses that were still being dialed.
-        awaited: set[str] = set()  # The arbiters for whose dials this request has waited.
+        missed = _MissedLinks()
         most_informative = None
         unknown_attempts = 0  # The attempts that may have been applied.
-        misses = 0  # The addresses of this round that had no link.
         backoff, now = Backoff(PAUSE_S, PAUSE_S_MAX), started
         while True:
             timeout_s, deadline = self._extended(message, failure, now, timeout_s, deadline)
@@ -177,29 +188,24 @@ class Retrier:
             errors.append(failure)
             most_informative = more_informative(most_informative, failure)
             unknown_attempts += failure.outcome == "unknown"
-            is_early = address not in awaited and dials.was_too_early(address, message, failure)
-            if is_early:
-                await dials.wait(address, timeout_s, deadline)
-                awaited.add(address)
-                skipped.append(address)
+            may_wait = address not in missed.awaited
+            if is_early := may_wait and self._dials.was_too_early(address, message, failure):
+                await self._dials.wait(address, timeout_s, deadline)
+                missed.awaited.add(address)
+                missed.skipped.append(address)
             measured, now = self._router.measured(message), self._monotonic()
             # The last retry of a snapshot may get too little time, which is not the node's fault.
             is_cut_short = DECLARED[type(message)].delivery.shares_cuts and now >= deadline
             if not (is_cut_short or (is_early and session.links.is_connected(address))):
                 self._record_failure(address, failure)
-            if session.needs_dial(address):
-                misses += 1
-                untried = session.detours.after_miss(session.links, untried, misses, now)
-                if session.links.is_new(address) and address not in skipped:
-                    skipped.append(address)
-            untried = return_to_skipped(session.links, skipped, untried)
+            untried = self._around_missing_links(missed, address, untried, now)
             untried = _with_same_node(untried, address, failure, timeout_s)
             if self._must_pause(address, message, failure, now) or not untried or now >= deadline:
                 if final := self._final_error(message, errors, most_informative, now - started):
                     raise self.concluded(final, message, unknown_attempts)
                 if not await self._back_off(failure, backoff.take_pause_s(), timeout_s, deadline):
                     raise self.concluded(most_informative, message, unknown_attempts)
-                errors, misses, now = [], 0, self._monotonic()
+                errors, missed.count, now = [], 0, self._monotonic()
                 untried = list(nodes.order(message, nodes.partition(message), measured, now))
             address = untried.pop(0)
             try:
@@ -211,6 +217,18 @@ class Retrier:
             else:
                 self._router.answered(address)
                 return reply
+
+    def _around_missing_links(
+        self, missed: _MissedLinks, address: str, untried: list[str], now: float
+    ) -> list[str]:
+        """Reorder ``untried`` after a failure at ``address``, by the links that are open now."""
+        session = self._session
+        if session.needs_dial(address):
+            missed.count += 1
+            untried = session.detours.after_miss(session.links, untried, missed.count, now)
+            if session.links.is_new(address) and address not in missed.skipped:
+                missed.skipped.append(address)
+        return return_to_skipped(session.links, missed.skipped, untried)
 
     def _extended(
         self, message: Message, error: DynamoError, sent_s: float, timeout_s: float, deadline: float
