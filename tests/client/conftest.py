@@ -282,6 +282,9 @@ class MemoryRequests:
     def coordinator_of(self, partition: int) -> str:
         return f"n{partition % 2}"
 
+    async def ask_at(self, address: str, message: Message, *, timeout_s: float) -> Message:
+        return await self.ask(message, timeout_s=timeout_s)
+
     def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
         """There is no node to tell."""
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 import trio
 
-from dynamo_py import DeadlineExceeded, NodeUnavailable, SomeFailed
+from dynamo_py import DeadlineExceeded, DynamoError, NodeUnavailable, SomeFailed
 from dynamo_py.client.routing.bulk_outage import OutageWatch
 from dynamo_py.client.routing.requests import Countdown
 from dynamo_py.testing import Simulation
@@ -45,3 +47,40 @@ def test_whole_windows_of_keys_that_time_out_do_not_fail_other_keys_while_a_node
         assert list(found.values())[200:] == list(range(200, 300))
 
     Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_get_many_reads_the_keys_that_have_spent_their_timeouts_on_one_failover():
+    values = dict.fromkeys(KEYS[:40], bytes(20_000))
+
+    async def main(sim):
+        await sim.store.bucket("strong/b", codec="raw").overwrite_many(values)
+        for pair in permutations(["n1", "n2", "n3"], 2):
+            sim.overlaps.throttle([pair], 100_000)
+        sim.pause(3)
+        async with sim.client("new") as store:
+            found = await store.bucket("strong/b", codec="raw").get_many(values)
+        assert [each for each in found.values() if isinstance(each, DynamoError)] == []
+        assert {key: each.one() for key, each in found.items()} == values
+
+    Simulation(nodes=3, partitions=8, seed=1).run(main)
+
+
+@pytest.mark.parametrize(("timeout_s", "retried"), [(None, [0, 2]), (5, [])])
+def test_retries_end_at_the_first_key_that_times_out_again_and_need_a_call_without_a_deadline(
+    timeout_s, retried
+):
+    late, calls = DeadlineExceeded("late"), []
+
+    async def call(number):
+        calls.append(number)
+        if number == 2:
+            raise late
+        return number
+
+    async def main(sim):
+        requests = sim.store.low_level.requests
+        watch = OutageWatch(requests, Countdown(requests, timeout_s))
+        await watch.retry_in_turn({0: late, 1: 1, 2: late, 3: late}, call)
+        assert calls == retried
+
+    Simulation(nodes=1, partitions=4).run(main)

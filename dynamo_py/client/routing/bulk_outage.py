@@ -5,6 +5,10 @@
 3. Otherwise, the call asks several nodes for the ring, because the keys may only be held, or share
    a dead partition. If any node answers, the call continues.
 4. Otherwise, the remaining keys fail unsent.
+
+Keys that are in flight together also spend their timeouts together, for example on one failover,
+whereas a loop of single calls gives each key a new timeout. A read therefore ends with
+`OutageWatch.retry_in_turn`, which runs that loop for the keys that have run out of time.
 """
 
 from __future__ import annotations
@@ -17,13 +21,18 @@ from typing import TypeVar
 from dynamo_py.client.routing.bulk_pacing import IN_FLIGHT_MAX
 from dynamo_py.client.routing.requests import Countdown, Requests
 from dynamo_py.client.timeouts import Patience
-from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
+from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, QuorumNotMet
 from dynamo_py.wire.client.cluster import GetRing
 
 QUIET_SHARE = 0.5
 """The share of a key's timeout for which the call must have had no reply in step 1."""
 ASKED_MAX = 8
 """Maximum number of nodes that are asked in step 3."""
+PROMPT_SHARE = 0.2
+"""The share of a key's timeout within which a node must answer before a call retries keys."""
+
+_OUT_OF_TIME = (DeadlineExceeded, NodeUnavailable, QuorumNotMet)
+"""The errors of a key whose coordinator or replicas have not answered in time."""
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -64,13 +73,7 @@ class OutageWatch:
         async def worker() -> None:
             while waiting and not self.is_paused:
                 key = waiting.popleft()
-                try:
-                    found[key] = await call(key)
-                except DynamoError as error:
-                    # A closed store ends the whole call, instead of failing each remaining key.
-                    if self._requests.is_closed:
-                        raise
-                    found[key] = error
+                found[key] = await self._result_of(call, key)
                 self.record([found[key]])
 
         while waiting and await self._resume():
@@ -80,16 +83,44 @@ class OutageWatch:
             found |= dict.fromkeys(waiting, NodeUnavailable(text, outcome="not_applied"))
         return {key: found[key] for key in keys}
 
+    async def retry_in_turn(
+        self, found: dict[K, R | DynamoError], call: Callable[[K], Awaitable[R]]
+    ) -> None:
+        """Repeat ``call`` for one timed-out key of ``found`` at a time, and store its new result.
+
+        ``call`` must be safe to repeat. The first key that times out again ends the retries,
+        because a loop would have failed too. A call with a deadline retries nothing.
+        """
+        keys = [key for key, each in found.items() if isinstance(each, _OUT_OF_TIME)]
+        if not keys or type(each_s := self._left()) is not Patience:
+            return
+        # In an outage, a retry would only add a whole timeout to the call.
+        if not await self._does_any_node_answer(PROMPT_SHARE * each_s):
+            return
+        for key in keys:
+            found[key] = await self._result_of(call, key)
+            if isinstance(found[key], _OUT_OF_TIME):
+                return
+
+    async def _result_of(self, call: Callable[[K], Awaitable[R]], key: K) -> R | DynamoError:
+        try:
+            return await call(key)
+        except DynamoError as error:
+            # A closed store ends the whole call, instead of failing each remaining key.
+            if self._requests.is_closed:
+                raise
+            return error
+
     async def _resume(self) -> bool:
         """End a pause and return True, unless no node answers."""
         if self._is_silent:
-            if not await self._does_any_node_answer():
+            if not await self._does_any_node_answer(self._left()):
                 return False
             self._answered_s = self._requests.monotonic()
         self.is_paused = self._is_silent = False
         return True
 
-    async def _does_any_node_answer(self) -> bool:
+    async def _does_any_node_answer(self, timeout_s: float) -> bool:
         requests = self._requests
         coordinators = dict.fromkeys(map(requests.coordinator_of, range(requests.partitions)))
         addresses = list(islice(filter(None, coordinators), ASKED_MAX))
@@ -98,7 +129,7 @@ class OutageWatch:
 
         async def ask() -> None:
             try:
-                await requests.ask_at(addresses.pop(), GetRing(), timeout_s=self._left())
+                await requests.ask_at(addresses.pop(), GetRing(), timeout_s=timeout_s)
             except DynamoError as error:
                 if _is_unanswered(error):
                     return
