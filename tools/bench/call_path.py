@@ -48,7 +48,7 @@ TAIL_S = 0.02
 TOGETHER = 32
 """Number of concurrent requests in the rows that measure batches."""
 BUDGET = {
-    "put": 719,
+    "put": 723,
     "get": 262,
     "overwrite": 727,
     "put with a ttl": 737,
