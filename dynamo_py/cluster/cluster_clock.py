@@ -218,6 +218,11 @@ class ClusterClock:
         own = self._own or _ClockRange(self._own_ms, self._own_ms, now_s)
         self._own = own.updated(self._own_ms, now_s)
         clocks = (self._own, *self._others.values())
+        low_ms, high_ms = self._own_ms - TOLERATED_MS / 2, self._own_ms + TOLERATED_MS / 2
+        # This runs for every gossip message, and clocks that all agree need no vote.
+        if all(low_ms <= each.earliest_ms and each.latest_ms <= high_ms for each in clocks):
+            self._earliest_ms = self._latest_ms = self._own_ms
+            return self._own_ms
         machines = [self._machines.get(node, node) for node in self._others]
         votes = vote_shares([self._own_machine, *machines])
         earliest_ms, _ = _medians([readings.earliest_ms for readings in clocks], votes)

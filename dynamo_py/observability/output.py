@@ -32,6 +32,8 @@ this buffer is free."""
 FINISH_S = 1.0
 """How long an exiting process waits for its last lines to be read."""
 
+_ALL_SIGNALS = signal.valid_signals()  # Listing them takes as long as writing a line.
+
 
 def _text_of_loss(lines: int) -> str:
     return f"{lines} lines are missing here: they could not be written\n"
@@ -136,7 +138,7 @@ class Output(io.RawIOBase):
         # A new thread inherits this thread's signal mask, so block all signals while starting it.
         # Signals must not interrupt the writer, and a process that waits for them with
         # `signal.sigtimedwait` has to receive them itself.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, _ALL_SIGNALS)
         try:
             # `Thread.start` would block until the thread runs.
             start_new_thread(self._write_all, ())
