@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 import msgspec
-import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo_py import InvalidRequest
 from dynamo_py.client.values.models import model_codec
+
+pydantic = pytest.importorskip("pydantic")
 
 
 @dataclass
