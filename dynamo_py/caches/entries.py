@@ -377,7 +377,8 @@ class CacheEntries:
         that `touch` revives.
         """
         # The second pass must not delete the values that are written after the first pass.
-        started_ms = 0 if keep else self._held("clear").now_ms
+        # Any key tells the time, but the user may have rights only on the prefix.
+        started_ms = 0 if keep else self._held(prefix + b"clear").now_ms
         # These deletes use the bucket's own quorums, which may be larger than a majority.
         scanned = self._bucket.scan(prefix)
         keys = filterfalse(keep, scanned) if keep else scanned
@@ -433,7 +434,7 @@ class CacheEntries:
                 elif not unchanged_left():
                     raise
 
-    def _held(self, key: str) -> HeldValue:
+    def _held(self, key: str | bytes) -> HeldValue:
         return HeldValue.of(self._low_level.get(routing_key(self._bucket.name, key)))
 
     def _value_in(self, held: HeldValue, sibling: RecordSibling) -> Any:

@@ -282,3 +282,17 @@ def test_a_counter_stays_writable_when_its_arbiter_has_just_failed(fault):
         assert await client.bucket.counter(KEY).add(1) == 1
 
     Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+def test_a_cache_clears_a_prefix_with_rights_on_only_that_prefix():
+    async def main(sim):
+        await sim.store.admin.add_user("tenant", password="password1")
+        await sim.store.admin.grant("tenant", "write", bucket="c", prefix=b"t1/")
+        sim.access = sim.access._replace(credential="tenant:password1")
+        async with sim.client("tenant") as store:
+            cache = SimulatedCache(store, "c")
+            await cache.call(lambda entries: entries.set("t1/a", "v", 100))
+            await cache.call(lambda entries: entries.clear(b"t1/"))
+            assert not await cache.call(lambda entries: entries.has("t1/a"))
+
+    Simulation(nodes=1, partitions=4, is_encrypted=True).run(main)
