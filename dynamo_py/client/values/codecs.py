@@ -63,10 +63,12 @@ class Codec(msgspec.Struct, frozen=True):
     """Hashes the fields of stored JSON without decoding it, for comparison with ``digests``."""
     keep_unknown_of_edit: Callable[[Origins, Any], KeepUnknown] | None = None
     """Builds the ``keep_unknown`` of `for_edit`, if this is the codec of a typed bucket."""
+    leaf_classes: frozenset[type] | None = None
+    """The classes that `origins_in` does not look into, if this is the codec of a typed bucket."""
 
     def origins_in(self, read: Any) -> Origins | None:
         """Note the list elements of a decoded value before a function edits it, for `for_edit`."""
-        return None if self.keep_unknown_of_edit is None else Origins(read)
+        return None if self.leaf_classes is None else Origins(self.leaf_classes, read)
 
     def for_edit(self, origins: Origins | None, value: Any) -> Codec:
         """Return a codec that recognizes the list elements of ``origins`` in ``value``."""

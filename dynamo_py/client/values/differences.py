@@ -116,7 +116,7 @@ def _values(field: Any) -> Any:
 def parts_of(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields or elements of ``value`` by name or index, or None if it has none."""
     kind: type = type(value)
-    if (names := _field_names(kind)) is not None:
+    if (names := field_names(kind)) is not None:
         fields = {name: getattr(value, name) for name in names if hasattr(value, name)}
         # A pydantic model that allows undeclared fields keeps them in this attribute.
         return fields | (getattr(value, "__pydantic_extra__", None) or {})
@@ -128,7 +128,8 @@ def parts_of(value: Any) -> Mapping[Any, Any] | None:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _field_names(kind: Any) -> tuple[str, ...] | None:
+def field_names(kind: Any) -> tuple[str, ...] | None:
+    """Return the attributes that hold the fields of a class, or None if it declares none."""
     if issubclass(kind, tuple) or is_pydantic_1(kind):
         return None
     fields = fields_of_class(kind)

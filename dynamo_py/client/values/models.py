@@ -28,7 +28,7 @@ from dynamo_py.client.values.differences import (
     opaque_states,
     unordered,
 )
-from dynamo_py.client.values.origins import Origins, Path
+from dynamo_py.client.values.origins import Move, Origins, leaf_classes
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
@@ -41,7 +41,7 @@ MODELS_CACHED_MAX = 512
 """Maximum number of models whose codecs are cached. Building a codec can take milliseconds, and
 programs call `Store.bucket` for every request."""
 
-_Moves = Callable[[], Iterable[tuple[Path, Path]]] | None
+_Moves = Callable[[], Iterable[Move]] | None
 
 
 def model_codec(model: object) -> Codec:
@@ -67,6 +67,7 @@ def _new_codec(model: object) -> Codec:
         typed.digests,
         typed.stored_digests,
         typed.keep_unknown_of_edit,
+        leaf_classes(shape_of(model)),
     )
 
 
@@ -150,7 +151,7 @@ class _Model:
 
         ``data`` is the result of an update, in the model's own form. ``replaced`` has the stored
         siblings that the update replaces, which may be in the other library's form. Raises
-        `InvalidRequest` if it is unclear to which list element an unknown field belongs.
+        `InvalidRequest` only with ``moves``, as `with_unknown_fields` describes.
         """
         form_of = self._converters.form_of
         own = self.mark

@@ -5,9 +5,9 @@ every such update would delete the fields that the new code has added.
 
 A field is *unknown* if it disappears when the stored JSON is converted to the model and back.
 
-A list element has no name by which to find it again. If it has unknown fields, and an element of
-the result may or may not be its new version, the update fails. Keeping the fields could give them
-to another element, and dropping them could lose data.
+A list element has no name by which to find it again. `_Matching` lists the ways to recognize it.
+An element that is not recognized loses its unknown fields, with a warning. The update fails only if
+a new object in the element's place may or may not be its edited copy (see `replacements`).
 
 Throughout this module, ``old`` is a part of the stored JSON, ``known`` is that part after the
 conversion, and ``new`` is a part of the JSON that the update writes.
@@ -26,7 +26,8 @@ import msgspec
 
 from dynamo_py.client.values.differences import unordered
 from dynamo_py.client.values.exact_numbers import parse_exactly
-from dynamo_py.client.values.origins import Path, part_at
+from dynamo_py.client.values.origins import Move, part_at
+from dynamo_py.client.values.replacements import replacements
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import excerpt
@@ -35,13 +36,10 @@ log = get_logger(__name__)
 
 _format = msgspec.json.encode
 
-ORDER_CHECKS_MAX = 256
-"""Maximum number of times that an update checks the order of the lists in a stored value."""
-COMPARISONS_MAX = 100_000
-"""Maximum number of pairs of a missing and a new list element that an update compares. Any further
-pairs count as ambiguous."""
-ID = "id"
-"""The field that identifies an element within its list."""
+CHECKS_MAX = 256
+"""Maximum number of times that an update checks how the model reads a variant of a stored value."""
+_NONSENSE = [[{"": None}]]
+"""A value that changes the result or causes an error, if a model reads the field that holds it."""
 
 
 class _Unknown(NamedTuple):
@@ -59,7 +57,6 @@ class _Departed(NamedTuple):
 
     old: Any
     known: Any
-    is_element: bool
 
 
 class _Order:
@@ -67,15 +64,18 @@ class _Order:
 
     def __init__(
         self,
+        old: bytes,
         known: bytes,
-        read_again: Callable[[], bytes],
+        rewrite: Callable[[bytes], bytes],
         are_read_alike: Callable[[bytes, bytes], bool],
     ) -> None:
+        self.stored = parse_exactly(old)
         self.document = parse_exactly(known)
         """The stored value after conversion to the model and back."""
         self._is_read_alike = partial(are_read_alike, known)
-        self._read_again = read_again
-        self._checks_left = ORDER_CHECKS_MAX
+        self._old = old
+        self._rewrite = rewrite
+        self._checks_left = CHECKS_MAX
 
     @cached_property
     def _generated(self) -> set[tuple[int, str]]:
@@ -83,11 +83,48 @@ class _Order:
 
         Each field is identified by the `id` of its object and by its name.
         """
-        return set(_differing_fields(self.document, parse_exactly(self._read_again())))
+        return set(_differing_fields(self.document, parse_exactly(self._rewrite(self._old))))
 
     @cached_property
     def _generated_names(self) -> set[str]:
         return {name for _, name in self._generated}
+
+    @cached_property
+    def is_stable(self) -> bool:
+        """Whether the instance that the model reads has its lists in the order of `document`."""
+        return self._is_read_alike(self._old)
+
+    def is_ignored(self, old: dict[str, Any], name: str) -> bool:
+        """Return whether the model ignores a field of ``old``, which is a part of `stored`.
+
+        A model can read a field that it does not write, such as a former name or a default.
+        """
+        if not self._reads_same(old, old | {name: _NONSENSE}):
+            return False
+        # A former name has no effect while the current name is stored too.
+        for other in old.keys() - {name}:
+            rest = {key: each for key, each in old.items() if key != other}
+            if self._reads_same(old, rest | {name: old[other]}) and not self._reads_same(
+                old, rest | {name: _NONSENSE}
+            ):
+                return False
+        return True
+
+    def _reads_same(self, old: dict[str, Any], variant: dict[str, Any]) -> bool:
+        """Return whether the model reads the same data with ``variant`` in the place of ``old``."""
+        if not self._checks_left:
+            return True
+        self._checks_left -= 1
+        original = old.copy()
+        old.clear()
+        old.update(variant)
+        mixed = _format(self.stored)
+        old.clear()
+        old.update(original)
+        try:
+            return self._matches(self.document, parse_exactly(self._rewrite(mixed)))
+        except Exception:  # A validator may raise anything.
+            return False
 
     def group_of(self, element: Any) -> bytes:
         """Return a key that ignores an element's generated fields and the order of its lists."""
@@ -188,7 +225,7 @@ def with_unknown_fields(
     round_trip: Callable[[bytes], bytes],
     are_read_alike: Callable[[bytes, bytes], bool],
     aliases: Mapping[str, str],
-    moves: Callable[[], Iterable[tuple[Path, Path]]] | None,
+    moves: Callable[[], Iterable[Move]] | None,
 ) -> bytes:
     """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
@@ -197,7 +234,8 @@ def with_unknown_fields(
     instance from two documents. ``aliases`` has the Python name for each alias in the model.
     ``moves`` returns the result of `Origins.moves`, if ``data`` was derived from an instance.
 
-    Raises `InvalidRequest` if it is unclear to which list element an unknown field belongs.
+    Raises `InvalidRequest` if a list element with unknown fields was replaced by an object that may
+    or may not be its edited copy. That requires ``moves``.
     """
     rewrite = partial(_rewritten, round_trip)
     # A value that the conversion leaves unchanged has no unknown fields.
@@ -208,16 +246,14 @@ def with_unknown_fields(
         new = parse_exactly(data)
         matchings = []
         for old, known in pairs:
-            matching = _Matching(_Order(known, partial(rewrite, old), are_read_alike), aliases)
+            matching = _Matching(_Order(old, known, rewrite, are_read_alike), aliases)
             # With siblings, the paths refer to the resolver's result, and not to a stored value.
-            matching.match(parse_exactly(old), new, moves() if moves and len(replaced) == 1 else ())
+            matching.match(new, moves() if moves and len(replaced) == 1 else ())
             matchings.append(matching)
     except ValueError:
         log.warning("an update cannot keep unknown fields of a value that is not standard JSON")
         return data
-    # An element that comes unchanged from one sibling is no new version of another's element.
-    stored = [rewrite(old) for old in replaced] if len(replaced) > 1 else []
-    _refuse_ambiguous(set().union(*(each.ambiguous(stored) for each in matchings)))
+    _refuse_ambiguous(set().union(*(each.ambiguous for each in matchings)))
     if lost := set().union(*(each.lost for each in matchings)):
         _warn_of_loss(lost)
     unknown = [field for each in matchings for field in each.unknown]
@@ -281,7 +317,7 @@ class _Matching:
 
     1. An object that has a name, as a field or as an entry of a dict, is matched by that name.
     2. An element of a list is matched with the same Python object. Failing that, it is matched by
-       content or by its `ID` within its list, because positions shift.
+       content within its list, because positions shift, or with an edited copy in its place.
     3. An object that has left its place is matched by content with the objects that are new in
        theirs, anywhere in the document. A changed object cannot be told from a new object, which
        must not inherit the fields of another.
@@ -296,70 +332,44 @@ class _Matching:
         self.unknown: list[_Unknown] = []
         self.lost: set[str] = set()
         """The names of the unknown fields whose objects may still exist, but were not found."""
-        self._ambiguous: set[str] = set()
-        """The unknown fields of elements that the model cannot tell apart."""
+        self.ambiguous: set[str] = set()
+        """The names of the unknown fields that may or may not belong to a new element."""
         self._departed: deque[_Departed] = deque()
-        self._missing: list[tuple[dict[str, Any], set[str]]] = []
-        """The ``known`` form of each element that was not found, and the unknown fields in it."""
+        self._traced: set[int] = set()
+        """The `id` of the ``known`` form of each element whose Python object was followed."""
+        self._doubtful: set[int] = set()
+        """The `id` of the ``known`` form of each element whose replacement may be its copy."""
+        self._inside_doubtful: set[int] = set()
+        """The `id` of each object in such an element, whose own replacement is doubtful too."""
         self._successors: dict[int, dict[str, Any]] = {}
         """The new form of each element that is the same Python object, by `id` of ``known``."""
         self._claimed: set[int] = set()
         """The `id` of each value in `_successors`."""
         self._paired: set[int] = set()
         """The `id` of each object in the new document that has been matched."""
-        self._places: dict[int, set[tuple[int, str, int]]] = {}
-        """The positions of the unmatched elements by `id`, from the start and among the matched."""
-        self._has_stored_id: set[int] = set()
-        """The `id` of each missing element whose `ID` is stored, rather than a default."""
         self._arrived: list[Any] = []
         """The parts of the new document that are new in their places."""
         self._changed: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
         """The ``old``, ``known`` and new form of the changed objects that were matched by name."""
 
-    def match(self, old: Any, new: Any, moves: Iterable[tuple[Path, Path]]) -> None:
-        """Fill `unknown` and `lost` for a stored value and the result of its update."""
+    def match(self, new: Any, moves: Iterable[Move]) -> None:
+        """Fill `unknown`, `lost` and `ambiguous` for the result of an update."""
+        old, document = self._order.stored, self._order.document
+        if old == document:
+            return
         for source, target in moves:
-            known = part_at(self._order.document, source, self._aliases)
-            successor = part_at(new, target, self._aliases)
+            known = part_at(document, source, self._aliases)
+            if isinstance(known, dict | list):
+                self._traced.add(id(known))
+            successor = None if target is None else part_at(new, target, self._aliases)
             if type(known) is type(successor) is dict:
                 self._successors[id(known)] = successor
                 self._claimed.add(id(successor))
-        self._pair(old, self._order.document, new, has_moved=False)
+        self._pair(old, document, new, has_moved=False)
         self._report_replacements()
         # The search is needed only if a part that has left its place has unknown fields.
-        if any(_names_in(before) - _names_in(read) for before, read, _ in self._departed):
+        if any(_names_in(before) - _names_in(read) for before, read in self._departed):
             self._follow_moves()
-
-    def ambiguous(self, siblings: Sequence[bytes]) -> set[str]:
-        """Return the unknown fields that may belong to a new element, but need not."""
-        if not self._missing:
-            return self._ambiguous
-        stored = {_format(each) for data in siblings for each in _objects_in(parse_exactly(data))}
-        new = [each for each in self._unmatched_in(self._arrived) if _format(each) not in stored]
-        ids = {_format(each[ID]) for each in new if each.get(ID) is not None}
-        without_id = [each for each in new if each.get(ID) is None]
-        ambiguous, comparisons = set(self._ambiguous), 0
-        for known, names in self._missing:
-            has_id = id(known) in self._has_stored_id
-            candidates = without_id if has_id else new
-            comparisons += len(candidates)
-            if (
-                (has_id and _format(known[ID]) in ids)
-                or comparisons > COMPARISONS_MAX
-                or any(self._may_be_edit(known, each) for each in candidates)
-            ):
-                ambiguous |= names
-        return ambiguous
-
-    def _may_be_edit(self, known: dict[str, Any], new: dict[str, Any]) -> bool:
-        """Return whether ``new`` has taken the place of the element ``known``, or resembles it."""
-        if self._places.get(id(known), set()) & self._places.get(id(new), set()):
-            return True
-        if not (new and (known.keys() <= new.keys() or new.keys() <= known.keys())):
-            return False
-        differing = {name for name in known.keys() & new.keys() if known[name] != new[name]}
-        texts = {name for name, each in known.items() if isinstance(each, str) and each}
-        return len(differing) < 2 or not texts or not texts <= differing
 
     def _unmatched_in(self, parts: list[Any]) -> list[dict[str, Any]]:
         """Return the objects in ``parts`` of the new document that are not matched yet."""
@@ -385,13 +395,13 @@ class _Matching:
                 elif name in new:
                     self._pair(value, known[name], new[name], has_moved=has_moved)
                 else:
-                    self._departed.append(_Departed(value, known[name], is_element=False))
+                    self._departed.append(_Departed(value, known[name]))
             self._arrived += [each for name, each in new.items() if name not in old]
         elif type(old) is type(known) is type(new) is list:
             self._pair_elements(self._elements(old, known), new, has_moved=has_moved)
         # The update has replaced the part with a value of another JSON type.
         elif isinstance(known, dict | list) or isinstance(new, dict | list):
-            self._departed.append(_Departed(old, known, is_element=False))
+            self._departed.append(_Departed(old, known))
             self._arrived.append(new)
 
     def _elements(self, old: list[Any], known: list[Any]) -> list[tuple[Any, Any]]:
@@ -399,8 +409,10 @@ class _Matching:
         if self._order.is_kept(old, known):
             return list(zip(old, known, strict=True))
         # The model sorts or filters the list, so the instance's indexes may differ from these.
-        for each in _objects_in(known):
-            self._claimed.discard(id(self._successors.pop(id(each), None)))
+        if self._traced and not self._order.is_stable:
+            for each in (*known, *_objects_in(known)):
+                self._traced.discard(id(each))
+                self._claimed.discard(id(self._successors.pop(id(each), None)))
         if not (names := _names_in(old) - _names_in(known)):
             return [(read, read) for read in known]
         # Group by the fields that the model passes on as they are, to avoid quadratic time.
@@ -419,11 +431,12 @@ class _Matching:
             groups[key_of(before)].append(before)
         elements = []
         for read in known:
-            sources = {_format(each): each for each in groups[key_of(read)] if _agree(each, read)}
+            group = groups[key_of(read)]
+            sources = {_format(each): each for each in group if _agree(each, read)}
             if len(sources) != 1:
-                self._ambiguous |= names
+                self.lost |= names
                 return [(read, read) for read in known]
-            elements.append((*sources.values(), read))
+            elements.append((group.pop(group.index(*sources.values())), read))
         return elements
 
     def _pair_elements(
@@ -431,61 +444,98 @@ class _Matching:
     ) -> None:
         """Match the elements of two lists. The others count as departed or as arrived."""
         matches = self._matches(elements, new)
+        if len(matches) < len(elements):
+            elements = self._without_unclear_twins(elements, matches)
+            matches |= {index: index for index in self._copies(elements, new, matches)}
         for index, (before, read) in enumerate(elements):
             if index in matches:
                 self._pair(before, read, new[matches[index]], has_moved=has_moved)
             else:
-                self._departed.append(_Departed(before, read, is_element=True))
+                self._departed.append(_Departed(before, read))
         matched = set(matches.values())
         self._arrived += [each for index, each in enumerate(new) if index not in matched]
-        for side, indexes in (([read for _, read in elements], set(matches)), (new, matched)):
-            unmatched = (index for index in range(len(side)) if index not in indexes)
-            for count, index in enumerate(unmatched):
-                places = {(id(new), "index", index), (id(new), "gap", index - count)}
-                self._places[id(side[index])] = places
 
     def _matches(self, elements: list[tuple[Any, Any]], new: list[Any]) -> dict[int, int]:
-        """Return the index in ``new`` of each of the ``elements`` that can be recognized there."""
+        """Return the index in ``new`` of each element that is the same object, or is unchanged."""
         indexes = {id(each): index for index, each in enumerate(new)}
         equal: defaultdict[bytes, deque[int]] = defaultdict(deque)
         for index, each in enumerate(new):
             if id(each) not in self._claimed:
                 equal[_format(each)].append(index)
         matches: dict[int, int] = {}
-        first_match: dict[bytes, Any] = {}
-        for index, (before, read) in enumerate(elements):
+        for index, (_, read) in enumerate(elements):
             if (successor := self._successors.get(id(read))) is not None:
                 if id(successor) in indexes:
                     matches[index] = indexes[id(successor)]
-            elif same := equal[content := _format(read)]:
+            elif same := equal[_format(read)]:
                 matches[index] = same.popleft()
-                first_match.setdefault(content, before)
-            elif (twin := first_match.get(content, before)) != before:
-                # Only some of several elements remain, which differ only in unknown fields.
-                self._ambiguous |= _names_in([twin, before]) - _names_in(read)
-        free = {index for same in equal.values() for index in same}
-        if free and len(matches) < len(elements):
-            old_ids, new_ids = _by_id(read for _, read in elements), _by_id(new)
-            for index, (before, read) in enumerate(elements):
-                if index in matches or id(read) in self._successors or type(before) is not dict:
-                    continue
-                key = _format(read.get(ID)) if ID in before and type(read) is dict else b""
-                if key in old_ids and key in new_ids and indexes[id(new_ids[key])] in free:
-                    matches[index] = indexes[id(new_ids[key])]
         return matches
+
+    def _without_unclear_twins(
+        self, elements: list[tuple[Any, Any]], matches: Mapping[int, int]
+    ) -> list[tuple[Any, Any]]:
+        """Drop the unknown fields of elements that differ only in those, if only some remain."""
+        twins: defaultdict[bytes, list[int]] = defaultdict(list)
+        for index, (_, read) in enumerate(elements):
+            if id(read) not in self._successors:
+                twins[_format(read)].append(index)
+        elements = elements[:]
+        for indexes in twins.values():
+            is_partial = indexes[0] in matches and indexes[-1] not in matches
+            if is_partial and any(elements[i][0] != elements[indexes[0]][0] for i in indexes):
+                for i in indexes:
+                    before, read = elements[i]
+                    self.lost |= _names_in(before) - _names_in(read)
+                    elements[i] = read, read
+        return elements
+
+    def _copies(
+        self, elements: list[tuple[Any, Any]], new: list[Any], matches: Mapping[int, int]
+    ) -> Iterator[int]:
+        """Yield the indexes at which an edited copy has replaced an element, and note doubts."""
+        if len(new) < len(elements) or any(old != index for old, index in matches.items()):
+            return
+        known = [read for _, read in elements]
+        replaced = [
+            index
+            for index, read in enumerate(known)
+            if index not in matches
+            and id(read) in self._traced
+            and id(read) not in self._successors
+            and id(new[index]) not in self._claimed
+        ]
+        for index, is_certain in replacements(known, new, replaced):
+            if is_certain and id(known[index]) not in self._inside_doubtful:
+                yield index
+            elif any(self._unknown_in(*elements[index])):
+                self._doubtful.add(id(known[index]))
+            else:  # It has nothing to inherit, but the lists inside it may.
+                self._inside_doubtful.update(map(id, _objects_in(known[index])))
+                yield index
+
+    def _unknown_in(self, old: Any, known: Any) -> Iterator[tuple[dict[str, Any], str]]:
+        """Yield each unknown field outside of lists, as its stored object and its name."""
+        if type(old) is type(known) is dict:
+            aliases = {self._aliases.get(alias): alias for alias in known if alias not in old}
+            for name, value in old.items():
+                if (alias := aliases.get(name, name)) in known:
+                    yield from self._unknown_in(value, known[alias])
+                else:
+                    yield old, name
 
     def _follow_moves(self) -> None:
         """Match the objects that have left their places with the objects that have arrived."""
         # Comparing each departed object with all others would take quadratic time.
         groups: defaultdict[bytes, list[Any]] = defaultdict(list)
         grouped_count = 0
-        named: list[tuple[Any, Any]] = []
+        unmatched: list[tuple[Any, Any]] = []
+        doubtful: dict[str, dict[str, Any]] = {}
         while self._departed:
             # Matching an object that has both moved and changed can add to the arrived parts.
             for each in self._unmatched_in(self._arrived[grouped_count:]):
                 groups[self._order.group_of(each)].append(each)
             grouped_count = len(self._arrived)
-            old, known, is_element = self._departed.popleft()
+            old, known = self._departed.popleft()
             if (new := self._successors.get(id(known))) is None:
                 group = groups[self._order.group_of(known)]
                 while group and id(group[0]) in self._paired:  # It has moved inside its parent.
@@ -495,16 +545,15 @@ class _Matching:
             if new is not None and id(new) not in self._paired:
                 self._pair(old, known, new, has_moved=True)
                 continue
-            objects = list(self._take_apart(old, known))
-            if not (is_element and objects):
-                named += objects
-            elif names := {name for before, read in objects for name in before if name not in read}:
-                self._missing.append((known, names))
-                if old.get(ID) is not None and ID in known:
-                    self._has_stored_id.add(id(known))
+            unmatched += self._take_apart(old, known)
+            if id(known) in self._doubtful:
+                doubtful |= {name: owner for owner, name in self._unknown_in(old, known)}
+        self.ambiguous = {
+            name for name, owner in doubtful.items() if self._order.is_ignored(owner, name)
+        }
         # Without a new object that resembles it, an object has simply been removed.
         new_names = {name for each in self._unmatched_in(self._arrived) for name in each}
-        for old, known in named:
+        for old, known in unmatched:
             if not new_names.isdisjoint(known):
                 self.lost |= old.keys() - known.keys()
 
@@ -520,7 +569,7 @@ class _Matching:
             for name in known:
                 yield from self._take_apart(old.get(name), known[name])
         elif type(old) is type(known) is list:
-            self._departed += [_Departed(*each, True) for each in self._elements(old, known)]
+            self._departed += [_Departed(*each) for each in self._elements(old, known)]
 
     def _with_aliases(self, old: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
         """Rename the fields that were stored by name, and that the model writes under an alias."""
@@ -536,7 +585,7 @@ class _Matching:
         sources = [(old, known) for old, known, _ in self._changed]
         sources += [
             (old, known)
-            for old, known, _ in self._departed
+            for old, known in self._departed
             if type(old) is type(known) is dict and id(known) not in self._successors
         ]
         with_unknown = [(old, known) for old, known in sources if old.keys() - known.keys()]
@@ -552,15 +601,6 @@ class _Matching:
         for old, known, _ in self._changed:
             if _format(known) in arrived:
                 self.lost |= old.keys() - known.keys()
-
-
-def _by_id(elements: Iterable[Any]) -> dict[bytes, Any]:
-    """Return the elements that have a unique `ID`, by the JSON of that field."""
-    groups: defaultdict[bytes, list[Any]] = defaultdict(list)
-    for each in elements:
-        if type(each) is dict and each.get(ID) is not None:
-            groups[_format(each[ID])].append(each)
-    return {key: group[0] for key, group in groups.items() if len(group) == 1}
 
 
 def _objects_in(document: Any) -> Iterator[dict[str, Any]]:
@@ -603,10 +643,10 @@ def _without(names: set[str], document: Any) -> Any:
 def _refuse_ambiguous(names: set[str]) -> None:
     if names:
         raise InvalidRequest(
-            "cannot tell which list elements should keep the stored fields"
-            f" {excerpt(', '.join(sorted(names)))}, which the model does not know. Nothing was"
-            " written: change the elements in place, give them a unique field 'id', remove and add"
-            " elements in separate updates, or add the fields to the model"
+            "cannot tell whether a new list element is an edited copy of the element that it"
+            f" replaces, which has the stored fields {excerpt(', '.join(sorted(names)))} that the"
+            " model does not know. Nothing was written: change the element in place, remove and"
+            " add elements in separate updates, or add the fields to the model"
         )
 
 

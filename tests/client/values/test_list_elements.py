@@ -1,8 +1,11 @@
-"""An old model's edit keeps the unknown fields of each list element, or writes nothing."""
+"""An old model's edit keeps the unknown fields of list elements, and gives them to no other."""
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Annotated, Any
 
 import msgspec
 import pytest
@@ -59,6 +62,11 @@ def replace_first(order):
     return order
 
 
+def rename_first(order):
+    order.lines[0] = replace(order.lines[0], sku="green tea")
+    return order
+
+
 def by_update(store, orders, edit):
     orders.update("o", edit)
 
@@ -76,18 +84,19 @@ def by_transaction(store, orders, edit):
         ("strong/orders", None, by_transaction),
     ],
 )
-def test_an_edit_in_place_keeps_the_fields_and_a_replacement_writes_nothing(
+def test_an_edit_keeps_the_fields_and_a_doubtful_replacement_writes_nothing(
     dynamo_store, name, resolver, write
 ):
     dynamo_store.admin.set_bucket(name, resolver=resolver)
     plain, orders = dynamo_store.bucket(name, codec="json"), dynamo_store.bucket(name, model=Order)
     plain.put("o", {"lines": [TEA, JAM]})
     with pytest.raises(InvalidRequest, match=r"'discount'.*in place") as raised:
-        write(dynamo_store, orders, replace_first)
+        write(dynamo_store, orders, rename_first)
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", False)
     assert plain.get("o").one() == {"lines": [TEA, JAM]}
+    write(dynamo_store, orders, replace_first)
     write(dynamo_store, orders, add_one)
-    assert plain.get("o").one()["lines"] == [TEA | {"quantity": 2}, JAM]
+    assert plain.get("o").one()["lines"] == [TEA | {"quantity": 3}, JAM]
 
 
 def test_a_transaction_can_edit_an_instance_again_after_writing_it(dynamo_store):
@@ -148,23 +157,65 @@ def test_an_element_is_removed_and_a_different_one_is_added_elsewhere():
     assert new["lines"] == [JAM, {"sku": "oil", "quantity": 3}]
 
 
+def put_at(index, element):
+    return lambda elements: elements.__setitem__(index, element)
+
+
 @pytest.mark.parametrize(
     "lines",
     [
         [Line("oil", 3), Line("jam", 1)],
         [Line("jam", 1), Line("tea", 2)],
-        [Line("jam", 1), Line("green tea", 1)],
+        [Line("jam", 2), Line("tea", 2)],
+        [Line("jam", 2)],
     ],
 )
-def test_a_new_object_that_may_be_an_edit_is_rejected(lines):
-    with pytest.raises(InvalidRequest, match="discount"):
-        edited(Order, {"lines": [TEA, JAM]}, lambda order: setattr(order, "lines", lines))
+def test_an_element_that_is_new_or_merely_similar_inherits_nothing(lines, caplog):
+    new = edited(list[Line], [TEA, JAM], put_at(slice(None), lines))
+    assert all(each == JAM or "discount" not in each for each in new)
+    assert "fields=discount" in caplog.text
 
 
-def test_one_of_two_equal_elements_cannot_be_rebuilt():
-    stored = {"lines": [TEA, TEA | {"discount": 0}]}
+def test_all_elements_can_be_replaced_by_copies_while_another_is_appended():
+    lines = [Line("tea", 2), Line("jam", 2), Line("oil", 2)]
+    new = edited(list[Line], [TEA, JAM], put_at(slice(None), lines))
+    assert [each.get("discount") for each in new] == [20, 5, None]
+
+
+@dataclass
+class Count:
+    quantity: int
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "new"),
+    [
+        (Line, [TEA, JAM], Line("green tea", 1)),
+        (Line, [TEA, TEA | {"quantity": 3}], Line("tea", 2)),
+        (Count, [{"quantity": 1, "discount": 20}], Count(2)),
+    ],
+)
+def test_a_new_object_that_may_or_may_not_be_a_copy_is_rejected(model, stored, new):
     with pytest.raises(InvalidRequest, match="discount"):
-        edited(Order, stored, lambda order: setattr(order, "lines", [Line("tea", 1)]))
+        edited(list[model], stored, put_at(0, new))
+
+
+def test_a_copy_is_recognized_in_a_nested_list():
+    new = edited(list[list[Line]], [[TEA, JAM]], lambda rows: put_at(0, Line("tea", 2))(rows[0]))
+    assert new == [[TEA | {"quantity": 2}, JAM]]
+
+
+def test_a_copy_inside_a_doubtful_copy_is_doubtful_too():
+    stored = [{"lines": [TEA], "saved": []}]
+    with pytest.raises(InvalidRequest, match="discount"):
+        edited(list[Order], stored, put_at(0, Order([Line("tea", 2)])))
+
+
+def test_one_of_two_equal_elements_inherits_from_neither(caplog):
+    stored = [TEA, TEA | {"discount": 0}]
+    new = edited(list[Line], stored, put_at(slice(None), [Line("tea", 1)]))
+    assert new == [{"sku": "tea", "quantity": 1}]
+    assert "fields=discount" in caplog.text
 
 
 def test_an_element_without_unknown_fields_can_be_replaced():
@@ -178,13 +229,116 @@ class Task:
     state: str
 
 
-def test_an_id_tells_a_changed_element_from_a_new_one():
-    def edit(tasks):
-        tasks[:] = [Task(3, "new"), Task(2, "done")]
+TASKS = [{"id": number, "state": state, "owner": state} for number, state in enumerate("abc")]
 
-    stored = [{"id": number, "state": "new", "owner": number} for number in (1, 2)]
-    new = edited(list[Task], stored, edit)
-    assert new == [{"id": 3, "state": "new"}, {"id": 2, "state": "done", "owner": 2}]
+
+def test_a_new_element_does_not_inherit_through_a_reused_id():
+    with pytest.raises(InvalidRequest, match="owner"):
+        edited(list[Task], TASKS, put_at(2, Task(2, "new")))
+
+
+@pytest.mark.parametrize("states", ["bc", "bcd"])
+def test_renumbered_elements_do_not_inherit_through_their_ids(states):
+    tasks = [Task(*each) for each in enumerate(states)]
+    assert edited(list[Task], TASKS, put_at(slice(None), tasks)) == msgspec.to_builtins(tasks)
+
+
+class WithChoices(pydantic.BaseModel):
+    sku: str
+    qty: int = pydantic.Field(validation_alias=pydantic.AliasChoices("qty", "quantity"))
+
+
+class WithValidator(pydantic.BaseModel):
+    sku: str
+    qty: int
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, fields):
+        return fields | {"qty": fields["quantity"]} if "quantity" in fields else fields
+
+
+class WithDefault(msgspec.Struct, omit_defaults=True):
+    sku: str
+    quantity: int = 1
+
+
+@pytest.mark.parametrize("sku", ["tea", "green tea"])
+@pytest.mark.parametrize("stored", [{"quantity": 1}, {"quantity": 1, "qty": 2}])
+@pytest.mark.parametrize("model", [WithChoices, WithValidator])
+def test_an_element_with_a_renamed_field_can_be_replaced(model, stored, sku):
+    line = model(sku=sku, qty=3 if sku == "tea" else model(sku="", **stored).qty)
+    (new,) = edited(list[model], [{"sku": "tea"} | stored], put_at(0, line))
+    assert model(**new) == line
+
+
+@pytest.mark.parametrize("line", [WithDefault("jam"), WithDefault("tea", 5)])
+def test_an_element_with_a_stored_default_can_be_replaced(line):
+    new = edited(list[WithDefault], [{"sku": "tea", "quantity": 1}], put_at(0, line))
+    assert new == [msgspec.to_builtins(line)]
+
+
+class Login(pydantic.BaseModel):
+    until: datetime
+    meta: dict[str, str]
+
+
+def test_a_validator_can_filter_elements_that_the_model_normalizes():
+    current = pydantic.AfterValidator(lambda all_: [e for e in all_ if e.until.year > 2020])
+    stored = [
+        {"until": "2020-01-01T00:00:00+00:00", "meta": {"ip": "1"}},
+        {"until": "2030-01-01T00:00:00+00:00", "meta": {}},
+    ]
+    new = edited(Annotated[list[Login], current], stored, lambda _: None)
+    assert new == [{"until": "2030-01-01T00:00:00Z", "meta": {}}]
+
+
+def test_an_edit_in_place_is_recognized_in_a_list_that_a_validator_sorts():
+    by_sku = pydantic.AfterValidator(lambda lines: sorted(lines, key=lambda each: each.sku))
+    new = edited(Annotated[list[Line], by_sku], [TEA, JAM], lambda e: setattr(e[0], "sku", "ham"))
+    assert new == [JAM | {"sku": "ham"}, TEA]
+
+
+@pytest.mark.parametrize(("model", "text"), [(Line, {"sku": "tea"}), (Count, {})])
+def test_a_capped_log_can_drop_elements_with_a_removed_field(model, text):
+    stored = [text | {"quantity": number, "removed": number} for number in range(3)]
+
+    def edit(log):
+        log.pop(0)
+        log.append(model(**text, quantity=9))
+
+    assert edited(list[model], stored, edit) == [*stored[1:], text | {"quantity": 9}]
+
+
+@dataclass(frozen=True)
+class Tag:
+    name: str
+    at: datetime
+
+
+def test_a_set_with_a_removed_field_never_fails_an_update():
+    stored = [{"name": name, "at": "2030-01-01T00:00:00+00:00", "x": name} for name in "dcbaefg"]
+    new = edited(frozenset[Tag], stored, lambda _: None)
+    assert sorted(each.get("x", each["name"]) + each["name"] for each in new) == [
+        name * 2 for name in "abcdefg"
+    ]
+
+    def swap(tags):
+        tags.add(replace(tags.pop(), name="new"))
+
+    assert "x" not in edited(set[Tag], stored[:1], swap)[0]
+
+
+def test_noting_the_elements_of_a_list_runs_no_python_function_for_each():
+    codec, events = model_codec(list[tuple[Order, dict[str, Any]]]), []
+    read = codec.decode(msgspec.json.encode([[{"lines": [TEA]}, {"a": 1}]] * 1000))
+    codec.origins_in(read)  # This fills the caches.
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
+    try:
+        codec.origins_in(read)
+    finally:
+        sys.setprofile(None)
+    assert events.count("call") < 100
 
 
 def test_the_elements_of_a_set_keep_their_fields():

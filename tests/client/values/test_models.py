@@ -590,8 +590,8 @@ def test_a_move_that_cannot_be_followed_is_logged_but_a_removal_is_not(
 
 def test_a_new_element_does_not_inherit_the_fields_of_an_equal_part_of_a_removed_element():
     old = [{"age": 1, "address": {"city": "Oslo", "zip": 1}}]
-    with pytest.raises(InvalidRequest, match="'zip'"):
-        after_update(list[DataclassUser], lambda _: [DataclassUser(2, Address("Oslo"))], old)
+    new = after_update(list[DataclassUser], lambda _: [DataclassUser(2, Address("Oslo"))], old)
+    assert new == [{"age": 2, "address": {"city": "Oslo"}}]
 
 
 class Article(BaseModel):

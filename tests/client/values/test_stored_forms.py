@@ -431,8 +431,7 @@ def test_another_order_changes_an_element_with_a_list_but_not_one_with_a_set():
         return after_update(stored, Trip(stops=[{name: [8, 0]}]))
 
     assert "new" in reordered("tags")["stops"][0]
-    with pytest.raises(InvalidRequest, match="'new'"):
-        reordered("route")
+    assert "new" not in reordered("route")["stops"][0]
 
 
 def test_moving_an_object_and_filling_its_place_causes_a_warning(caplog):
