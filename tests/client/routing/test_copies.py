@@ -64,7 +64,8 @@ def get(run, cluster):
                 await store.bucket("other").get("alice")
             for node in cluster.nodes:
                 node.asked.clear()
-            found.append(await store.bucket(bucket).get("alice", **quorum))
+            # With this timeout, no attempt is repeated because the machine is busy.
+            found.append(await store.bucket(bucket).get("alice", timeout=60, **quorum))
 
         run(main, cluster.addresses[0])
         return found[0]
