@@ -229,7 +229,8 @@ class Agent:
         """Like `set_payload`, but only for the members that exchange probes with this node.
 
         Every probe repeats the payload, so keep it small. ``is_urgent`` also sends it to each of
-        these members within ``gossip_interval_s``. All members must support direct payloads.
+        these members within ``gossip_interval_s`` times `slowdown`. All members must support direct
+        payloads.
         """
         self._step(SetPayload(topic, version, data, is_direct=True, is_urgent=is_urgent))
 

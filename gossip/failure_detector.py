@@ -1,7 +1,8 @@
 """The failure detector, which probes one member per period and suspects it if it does not reply.
 
 The timeline of a probe follows. Both timeouts are multiplied by the local health multiplier (see
-`gossip.suspicion`), or by the factor of `gossip.congestion` if that is larger.
+`gossip.suspicion`), or by the factor of `gossip.congestion` if that is larger. If the factor grows
+during a probe, so do its timeouts.
 
     0               ack_timeout                  period
     ping target     ping it again; ask others    no ack: the

@@ -360,7 +360,7 @@ class RecordCopier:
     async def _restart_if_cut_is_lost(self) -> None:
         """Raise `_CutLost` if the nodes have lost the cut, and another attempt is worthwhile."""
         is_lost = bool(self.cut.id) and not self.is_cut
-        # A degraded backup has already waited for the replicas in vain.
+        # A degraded backup has too few replicas, so another attempt would get no cut either.
         if is_lost and not self.is_degraded and self._run.restarts < RESTARTS_MAX:
             # The next attempt must not take the folder back from a later run.
             await trio.to_thread.run_sync(self._files.check_claim)
