@@ -199,10 +199,6 @@ class StoredCopies:
         """Whether the store may have entries of transactions, which can arrive before gossip."""
         return self._storage.has_transactions
 
-    def on_other_member(self) -> None:
-        """End the shortcuts of a single node, because another member has connected."""
-        self.replica.records.is_alone = False
-
     def on_cluster(self, nodes: Collection[bytes], buckets: IndexedBuckets) -> None:
         """Apply a new list of cluster members and new bucket properties."""
         self.index.buckets = buckets

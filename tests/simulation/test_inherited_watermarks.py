@@ -158,19 +158,22 @@ def test_a_founder_stops_if_its_directory_predates_all_members_and_a_purge(
     Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
 
 
-def test_a_founder_rejoins_with_its_new_writes_if_nothing_was_purged_since_its_snapshot():
+def test_a_founder_never_answers_for_the_cluster_even_if_nothing_was_purged_since_its_snapshot():
     async def main(sim):
-        await snapshot_before_purge(sim)
         await trio.sleep(2)
         snapshot = sim.host(1).disk.snapshot()
         await grow(sim, 3)
-        sim.split([1], [2, 3])
+        sim.crash(3)
+        await sim.store.bucket("strong/b").overwrite_many(dict.fromkeys(KEYS, b"v"))
         await restore(sim, snapshot)
-        await embedded(sim, 1).bucket("b").put("k0", b"new")
-        sim.heal()
-        assert await returned_keys(sim) == ["k0"]
+        assert "was the only member" in str(sim.host(1).exit_error)
+        assert 1 not in sim.nodes
+        sim.restart(3)
+        await until(lambda: 3 in sim.nodes and is_serving(sim.nodes[3]))
+        results = await embedded(sim, 3).bucket("strong/b").get_many(KEYS)
+        assert all(results[key].values == (b"v",) for key in KEYS)
 
-    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
+    Simulation(nodes=1, partitions=16).run(main)
 
 
 def test_a_founder_stops_if_it_has_purged_alone_since_its_rollback():
@@ -204,30 +207,6 @@ def test_a_single_node_stores_a_watermark_when_it_folds_a_counter():
         assert is_raised == [False] * (PARTS_MAX + 1) + [True]
 
     Simulation(nodes=1, partitions=16).run(main)
-
-
-def test_a_founder_neither_folds_nor_purges_between_the_handshake_and_the_list_of_members():
-    async def main(sim):
-        await sim.store.bucket("b").put("k0", b"v")
-        await trio.sleep(2)
-        snapshot = sim.host(1).disk.snapshot()
-        await grow(sim, 2)
-        sim.split([1], [2])
-        await restore(sim, snapshot)
-        founder = sim.nodes[1]
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(founder.membership.state, "merge_table", lambda news: False)
-            sim.heal()
-            await until(founder._second_cluster.is_rejoining)
-            await embedded(sim, 1).bucket("b").delete("k0")
-            await trio.sleep(8)
-            assert len(founder.view.nodes) == 1
-            assert not founder.replica.records.is_alone
-            assert not founder.copies.watermarks.of(founder.view.me)
-        await until(lambda: len(founder.view.nodes) == 2)
-        assert await returned_keys(sim) == []
-
-    Simulation(nodes=1, partitions=16, forget_after_s=2.0).run(main)
 
 
 def test_a_single_node_that_has_lost_its_count_continues_above_its_watermark():

@@ -108,15 +108,10 @@ def test_a_former_single_node_does_not_repeat_the_change_of_another_node(loss) -
         writer = embedded(sim, 2)
         retry = await with_retry(writer, lambda: add(writer))
         await restart(sim, lambda: disk.roll_back(while_alone) if loss == "rollback" else None)
-        # Without later changes on both sides, the merge would recognize the attempts by their id.
-        await add(writer)
-        added = 2
-        with suppress(DynamoError):
+        with pytest.raises(DynamoError):
             await retry(embedded(sim, 1))
-            await add(embedded(sim, 1))
-            added += 1
         sim.heal()
         await trio.sleep(30)
-        assert await total(sim) == added
+        assert await writer.bucket("b").counter("k").value() == 1
 
     Simulation(nodes=1, partitions=4, durability="none").run(main)

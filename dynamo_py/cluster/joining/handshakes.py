@@ -257,8 +257,7 @@ class Handshakes:
         self._processes[address] = (welcome.node, terms.process)
         self._learn_own_address(terms)
         if self._is_member and welcome.cluster_id == self._storage.cluster_id:
-            # This rejects the link while this node may be a founder whose directory was rolled
-            # back.
+            # This rejects the link if this node is a founder whose directory was rolled back.
             self._second_cluster.on_member_welcome()
             view = self._membership.view
             expected = view.node_at(address)

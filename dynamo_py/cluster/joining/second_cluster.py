@@ -12,11 +12,9 @@ without a peer port may still serve that directory, because clients of the origi
 mistake such a node for a member.
 
 A founder whose directory is rolled back to before the first join acts as a second cluster too,
-because it knows no member that it could ask about a rollback. So it waits for the handshake of a
-member, which has the founder's watermark. If either side has purged tombstones that the other may
-still need, the founder stops in the same way. Otherwise, it rejoins the cluster.
-
-A *watermark* is a node's count of committed batches at its last tombstone collection.
+because it knows no member that it could ask about a rollback. It stops in the same way as soon as a
+member connects. It must not rejoin, because it counts its outdated replicas as in sync, has
+forgotten its Paxos promises, and may hold values that the cluster has deleted.
 """
 
 from __future__ import annotations
@@ -60,13 +58,9 @@ class SecondCluster:
         store: RowStore,
         view: Callable[[], ClusterView],
         watermark_of: Callable[[bytes], int],
-        on_rejoin: Callable[[], None],
     ) -> None:
-        """``on_rejoin`` is called when a rolled-back founder has passed the check."""
         self.watermark_of = watermark_of
-        self._watermark_at_start = watermark_of(view().me)
-        self._may_rejoin = False
-        self._on_rejoin = on_rejoin
+        """Returns a member's watermark. A rolled-back founder before release 0.7 checks its own."""
         self._config = config
         self._store = store
         self._view = view
@@ -108,38 +102,20 @@ class SecondCluster:
     def on_member_hello(self, name: str, terms: Terms) -> None:
         """Check a `Hello` with this node's cluster id. Raises `DynamoError` to reject it.
 
-        If this node knows no other member, the `Hello` shows that its directory was rolled back. It
-        may rejoin only if its watermark has not changed since it started, and the sender knows
-        either the same watermark for it or none (0).
+        If this node knows no other member, the `Hello` shows that its directory was rolled back.
         """
         view = self._view()
         # A sender without terms, such as release 0.1, names neither its process nor a member.
         is_meant_for_me = terms.member == view.name_of(view.me) or not terms.process
         if self._predates_members() and is_meant_for_me:
-            has_purged = self.watermark_of(view.me) != self._watermark_at_start
-            is_watermark_different = terms.watermark not in (0, self._watermark_at_start)
-            # `_evidence` is set if an earlier handshake has already failed a check.
-            if self._evidence or has_purged or is_watermark_different:
-                self._stop(_ROLLED_BACK, name, terms.peer_address)
-                raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
-            self._may_rejoin = True
-            self._on_rejoin()
-        # As for a `Welcome`, reject the link if this node is alone and has not passed the check.
+            self._stop(_ROLLED_BACK, name, terms.peer_address)
+            raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
         self.on_member_welcome()
 
     def on_member_welcome(self) -> None:
         """Check a `Welcome` with this node's cluster id. Raises `NodeUnavailable` to reject it."""
-        if self._predates_members() and not self._may_rejoin:
-            raise NodeUnavailable(
-                "this directory predates all other members, and is not checked yet"
-            )
-
-    def is_rejoining(self) -> bool:
-        """Return whether a member has connected, but the list of members has not arrived yet.
-
-        The node must purge nothing meanwhile, because its watermark has already been checked.
-        """
-        return self._may_rejoin and self._predates_members()
+        if self._predates_members():
+            raise NodeUnavailable("this directory predates all other members")
 
     def _predates_members(self) -> bool:
         """Return whether this node's state dates from before any other member joined."""
@@ -179,7 +155,7 @@ def _error(config: NodeConfig, cause: bytes, name: str, address: str) -> WrongSt
         return _with_old_data(
             config,
             f"{config.data_dir} is from a time when {config.name} was the only member, but {name}"
-            " has joined since, and keys have been purged or trimmed, so it is an old copy."
+            " has joined since, so it is an old copy."
             f" Start it on an empty directory with --seed {quoted(address)}. You can still"
             " read this one by ",
         )

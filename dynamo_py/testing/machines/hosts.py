@@ -75,6 +75,8 @@ class DiskCopy:
     snapshot: DiskSnapshot
     node: bytes | None
     """The ID of the node that was running when the snapshot was taken."""
+    is_alone: bool = False
+    """Whether that node's cluster had never had a second member."""
     outdated_s: float = math.inf
     """The time of the disk's first change after the snapshot."""
 
@@ -243,7 +245,8 @@ class Host:
 
     def copy_disk(self) -> None:
         """Take a snapshot of the disk, which `roll_back` can restore later."""
-        self.copies.append(DiskCopy(trio.current_time(), self.disk.snapshot(), self._node_id))
+        snapshot = self.disk.snapshot()
+        self.copies.append(DiskCopy(trio.current_time(), snapshot, self._node_id, self._is_alone))
 
     def copy_outdated_since(self, moment_s: float) -> DiskCopy | None:
         """Return the latest snapshot after which the disk had changed by ``moment_s``, or None.
@@ -251,7 +254,8 @@ class Host:
         Restoring it loses a write that is old enough for other nodes to have heard of it. The
         result is None if the process started after ``moment_s``, because they have not heard of the
         last writes of an earlier process. Snapshots of a former node are skipped, because a machine
-        that rejoins gets a new node ID.
+        that rejoins gets a new node ID. So are a founder's snapshots from before the first join,
+        because a member would stop it for good.
         """
         node = self._node_id
         if node is None or self.booted_s > moment_s:
@@ -259,13 +263,17 @@ class Host:
         outdated = (
             copy
             for copy in reversed(self.copies)
-            if copy.outdated_s <= moment_s and copy.node == node
+            if copy.outdated_s <= moment_s and (copy.node, copy.is_alone) == (node, self._is_alone)
         )
         return next(outdated, None)
 
     @property
     def _node_id(self) -> bytes | None:
         return None if self.node is None else self.node.view.me
+
+    @property
+    def _is_alone(self) -> bool:
+        return self.node is not None and len(self.node.view.members.entries) == 1
 
     def roll_back(self, copy: DiskCopy) -> None:
         """Restore a snapshot of the disk. No process may be running."""
