@@ -5,8 +5,9 @@ the node. A node must therefore be unready while it lacks data, but no event in 
 all nodes unready. These rules follow:
 
 1. A node that has started without a replica in sync, because it is new or has lost its disk, waits
-   for all its replicas. Any other node waits only for the replicas that have lost records. It does
-   not wait for a rebalancing, which goes on at all nodes, and also after all have restarted.
+   for all its replicas. It stores that, so that a restart does not end the wait. Any other node
+   waits only for the replicas that have lost records. It does not wait for a rebalancing, which
+   goes on at all nodes, and also after all have restarted.
 2. Once all its replicas have been in sync, a node never waits again. A join or a removal makes
    most nodes bootstrap at the same time.
 3. A node does not wait for a member that is *gone*, which means down for `GONE_S`. It first copies
@@ -18,13 +19,22 @@ all nodes unready. These rules follow:
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import DynamoError
 from dynamo_py.node.parts import MemberParts
+from dynamo_py.replica.state_rows import load_state
+from dynamo_py.replica.store import RowStore
+from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.storage.engine import RowChange, Space
 
 GONE_S = 30.0
 """How long a member must be down before a node stops waiting for it. This outlasts a restart, and
 the moment after a node's own start in which it has not yet heard from all members."""
+
+_KEY = b"first-copy-1"
+"""The key of a row that exists from a start without a replica in sync until all are in sync."""
 
 
 def reaches_quorum(view: ClusterView) -> bool:
@@ -35,12 +45,18 @@ def reaches_quorum(view: ClusterView) -> bool:
 class FirstCopy:
     """Tracks the data that one node has to copy after its start."""
 
-    def __init__(self, member: MemberParts, monotonic: Callable[[], float]) -> None:
+    def __init__(
+        self, member: MemberParts, store: RowStore, monotonic: Callable[[], float]
+    ) -> None:
         """Construct this before the first bootstrap starts."""
         self._view = member.view
         self._replicas = replicas = member.in_sync_replicas
         self._monotonic = monotonic
-        self._began_empty = len(replicas.incomplete()) == len(replicas.held())
+        self._store = store
+        self._began_empty = load_state(store, _KEY, lambda row: True, missing=False, damaged=True)
+        if not self._began_empty and len(replicas.incomplete()) == len(replicas.held()):
+            self._began_empty = True
+            self._store_row(b"\x01")
         self._has_caught_up = False
         self._down_since_s: dict[bytes, float] = {}
         replicas.on_in_sync.subscribe(lambda partition: self._note_if_caught_up())
@@ -60,6 +76,13 @@ class FirstCopy:
         # Ask the placement, because the replicas that it adds are registered one by one.
         view = self._view()
         self._has_caught_up = view.placement.partitions_of(view.me) <= in_sync
+        if self._has_caught_up and self._began_empty:
+            self._store_row(None)
+
+    def _store_row(self, value: bytes | None) -> None:
+        # A failed write changes only how long the next process waits.
+        with suppress(DynamoError):
+            self._store.submit((RowChange(Space.META, 0, _KEY, value),), ignore)
 
     def why_behind(self) -> str:
         """Return a one-line reason why this node has not caught up, or "" if it has."""

@@ -120,7 +120,8 @@ def test_all_nodes_get_ready_at_the_first_start_and_after_a_restart_with_one_los
     Simulation(nodes=3, partitions=8, expect=3).run(main)
 
 
-def test_a_restart_of_all_nodes_does_not_wait_for_a_rebalancing():
+@pytest.mark.parametrize("is_formed", [True, False], ids=["began in sync", "began empty"])
+def test_a_restart_of_all_nodes_does_not_wait_for_a_rebalancing(is_formed):
     async def main(sim: Simulation) -> None:
         def bootstrapping() -> int:
             return sum(bool(node.in_sync_replicas.incomplete()) for node in sim.nodes.values())
@@ -135,7 +136,7 @@ def test_a_restart_of_all_nodes_does_not_wait_for_a_rebalancing():
         await eventually(lambda: is_ready(sim, 1, 2, 3, 4), poll_s=POLL_S)
         assert bootstrapping()
 
-    Simulation(nodes=5, partitions=32, is_formed=True).run(main)
+    Simulation(nodes=5, partitions=32, is_formed=is_formed).run(main)
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
@@ -188,6 +189,24 @@ def test_a_joining_node_that_is_restarted_before_its_first_copy_keeps_waiting():
         assert not sim.nodes[new].in_sync_replicas.non_voting()
 
     Simulation(nodes=2, partitions=16, expect=2).run(main)
+
+
+def test_a_joining_node_that_is_restarted_with_some_replicas_in_sync_keeps_waiting():
+    async def main(sim: Simulation) -> None:
+        await fill(sim)
+        new = sim.add()
+        await eventually(lambda: new in sim.nodes, poll_s=1e-3)
+        replicas = sim.nodes[new].in_sync_replicas
+        replicas.quarantined.update(range(8))  # These cannot get in sync before the restart.
+        await eventually(replicas.voting)
+        await trio.sleep(1)
+        assert replicas.incomplete()
+        sim.crash(new)
+        sim.restart(new)
+        await eventually(lambda: is_ready(sim, new), poll_s=1e-3)
+        assert not sim.nodes[new].in_sync_replicas.non_voting()
+
+    Simulation(nodes=2, partitions=16, is_formed=True).run(main)
 
 
 def test_a_node_that_is_restarted_during_its_refill_keeps_waiting():
