@@ -142,11 +142,19 @@ def test_a_member_at_the_last_known_address_of_another_keeps_its_own_name():
         sim.crash(2)
         sim.restart(2)
         # As if n2 had got the old IP address of n3.
-        first.connections.links.called_from(lost, kept)
+        links, hello, named = first.connections.links, first.connections.handshakes.hello, set()
+
+        def recorded_hello(address):
+            terms = decode_terms(hello(address).proof)
+            if address == lost:
+                named.add((terms.address, terms.member))
+            return hello(address)
+
+        links._hello = recorded_hello
+        links.called_from(lost, kept)
         await trio.sleep(10)
         assert first.view.address_of(second.view.me) == kept
-        terms = decode_terms(first.connections.handshakes.hello(lost).proof)
-        assert (terms.address, terms.member) == ("", ""), "a foreign n3 would stop for good"
+        assert named == {("", "")}, "a foreign n3 would stop for good"
         sim.network.addresses_of = lambda address: (address,)
         sim.restart(3)
         await trio.sleep(20)

@@ -82,8 +82,8 @@ class Links(OutgoingLinks[Link]):
         self._hello = hello
         self._node_at = node_at
         self._on_welcome = on_welcome
-        self.guessed: set[str] = set()
-        """The addresses whose latest dial has used last known endpoints instead of DNS."""
+        self.guessed: list[str] = []
+        """The address of each running dial that uses last known endpoints instead of DNS."""
         self._has_node_certificate = has_node_certificate
         self._nursery: trio.Nursery | None = None
         """The nursery that `run` opens."""
@@ -119,20 +119,20 @@ class Links(OutgoingLinks[Link]):
     ) -> tuple[Link, str]:
         """Dial as usual, but use a member's last known endpoints if its name does not resolve."""
         if self._node_at(destination.address) is None:
-            self.guessed.discard(destination.address)
             return await super()._dial(destination, connect)
         if found := await self._look_up_member(destination):
-            self.guessed.discard(destination.address)
             return await self._dial_endpoints(destination, found, connect)
         problem = destination.why_unresolved
         if known := destination.last_known:
-            self.guessed.add(destination.address)
+            self.guessed.append(destination.address)
             try:
                 return await self._dial_endpoints(destination, known, connect)
             except DynamoError as error:
                 # The member may have moved, so a rejection there says nothing about the member.
                 reason = error.message if isinstance(error, NodeUnavailable) else OTHER_NODE
                 problem += f", and at its last known address {numeric_address(known[0])}: {reason}"
+            finally:
+                self.guessed.remove(destination.address)
         raise unresolved(problem)
 
     async def _look_up_member(self, destination: Destination[Link]) -> Sequence[str]:
