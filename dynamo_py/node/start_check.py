@@ -3,7 +3,7 @@
 The check takes the steps of a start, in the same order and with the same functions:
 
 1. Open the data directory, on a file system that skips all changes (`dynamo_py.storage.dry_run`).
-2. Read the certificates.
+2. Read the certificates. Root reads them again as the user that would run the node.
 3. Bind the ports, and release them.
 
 A node may be running on the directory. Its lock and its ports are then no obstacle, because a
@@ -14,30 +14,33 @@ from __future__ import annotations
 
 import errno
 import os
+import pwd
 import stat
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import trio
 
 from dynamo_py.cluster.joining.certified_address import CertifiedAddress
-from dynamo_py.cluster.joining.founding import refuse_lost_state
+from dynamo_py.cluster.joining.founding import refuse_long_zone, refuse_lost_state
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.seeds import WAIT_S, Seeds
 from dynamo_py.config import NodeConfig
-from dynamo_py.errors import WrongState
+from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.process_configs import share_a_port
 from dynamo_py.runtime.environment import Connection, Environment, Listening, Transport
 from dynamo_py.runtime.loop.event_loop import run_alone
 from dynamo_py.security.exposure import hosts_of_cluster
 from dynamo_py.security.node_security import NodeSecurity
-from dynamo_py.server.access.access_control import read_first_admin
+from dynamo_py.security.private_files import check_replaceable
+from dynamo_py.server.access.access_control import read_first_admin, writing_own_token
 from dynamo_py.storage.dry_run import DryRunFiles, check_store_files
 from dynamo_py.storage.node_storage import open_directory
 
-UNKNOWN_USER = -1
-"""Stands for any user other than root."""
+UNKNOWN_USER = 65534
+"""The id of ``nobody``, which stands for any user other than root."""
 
 
 def check_start(config: NodeConfig) -> list[str]:
@@ -48,14 +51,17 @@ def check_start(config: NodeConfig) -> list[str]:
         has_lost_store = directory.identity.cluster_id and not directory.database_path.exists()
         if has_lost_store and not (config.seeds or directory.peers):
             refuse_lost_state(config)
-    security = NodeSecurity(
-        config.security,
-        wall_ms=environment.clock.wall_ms,
-        hosts=lambda: hosts_of_cluster(config),
-        user_id=_user_of(config),
-    )
+        if config.seeds and (has_lost_store or not directory.identity.cluster_id):
+            refuse_long_zone(config)
+    user_id, groups = _service_user(config)
+    # This also imports the modules, which the service's user may be unable to read.
+    security = _read_certificates(config, environment, user_id)
+    if user_id != os.geteuid():
+        with _acting_as(user_id, groups):
+            _read_certificates(config, environment, user_id)
     if config.security.directory:
-        read_first_admin(config)
+        with writing_own_token(Path(config.data_dir)) as path:
+            check_replaceable(path)
     transport = environment.transport
     if files.has_found_lock:
         transport = _BesideRunningNode(transport)
@@ -63,18 +69,59 @@ def check_start(config: NodeConfig) -> list[str]:
     return [*config.warnings(), *filter(None, [security.why_unusable(), *warnings])]
 
 
-def _user_of(config: NodeConfig) -> int:
-    """Return the id of the user that would run the node. Root may check for a service's user."""
-    if user_id := os.geteuid():
-        return user_id
+def _read_certificates(config: NodeConfig, environment: Environment, user_id: int) -> NodeSecurity:
+    security = NodeSecurity(
+        config.security,
+        wall_ms=environment.clock.wall_ms,
+        hosts=lambda: hosts_of_cluster(config),
+        user_id=user_id,
+    )
+    if config.security.directory:
+        read_first_admin(config)
+    return security
+
+
+def _service_user(config: NodeConfig) -> tuple[int, list[int]]:
+    """Return the user that would run the node, and its groups if root checks for another user."""
+    if os.geteuid() or not config.security.directory:
+        return os.geteuid(), []
+    from dynamo_py.security.node_keys import files_in
+
+    data = Path(config.data_dir).absolute()
+    owner = next(each for each in (data, *data.parents) if os.path.exists(each)).stat()
+    user_id, groups = owner.st_uid, [owner.st_gid] if owner.st_gid else []
+    with suppress(KeyError):
+        account = pwd.getpwuid(user_id)
+        groups += os.getgrouplist(account.pw_name, account.pw_gid) if user_id else []
     with suppress(OSError):
-        return Path(config.data_dir).stat().st_uid
-    # Before a node's first start, only the key's group shows that another user will run it.
-    with suppress(OSError):
-        key = Path(config.security.directory or "", "tls.key").stat()
-        if key.st_gid and key.st_mode & stat.S_IRGRP:
-            return UNKNOWN_USER
-    return 0
+        key = (files_in(Path(config.security.directory)) / "tls.key").stat()
+        # A service can get the key's group from its unit, which the user database does not show.
+        groups += [key.st_gid] if key.st_gid else []
+        # Before a node's first start, only that group may show that another user will run it.
+        if key.st_gid and key.st_mode & stat.S_IRGRP and not data.exists():
+            user_id = user_id or UNKNOWN_USER
+    return user_id, groups or [UNKNOWN_USER]
+
+
+@contextmanager
+def _acting_as(user_id: int, groups: list[int]) -> Iterator[None]:
+    """Take another user's ids as root, so that the kernel checks that user's access."""
+    with ExitStack() as undo:
+        with suppress(OSError):  # In a container, root may be unable to change its ids.
+            own_groups, own_group = os.getgroups(), os.getegid()
+            os.setgroups(groups)
+            undo.callback(os.setgroups, own_groups)
+            os.setegid(groups[0])
+            undo.callback(os.setegid, own_group)
+            os.seteuid(user_id)
+            undo.callback(os.seteuid, 0)
+        try:
+            yield
+        except InvalidRequest as error:
+            raise InvalidRequest(
+                f"user {user_id} cannot read the certificates ({error.message}): give the files"
+                " mode 640, their directory mode 750, and both a group of that user"
+            ) from error
 
 
 async def _check_ports(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import NamedTuple
 from dynamo_py.errors import InvalidRequest, ProtocolError
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.net.tls.core import TlsSession, accepting_context, connecting_context
+from dynamo_py.net.tls.security_files import is_present
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.security.certificates import (
     RevocationLists,
@@ -68,7 +70,8 @@ class Keys(NamedTuple):
 
 def files_in(directory: Path) -> Path:
     """Return the directory with the node's files: ``directory`` or its ``nodes`` subdirectory."""
-    if not (directory / FILES[1]).exists() and (directory / NODES).exists():
+    # Unlike `Path.exists`, this raises no error in a directory that the user may not enter.
+    if not os.path.exists(directory / FILES[1]) and os.path.exists(directory / NODES):
         return directory / NODES
     return directory
 
@@ -81,10 +84,10 @@ def read_keys(directory: Path, node_names: Iterable[str] = (), user_id: int | No
     """
     # Take the stamps (inode, time and size) first, so that a change during the read is noticed.
     stamps = stamps_of(directory)
-    if directory.is_file():
+    if os.path.isfile(directory):
         raise InvalidRequest(f"{directory} is a file: name the directory with {', '.join(FILES)}")
     authorities, certificate, key = (directory / name for name in FILES)
-    if not any(path.exists() for path in (authorities, certificate, key)):
+    if not any(map(is_present, (authorities, certificate, key))):
         raise InvalidRequest(
             f"{directory} has no {', '.join(FILES)}: dyn-cli security init DIR makes them"
         )

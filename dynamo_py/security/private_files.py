@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from pathlib import Path
@@ -24,17 +25,25 @@ def check_is_private(path: Path, user_id: int | None = None) -> None:
     forbidden_group_bits = stat.S_IWGRP | stat.S_IXGRP if is_provided_by_root else stat.S_IRWXG
     if found.st_mode & (forbidden_group_bits | stat.S_IRWXO):
         mode = stat.S_IMODE(found.st_mode)
-        raise InvalidRequest(f"others may read {path} (its mode is {mode:04o}): chmod 600 {path}")
-    # This process finds out about its own access when it reads the file.
-    if user_id not in (os.geteuid(), found.st_uid) and not found.st_mode & stat.S_IRGRP:
-        raise InvalidRequest(
-            f"user {user_id} cannot read {path}: give it mode 640, and a group of that user"
-        )
+        # Mode 600 would lock out a user that does not own the file.
+        fix = f"chmod 640 {path}, and give it a group of the user that needs it"
+        fix = fix if is_provided_by_root else f"chmod 600 {path}"
+        raise InvalidRequest(f"others may read {path} (its mode is {mode:04o}): {fix}")
+
+
+def check_replaceable(path: Path) -> None:
+    """Raise the `OSError` that `write_private` would raise in a writable directory."""
+    if any(each.is_dir() and not each.is_symlink() for each in (path, _temporary(path))):
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
+
+
+def _temporary(path: Path) -> Path:
+    return path.with_name(f"{path.name}.new")
 
 
 def write_private(path: Path, content: bytes) -> None:
     """Atomically replace ``path`` with a file that only its owner can read. Raises `OSError`."""
-    temporary = path.with_name(f"{path.name}.new")
+    temporary = _temporary(path)
     temporary.unlink(missing_ok=True)
     file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(file, "wb") as opened:

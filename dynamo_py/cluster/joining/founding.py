@@ -118,6 +118,14 @@ def refuse_lost_state(config: NodeConfig) -> NoReturn:
     ) from Damaged("the stored state of the cluster is missing")
 
 
+def refuse_long_zone(config: NodeConfig) -> None:
+    """Raise `InvalidRequest` if the seeds would reject the zone of a joining node."""
+    if len(config.zone) > ZONE_CHARACTERS_MAX:
+        raise InvalidRequest(
+            f"{config.label('zone')}: longer than {ZONE_CHARACTERS_MAX} characters"
+        )
+
+
 def _stored_state(store: RowStore, config: NodeConfig) -> Table | None:
     """Return the stored state, or None if it is missing, or damaged but available from a seed."""
     try:
@@ -198,10 +206,7 @@ async def _join(
 ) -> Table | None:
     """Wait until a seed admits this node, and return the state of the seed's cluster. Return None
     if this node is elected to found the cluster instead."""
-    if len(config.zone) > ZONE_CHARACTERS_MAX:
-        raise InvalidRequest(
-            f"{config.label('zone')}: longer than {ZONE_CHARACTERS_MAX} characters"
-        )
+    refuse_long_zone(config)
     is_new = storage.cluster_id is None  # A member of a cluster must not vote to found another.
     await peers.seeds.refresh()
     if is_new and (peers.seeds.are_shared or config.expect):

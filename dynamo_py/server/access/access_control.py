@@ -14,7 +14,8 @@ A *scope* is a prefix of routing keys, such as one bucket. The empty scope cover
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -365,11 +366,8 @@ def access_control_of(
     directory = storage.own_directory
     if directory is not None:
         own_token = NODE_TOKEN_PREFIX + new_token()
-        try:
-            write_private(directory / OWNER, f"{own_token}\n".encode())
-        except OSError as error:
-            reason = f"{directory / OWNER} cannot be written ({error.strerror})"
-            raise StorageError(reason) from error
+        with writing_own_token(directory) as path:
+            write_private(path, f"{own_token}\n".encode())
     audit = AuditLog(directory, config.name, clock, environment.offload)
     return AccessControl(
         users,
@@ -390,6 +388,15 @@ def access_control_of(
         is_required=lambda: security().mode_in_force == "required",
         trust_s=lambda: security().trust_s,
     )
+
+
+@contextmanager
+def writing_own_token(directory: Path) -> Iterator[Path]:
+    """Yield the path of ``admin.token``, and turn an `OSError` into a `StorageError`."""
+    try:
+        yield directory / OWNER
+    except OSError as error:
+        raise StorageError(f"{directory / OWNER} cannot be written ({error.strerror})") from error
 
 
 def read_first_admin(config: NodeConfig) -> str:

@@ -49,9 +49,25 @@ def certificates(**arguments: float) -> Path:
     return write_node(Path("certs"), authority, authority.sign_node("n", HOSTS, **arguments))
 
 
+def service_files() -> Path:
+    """Give the working directory to a service's user, and root's certificates to its group."""
+    os.chown(".", 12345, 12345)
+    directory = certificates()
+    (directory / "first-admin").write_text("root")
+    for path in (directory, *directory.iterdir()):
+        os.chown(path, 0, 23456)
+        path.chmod(0o750 if path.is_dir() else 0o640)
+    return directory
+
+
 def lose_store() -> None:
     for path in used_directory().glob("store.*"):
         path.unlink()
+
+
+def block_token(name: str) -> None:
+    certificates()
+    (used_directory() / name).mkdir()
 
 
 FAULTS = {
@@ -68,6 +84,9 @@ FAULTS = {
     "expired certificate": ("--security certs", lambda: certificates(days=-1e-4)),
     "public key file": ("--security certs", lambda: (certificates() / "tls.key").chmod(0o644)),
     "bad admin": ("--security certs", lambda: (certificates() / "first-admin").write_text("")),
+    "directory as token": ("--security certs", lambda: block_token("admin.token")),
+    "directory as new token": ("--security certs", lambda: block_token("admin.token.new")),
+    "long zone": (f"--zone {'z' * 257} --seed 127.0.0.1:1", lambda: None),
     "address of no interface": ("--http 192.0.2.99:21000", lambda: None),
 }
 
@@ -134,18 +153,32 @@ def test_a_file_that_the_user_cannot_write_is_named(name, monkeypatch, capsys):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
-def test_root_checks_the_key_for_the_owner_of_the_directory(capsys):
-    key = certificates() / "tls.key"
-    os.chown(used_directory(), 12345, 12345)
+@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize("name", ["", "ca.crt", "tls.crt", "tls.key", "first-admin"])
+def test_root_reads_the_certificates_as_the_owner_of_the_directory(name, has_started, capsys):
+    directory = service_files()
+    if has_started:
+        os.chown(used_directory(), 12345, 12345)
+    assert check("--security certs") == 0
+    os.chown(directory / name, 0, 0)
+    ids = os.geteuid(), os.getegid(), os.getgroups()
     assert check("--security certs") == 5
     assert "user 12345 cannot read" in capsys.readouterr().err
-    key.chmod(0o640)
-    assert check("--security certs") == 0
+    assert (os.geteuid(), os.getegid(), os.getgroups()) == ids
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+def test_the_advice_for_a_public_key_file_keeps_it_readable_for_the_service(capsys):
+    (service_files() / "tls.key").chmod(0o644)
+    assert check("--security certs") == 5
+    assert "chmod 640" in capsys.readouterr().err
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a key to another group")
 def test_root_accepts_a_key_for_a_service_before_the_first_start():
     key = certificates() / "tls.key"
+    for path in (Path(), key.parent, *key.parent.iterdir()):
+        path.chmod(0o755)
     key.chmod(0o640)
     assert check("--security certs") == 5
     os.chown(key, 0, 12345)
