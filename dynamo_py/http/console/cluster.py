@@ -23,7 +23,7 @@ from dynamo_py.diagnosis.summary import (
 )
 from dynamo_py.diagnosis.words import counted
 from dynamo_py.http.console.page import ConsolePage
-from dynamo_py.http.console.verdict import reason_to_wait, with_advice_to_wait
+from dynamo_py.http.console.verdict import obstacles, reason_to_wait, with_advice_to_wait
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.resource import route
@@ -62,7 +62,7 @@ _HEADLINES = {
     Tone.WARNING: "The cluster needs attention",
     Tone.DANGER: "The cluster needs attention now",
 }
-_CHECK_OUTAGE = "run `dyn-cli cluster status` to see which nodes are still down"
+_CHECK_OUTAGE = "run `dyn-cli cluster status` to see which nodes are still unreachable"
 _COMMAND_WITH_CLUSTER = re.compile(r"`dyn-cli (?!salvage|node |security (?:init|renew))")
 """Matches the start of a command that connects to a cluster."""
 
@@ -109,6 +109,7 @@ class ClusterPage(ConsolePage):
             "regions": [each._asdict() for each in situation.regions],
             "staged": staged_changes(members),
             "reason_to_wait": wait,
+            "obstacles": obstacles(situation, members),
             "loss": _loss(situation),
             "waiting": status.waiting_for,
             "warnings": status.warnings,
@@ -163,11 +164,16 @@ class ClusterPage(ConsolePage):
 
 def headline(situation: Situation, tone: Tone) -> str:
     """Return a few words on the cluster's state. The summary's sentence has the details."""
+    if any(situation.is_half_down(node.region) for node in situation.local[:1]):
+        units = situation.units_in(situation.local[0].region)
+        up = [n for n in situation.local if n.membership != "joining" and not situation.is_down(n)]
+        # A minority can still form the sloppy quorums of buckets that are not strong.
+        requests = "Some requests" if units.count(up) > situation.copies // 2 else "Requests"
+        part = "most" if units.is_majority(situation.down) else "half of the"
+        noun = "machines" if units.total < len(situation.local) else "members"
+        return f"{requests} fail: {part} {noun} are unreachable from this node"
     suspect = [node for node in situation.nodes if node.state == "suspect"]
-    # A node that reaches no majority may itself be the one that is cut off.
-    is_minority = any(situation.is_half_down(node.region) for node in situation.local[:1])
-    down = "unreachable" if is_minority else "down"
-    for nodes, condition in ((situation.down, down), (suspect, "not responding")):
+    for nodes, condition in ((situation.down, "unreachable"), (suspect, "not responding")):
         if nodes:
             names = [node.name for node in nodes]
             named = f"{situation.machines.subject(names, 'is', 'are')} {condition}"

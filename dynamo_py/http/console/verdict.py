@@ -1,4 +1,4 @@
-"""Decides whether an operator should wait with a planned membership change.
+"""Decides whether an operator can plan a membership change, and should wait with a planned one.
 
 A node rejects only the commits that can lose data. It accepts a join while a machine is down,
 although the join then cannot finish. Every part of the console that advises on a plan takes its
@@ -7,13 +7,44 @@ advice from this module, so that no two parts can disagree.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import replace
 
+from dynamo_py.cluster.changes.staging import after_commit, holders, machine_of
+from dynamo_py.cluster.failure_units import FailureUnits
+from dynamo_py.cluster.maps.members import LEAVING, MemberMap
+from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.diagnosis.findings import Code, Severity
 from dynamo_py.diagnosis.markup import escaped
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.summary import Summary
+
+
+def obstacles(situation: Situation, members: MemberMap) -> dict[str, str]:
+    """Return why members cannot leave, or be removed if they are down, by their names.
+
+    The changes that are staged already count as committed.
+    """
+    planned, down = after_commit(members), {node.name for node in situation.down}
+    leaving = {each.name for each in members.present if each.staged == LEAVING} - down
+    found = dict.fromkeys(sorted(leaving), "the leave is planned already")
+    serving = {node.name for node in situation.nodes if node.state == "up"} - down
+    for region in members.regions.present:
+        replicas = max(region.current.replicas, region.target.replicas)
+        machines = {each.name: machine_of(each) for each in holders(planned.in_region(region.id))}
+        sizes, units = Counter(machines.values()), FailureUnits(machines, replicas)
+        are_all_serving = serving >= machines.keys()
+        # In a large cluster, the unreachable members may share no partition.
+        may_lose_writes = units.count(down) > replicas // 2 and not is_large(situation.nodes)
+        for name, machine in machines.items():
+            if not (are_all_serving or units.is_majority(serving - {name})):
+                found[name] = "too few other members are serving. Bring the others back first"
+            elif name in down and may_lose_writes:
+                found[name] = "some writes may exist only on unreachable members"
+            elif len(machines) <= replicas or (sizes[machine] == 1 and len(sizes) <= replicas):
+                found[name] = "too few machines would be left for the replicas. Add one first"
+    return found
 
 
 def reason_to_wait(situation: Situation, summary: Summary, removed: Collection[str]) -> str:

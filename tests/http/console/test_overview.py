@@ -19,21 +19,34 @@ from tests.diagnosis.test_summary import five, node
     ("nodes", "expected"),
     [
         (five(), "The cluster is healthy"),
-        (five(**DOWN), "n3 is down"),
+        (five(**DOWN), "n3 is unreachable"),
         (five(state="suspect"), "n3 is not responding"),
         (five(state="drained"), "The cluster needs attention"),
-        (members(UNEQUAL, {"b": DOWN}), "machine b is down"),
-        (members(UNEQUAL, {"b": DOWN, "c": DOWN}), "machine b and machine c are unreachable"),
+        (members(UNEQUAL, {"b": DOWN}), "machine b is unreachable"),
         (
-            members({"a": 2, "b" * 9: 2, "c": 2}, {"b" * 9: DOWN, "c": DOWN}),
-            "2 machines are unreachable",
+            members(dict.fromkeys("abcdefg", 2), dict.fromkeys("abc", DOWN)),
+            "3 machines are unreachable",
         ),
-        ([*five(), node("x" * 50, **DOWN)], "1 node is down"),
+        ([*five(), node("x" * 50, **DOWN)], "1 node is unreachable"),
     ],
 )
 def test_the_headline_is_short(nodes, expected):
     found = situation(nodes)
     assert headline(found, summarize(found).tone) == expected
+
+
+@pytest.mark.parametrize(
+    ("sizes", "down", "start"),
+    [
+        (dict.fromkeys("abc", 1), "bc", "Requests fail: most members"),
+        (dict.fromkeys("abc", 8), "bc", "Requests fail: most machines"),
+        (dict.fromkeys("abcde", 1), "cde", "Some requests fail: most members"),
+        (dict.fromkeys("abcd", 1), "cd", "Some requests fail: half of the members"),
+    ],
+)
+def test_without_a_majority_the_headline_says_that_requests_fail(sizes, down, start):
+    found = situation(members(sizes, dict.fromkeys(down, DOWN)))
+    assert headline(found, summarize(found).tone) == f"{start} are unreachable from this node"
 
 
 @pytest.mark.parametrize("down_ms", [1000, 600_000])

@@ -124,10 +124,13 @@ def test_the_nodes_of_a_machine_share_a_row(page):
     with reporting(page, "cluster", **cluster_of(UNEQUAL, {"a": DOWN, "b2": DOWN})):
         open_view(page, "#/")
         states = page.get_by_role("table", name="Machines").locator("td:nth-child(2)")
-        expect(states).to_have_text(["■ down", "■ down: b2", "● up"])
+        expect(states).to_have_text(["■ unreachable", "■ unreachable: b2", "● up"])
         page.get_by_text("4 nodes of b").click()
         links = page.get_by_role("table", name="Members").get_by_role("link")
         expect(links).to_have_text(["b1", "b2", "b3", "b4"])
+        page.get_by_role("link", name="b2").click()
+        expect(page.locator(".details")).to_contain_text("Unreachable for")
+        expect(page.locator("main")).not_to_contain_text("down", ignore_case=True)
 
 
 def test_a_machine_shows_its_fullest_disk_its_cpu_and_its_memory(page):
@@ -173,7 +176,7 @@ def test_each_finding_is_shown_once_together_with_its_remedy(page):
         ({"a": 1}, 8, 0, "node: a1 8", 1),
         (dict.fromkeys("abc", 8), 512, 0, "machine: a 4,096, b 4,096, c 4,096", 4),
         ({"a": 1} | {f"m{k}-": 1 for k in range(299)}, 16, 3, "zone: z0 1,600, z1 1,600", 4),
-        ({"a": 1} | {f"m{k}-": 1 for k in range(299)}, 16, 0, "state: down 16, up 4,784", 2),
+        ({"a": 1} | {f"m{k}-": 1 for k in range(299)}, 16, 0, "state: unreachable 16, up", 2),
     ],
     ids=["one node", "machines", "zones", "no zones"],
 )
@@ -191,6 +194,20 @@ def test_the_ring_has_few_arcs_and_shows_one_dead_node_at_any_size(
         assert drawing.locator(".arc.danger").evaluate("arc => arc.getTotalLength()") > 3
         counts = ["1 with all replicas up", f"{loss['touched']:,} with some", "3 with most"]
         expect(page.locator(".health li")).to_contain_text(counts)
+
+
+def test_messages_call_a_member_unreachable_but_keep_quoted_names(page):
+    text = "n2 {0} for 1 s; n3 is {0}, n4 and n5 are {0} (n6 {0}), key 'a is down', `b is down`"
+    with reporting(page, "cluster", findings=[finding("warning", "n", text.format("down"), "")]):
+        open_view(page, "#/")
+        expected = text.format("unreachable").replace("`", "")
+        expect(page.locator(".finding li")).to_have_text(expected)
+
+
+def test_the_last_node_is_not_offered_to_leave(page):
+    open_view(page, "#/members")
+    expect(page.locator(".change")).to_contain_text("too few machines would be left")
+    expect(page.get_by_role("button", name="Add to the plan")).to_have_count(0)
 
 
 def test_a_plan_is_safe_only_while_the_status_has_no_reason_to_wait(page):
@@ -409,14 +426,14 @@ def test_a_remedy_has_a_command_to_copy_and_no_backticks(page, has_clipboard_api
     command = f"dyn-cli cluster remove '<b>{'n' * 60} {has_clipboard_api}'"
     remedy = f"start it with `--stage`, or run `{command}` or `dyn-cli cluster replace n3 NEW`"
     found = page.request.get("/console/data/cluster").json()
-    found["summary"] |= {"headline": "n3 is down"}
+    found["summary"] |= {"headline": "n3 is unreachable"}
     found["findings"] = [finding("warning", "n", "`a`", remedy)]
     found["waiting"] = [remedy]
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     page.set_viewport_size(PHONE)
     with page.route("**/console/data/cluster*", lambda route: route.fulfill(json=found)):
         open_view(page, "#/")
-        expect(page.locator(".sentence")).to_have_text("n3 is down.")
+        expect(page.locator(".sentence")).to_have_text("n3 is unreachable.")
         expect(page.locator("body")).not_to_contain_text("`")
         expect(page.locator(".finding .template var")).to_have_text("\u2039NEW\u203a")
         assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]

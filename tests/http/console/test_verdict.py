@@ -4,13 +4,40 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, MemberMap
+from dynamo_py.cluster.maps.regions import RegionMap
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.summary import Summary, Tone, summarize
-from dynamo_py.http.console.verdict import reason_to_wait, with_advice_to_wait
+from dynamo_py.http.console.verdict import obstacles, reason_to_wait, with_advice_to_wait
+from dynamo_py.wire.peer.membership import MemberEntry
 from dynamo_py.wire.reasons import sentences
 from tests.diagnosis.test_machines import DOWN, members, situation
 
 MACHINES = dict.fromkeys("abcd", 2)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "down", "staged", "blocked"),
+    [
+        (dict.fromkeys("abc", 1), "", {}, "a1 b1 c1"),
+        (dict.fromkeys("abc", 1), "c", {}, "a1 b1 c1"),
+        (dict.fromkeys("abcd", 1), "", {}, ""),
+        (dict.fromkeys("abcd", 1), "", {"d1": (MEMBER, LEAVING)}, "a1 b1 c1 d1"),
+        (dict.fromkeys("abcd", 1), "c", {"d1": (JOINING, MEMBER)}, "a1 b1 d1"),
+        (dict.fromkeys("abcde", 1), "e", {}, ""),
+        (dict.fromkeys("abcde", 1), "bcde", {}, "a1 b1 c1 d1 e1"),
+        (dict.fromkeys("abcdefg", 1), "fg", {}, "f1 g1"),
+        ({"a": 2, "b": 2, "c": 1}, "", {}, "c1"),
+    ],
+)
+def test_no_departure_is_offered_that_cannot_work(sizes, down, staged, blocked):
+    found = situation(members(sizes, dict.fromkeys(down, DOWN)))
+    entries = []
+    for node in found.nodes:
+        state, change = staged.get(node.name, (MEMBER, ""))
+        entry = MemberEntry(node.name.encode(), 1, state, node.name, weight=1, zone="")
+        entries.append(entry._replace(staged=change, machine=node.machine))
+    assert sorted(obstacles(found, MemberMap(entries, regions=RegionMap(3)))) == blocked.split()
 
 
 @pytest.mark.parametrize(

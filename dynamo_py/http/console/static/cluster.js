@@ -3,7 +3,7 @@
 import { LISTED_MAX, count, figure, figures, h, name, nodeTables, number, prose, show, size, span, table } from "./dom.js";
 import { findingList } from "./findings.js";
 import { ring } from "./ring.js";
-import { grouped, stateMark, stateOf } from "./states.js";
+import { detectedState, grouped, stateMark, stateOf } from "./states.js";
 
 const needsAttention = (node) => stateOf(node)[1] !== "good" || node.keys < 0;
 
@@ -65,7 +65,7 @@ function overview(found) {
 function details(node) {
   const properties = {
     State: stateMark(node),
-    [`${node.state[0].toUpperCase()}${node.state.slice(1)} for`]: span(node.state_ms / 1000),
+    [`${detectedState(node).replace(/^./, (first) => first.toUpperCase())} for`]: span(node.state_ms / 1000),
     "Client address": name(node.address || "none"),
     "HTTP address": node.http ? consoleOf(node) : "none",
     Region: node.region && name(node.region),
@@ -90,7 +90,7 @@ const regionsTable = (regions) => regions?.length > 0 &&
   table("Regions", [["Region"], ["State"], ["Nodes up", "n"], ["Replicas", "n minor"], ["Lag", "n"]],
     regions.map((region) => ({ cells: [
       [name(region.name), region.is_local && " (local)", region.is_home && " (home)"],
-      region.state,
+      region.state.replace("down", "unreachable"),
       `${region.nodes.length - region.down.length} of ${region.nodes.length}`,
       [...new Set([region.replicas, region.target_replicas])].join(" → "),
       span(region.lag_seconds),
@@ -153,7 +153,7 @@ const membersTable = (nodes, found, selected, point) =>
         stateMark(node),
         // The time that the node has been up or down. Name that state if the State column shows
         // something else, such as "leaving".
-        `${stateOf(node)[0] === node.state ? "" : `${node.state} `}${span(node.state_ms / 1000)}`,
+        `${stateOf(node)[0] === detectedState(node) || node.is_down ? "" : `${detectedState(node)} `}${span(node.state_ms / 1000)}`,
         `${((100 * node.tokens) / found.partitions).toFixed(1)} %`,
         size(node.bytes),
         node.hints < 0 ? "?" : number(node.hints),
@@ -190,7 +190,7 @@ function work(found) {
       pairTable("Writes awaiting handoff", [["Target"], ["Held by"], ["Writes", "n"], ["Size", "n minor"], ["Oldest", "n"], ["Time left", "n minor"]],
         found.hints.map((kept) => ({ cells: [
           name(kept.target), name(kept.holder), number(kept.hints), size(kept.bytes), span(kept.age_ms / 1000),
-          kept.eta_s >= 0 ? span(kept.eta_s) : isDown.has(kept.target) ? "until it is up" : "?",
+          kept.eta_s >= 0 ? span(kept.eta_s) : isDown.has(kept.target) ? "until it is reachable" : "?",
         ] }))),
     found.sync.problems.length > 0 &&
       pairTable("Replicas that may differ", [["Nodes"], ["Reason"], ["Partitions", "n"], ["Last matched", "n"]],

@@ -196,7 +196,7 @@ function explained(found) {
     table(`Partition ${found.partition}`, [["Node"], ["Role"], ["Holds"], ["In sync", "minor"], ["Dots (write IDs)", "minor"]],
       shown.map((each) => ({ cells: [
         [name(each.node), each.state !== "up" && h("small", null, each.state)],
-        each.role === "primary" ? "primary" : each.role === "fallback" ? "fallback, if a primary is down" : "none",
+        each.role === "primary" ? "primary" : each.role === "fallback" ? "fallback, if a primary is unreachable" : "none",
         [each.tombstone ? "tombstone" : each.answer === "record" ? count(each.siblings, "value") : prose(each.answer),
           each.hinted_for.length > 0 && h("small", null, "for ", name(each.hinted_for.join(", ")))],
         each.complete ? "yes" : "no",

@@ -2,29 +2,34 @@
 
 import { button, confirmed, count, h, name, nodeTables, number, problem, prose, show, size, table, showMessage } from "./dom.js";
 import { get, post } from "./node.js";
+import { grouped } from "./states.js";
 
 const POLLS_PER_REFRESH = 5;
 
 // The kinds of change. `does` describes the effect, `fits` selects the eligible nodes, and `needs`
-// is the message to show if no node is eligible.
+// is the message to show if no node is eligible. `takesOut` marks the changes to which the status's
+// `obstacles` apply (see verdict.py).
 const KINDS = {
   leave: {
     label: "Let a node leave",
-    does: (node) => [name(node), " keeps serving while it hands its data over to the other nodes, and stops when the transfer is complete. You can cancel the change until then. The transfer waits for nodes that are down."],
-    fits: (node) => node.membership === "member" && node.state !== "down",
-    needs: "Every member is down. Remove or replace any that are permanently lost.",
+    takesOut: true,
+    does: (node) => [name(node), " keeps serving while it hands its data over to the other nodes, and stops when the transfer is complete. You can cancel the change until then. The transfer waits for unreachable nodes."],
+    fits: (node) => node.membership === "member" && node.state !== "down" && !node.is_down,
+    needs: "No member is serving.",
   },
   remove: {
     label: "Remove a dead node",
+    takesOut: true,
     does: (node) => [name(node), " is removed permanently, and cannot return with its old data. The other nodes rebuild its partitions from their own replicas. Writes that only this node stored are lost."],
     fits: (node) => node.state === "down",
-    needs: "No member is down. To take a running node out of the cluster, let it leave.",
+    needs: "No member is unreachable. To take a running node out of the cluster, let it leave.",
   },
   replace: {
     label: "Replace a dead node",
+    takesOut: true,
     does: (node, other) => [name(node), " is removed permanently, and ", other ? name(other) : "another node", " takes over exactly its partitions, copying them from the other replicas. Writes that only the dead node stored are lost."],
     fits: (node) => node.state === "down",
-    needs: "No member is down.",
+    needs: "No member is unreachable.",
   },
   join: {
     label: "Let a waiting node join",
@@ -48,7 +53,7 @@ export function members(main, _, { signal, latest }) {
   let plan = null;
   main.replaceChildren(h("div", { class: "members" }, h("h1", { class: "unseen" }, "Members"), form, planArea));
 
-  const drawForm = () => latest.found?.nodes && show(form, changeForm(latest.found.nodes, chosen, drawForm, refresh));
+  const drawForm = () => latest.found?.nodes && show(form, changeForm(latest.found, chosen, drawForm, refresh));
   const drawPlan = () => plan && show(planArea, planOf(plan, verdictOn(plan, latest), refresh));
   async function refresh() {
     try {
@@ -69,9 +74,10 @@ export function members(main, _, { signal, latest }) {
   refresh();
 }
 
-function changeForm(nodes, chosen, redraw, refresh) {
+function changeForm({ nodes, obstacles }, chosen, redraw, refresh) {
   const kind = KINDS[chosen.kind];
-  const fitting = nodes.filter(kind.fits);
+  const blocked = nodes.filter((node) => kind.fits(node) && kind.takesOut && Object.hasOwn(obstacles, node.name));
+  const fitting = nodes.filter((node) => kind.fits(node) && !blocked.includes(node));
   if (!fitting.some((node) => node.name === chosen.node)) chosen.node = fitting[0]?.name ?? "";
   const others = nodes.filter((node) => node.state !== "down" && node.name !== chosen.node);
   if (!others.some((node) => node.name === chosen.other)) chosen.other = others[0]?.name ?? "";
@@ -96,7 +102,9 @@ function changeForm(nodes, chosen, redraw, refresh) {
         h("p", { class: "quiet" }, chosen.kind === "drain"
           ? "The request is rejected if too few nodes would be left to serve clients."
           : "No data moves yet. The plan first shows which data would move, and whether the change is safe.")]
-      : h("p", { class: "quiet" }, kind.needs));
+      : !blocked.length && h("p", { class: "quiet" }, kind.needs),
+    [...grouped(blocked, (node) => obstacles[node.name])].map(([reason, some]) =>
+      h("p", { class: "quiet" }, "Not possible for ", some.length > 1 ? count(some.length, "node") : name(some[0].name), `, because ${reason}.`)));
 }
 
 async function stage(pressed, { kind, node, other }, refresh) {
@@ -104,7 +112,7 @@ async function stage(pressed, { kind, node, other }, refresh) {
     const loss = await get("loss", { kind, node });
     const share = (part) => `${Math.max(1, Math.round(100 * part))} %`;
     const lost = [
-      loss.gone && `${share(loss.gone)} of the keys would be lost, because all their replicas are on nodes that are down`,
+      loss.gone && `${share(loss.gone)} of the keys would be lost, because all their replicas are on unreachable nodes`,
       loss.newest && `${share(loss.newest)} of the keys may lose their most recent writes`,
     ].filter(Boolean);
     if (lost.length && !(await confirmed(`Plan to ${kind} ${node}?`, `${lost.join("; ")}.`, "Add to the plan"))) return;

@@ -127,9 +127,9 @@ function replicaHealth({ loss, partitions }) {
   if (!loss) return h("p", { class: "quiet" }, "The state of the replicas is unknown.");
   const rows = [
     ["all replicas up", "good", partitions - loss.touched - loss.newest - loss.gone],
-    ["some replicas down", "warning", loss.touched],
-    ["most replicas down", "danger", loss.newest],
-    ["all replicas down", "danger", loss.gone],
+    ["some replicas unreachable", "warning", loss.touched],
+    ["most replicas unreachable", "danger", loss.newest],
+    ["all replicas unreachable", "danger", loss.gone],
   ];
   return h("ul", { class: "health", "aria-label": "Partitions by the state of their replicas" },
     rows.filter(([, , amount]) => amount > 0).map(([label, tone, amount]) =>

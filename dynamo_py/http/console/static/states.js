@@ -7,7 +7,7 @@ export const MARKS = { good: "●", busy: "◐", warning: "▲", danger: "■" }
 
 // Returns a label for a member's state, and the urgency of that state (`Tone` in summary.py).
 export function stateOf(node) {
-  if (node.is_down) return ["down", "danger"];
+  if (node.is_down) return ["unreachable", "danger"];
   if (node.disk_full) return ["disk full", "danger"];
   if (node.is_damaged) return ["damaged", "danger"];
   if (node.state === "suspect" || node.state === "down") return ["not responding", "warning"];
@@ -19,6 +19,9 @@ export function stateOf(node) {
   if (node.incomplete > 0) return ["bootstrapping", "busy"];
   return ["up", "good"];
 }
+
+// Returns the word for the state that the failure detector reports.
+export const detectedState = ({ state }) => ({ down: "unreachable", suspect: "not responding" })[state] ?? state;
 
 export const marked = (word, tone) =>
   h("span", { class: `state ${tone}` }, h("span", { "aria-hidden": "true" }, MARKS[tone]), " ", word);
