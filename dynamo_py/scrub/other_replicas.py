@@ -83,7 +83,7 @@ class OtherReplicas(msgspec.Struct, frozen=True):
             states = self.states.get(node)
             if states is None:
                 problem = "does not answer" if self.view.is_up(node) else "is down"
-                return f"{name} {problem}: start it, or remove it if it is lost"
+                return f"{name} {problem}: bring it back"
             if not any(
                 partition in each for each in (states.complete, states.waiting, states.damaged)
             ):

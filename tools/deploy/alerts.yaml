@@ -234,7 +234,7 @@ groups:
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: "Since a node was removed, purging in {{ $value }} partitions needs every member. Start or remove all dead nodes"
+          summary: "Since a node was removed, purging in {{ $value }} partitions needs every member. Run dyn-cli doctor"
           runbook_url: docs/operate/troubleshooting.md#deleted-keys-are-not-freed
 
       - alert: DynamoHintsRefused
