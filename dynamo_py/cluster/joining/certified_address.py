@@ -40,6 +40,8 @@ class CertifiedAddress:
         self._seeds = seeds
         self._security = security
         self._looked_up_s = -math.inf
+        self._unresolved = ""
+        """A certified name that has failed to resolve, if DNS seems to be at fault."""
 
     @property
     def why_rejected(self) -> str:
@@ -52,6 +54,11 @@ class CertifiedAddress:
         # Nodes also accept a certificate for the name of a seed that resolves to the address.
         if any(is_certified(_host(seed)) for seed in self._seeds.resolving_to(address)):
             return ""
+        if self._unresolved and not self._config.peer_advertise:
+            return (
+                f"other nodes cannot connect to {address}, because this node must advertise a name"
+                f" in its certificate, and {self._unresolved} does not resolve: repair DNS"
+            )
         return (
             f"other nodes cannot connect to {address}, because this node's certificate does not"
             f" name {host}: add this machine with `dyn-cli security renew DIR --host NAME` and"
@@ -69,7 +76,10 @@ class CertifiedAddress:
         self._looked_up_s = trio.current_time()
         # Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
         local = [name for name, at in found.items() if at[0].startswith(LOOPBACK)]
-        # That name comes before any other name for this machine, which may be an alias that moves.
+        # If DNS works for other names, only a name of this machine can be the missing one.
+        suspects = own if len(found) > len(local) else [*own, *others]
+        self._unresolved = next((name for name in suspects if name not in found), "")
+        # A local name comes before any other name for this machine, which may be a moving alias.
         has_local_name = any(name in own and not name.startswith(LOOPBACK) for name in local)
         names: dict[str, str] = {}
         for name, addresses in found.items():

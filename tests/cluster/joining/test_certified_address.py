@@ -92,6 +92,25 @@ async def test_a_node_is_rejected_until_its_certificate_names_its_machine(autoju
     assert (ports.published.peer, address.why_rejected) == ("d.example.com:12", "")
 
 
+@pytest.mark.parametrize(
+    ("name", "failing"), [("n4", ALL), ("d.example.com", ["d.example.com"])], ids=["all", "own"]
+)
+async def test_a_dns_outage_needs_no_new_certificate(name, failing, monkeypatch, autojump_clock):
+    with monkeypatch.context() as outage:
+        for each in failing:
+            outage.delitem(DNS, each)
+        ports, address = await last_node(["localhost", *ALL], name=name)
+    assert address.why_rejected.endswith("does not resolve: repair DNS")
+    await trio.sleep(LOOK_UP_S)
+    await address.refresh()
+    assert (ports.published.peer, address.why_rejected) == ("d.example.com:12", "")
+
+
+async def test_the_dead_name_of_another_machine_is_no_dns_outage():
+    _, address = await last_node(["localhost", "a.example.com", "gone.example.com"])
+    assert "security renew" in address.why_rejected
+
+
 @pytest.mark.parametrize("name", ["d.example.com", "debian.example.com"])
 @pytest.mark.parametrize("dead", ["a.example.com", "a"])
 async def test_a_machine_at_a_dead_machines_ip_address_gives_up_its_name(name, dead, monkeypatch):
