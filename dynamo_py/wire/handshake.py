@@ -16,11 +16,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from dynamo_py.errors import NodeRemoved, ProtocolError, WrongState
+from dynamo_py.errors import NodeRemoved, ProtocolError, WrongState, with_cause
 from dynamo_py.wire.codec import PROTOCOL_VERSION
 from dynamo_py.wire.levels import RELEASES, common_level, encode_terms
 from dynamo_py.wire.messages import Hello, Welcome
 from dynamo_py.wire.peer.membership import AccessEntry
+from dynamo_py.wire.reasons.kinds import Cause
 
 CONNECT_AGAIN = "connect again to use it"
 """Ends the rejection of a client that has used another cluster. Clients rely on this wording."""
@@ -225,6 +226,12 @@ def removed_error(cluster: str, name: str, standing: str = "") -> NodeRemoved:
     )
 
 
+def wrong_node(name: str) -> WrongState:
+    """Return the error for an address at which the node ``name`` answers in place of another."""
+    error = WrongState(f"another node, {name}, answers at this address now")
+    return with_cause(error, Cause.WRONG_NODE, name)
+
+
 def accept_welcome(welcome: Welcome, hello: Hello, *, expected_node: bytes | None) -> None:
     """Check a node's reply to ``hello``. Raise `ProtocolError` or `WrongState` if it is wrong.
 
@@ -234,6 +241,6 @@ def accept_welcome(welcome: Welcome, hello: Hello, *, expected_node: bytes | Non
     if welcome.protocol != PROTOCOL_VERSION:
         raise ProtocolError(f"node {welcome.name} speaks protocol {welcome.protocol}")
     if expected_node is not None and welcome.node != expected_node:
-        raise WrongState(f"another node, {welcome.name}, answers at this address now")
+        raise wrong_node(welcome.name)
     if _are_different_clusters(hello.cluster_id, welcome.cluster_id):
         raise WrongState(f"node {welcome.name} belongs to another cluster")

@@ -39,7 +39,7 @@ and `dynamo_py.net.links.outgoing_links` compares it with a second connection to
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Generic, NamedTuple, TypeVar
 
@@ -101,6 +101,8 @@ class Dialer:
         """The error with which the node rejected the last handshake, or None if it did not."""
         self.failure: DialFailure | None = None
         """Why the last attempt has failed, or None if it has not."""
+        self.endpoints: Sequence[str] = ()
+        """The endpoints of the latest attempt that has got as far as dialing."""
         self.is_new = True
         """Whether the first attempt has not ended yet."""
         self.is_busy = False
@@ -134,7 +136,9 @@ class Dialer:
         self._started_s, self._is_looking_up = self._monotonic(), False
         # False sorts first, so the endpoint that worked last time is tried first.
         last = numeric_address(self._last_endpoint)
-        return sorted(endpoints, key=lambda endpoint: numeric_address(endpoint) != last)
+        ordered = sorted(endpoints, key=lambda endpoint: numeric_address(endpoint) != last)
+        self.endpoints = tuple(ordered)
+        return ordered
 
     def called_from(self, address: str, remote: str) -> None:
         """Record that the node at ``address`` has connected to this side from ``remote``."""

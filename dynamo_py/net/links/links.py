@@ -234,6 +234,11 @@ class Links(OutgoingLinks[Link]):
         found = self._destinations.get(address)
         return None if found is None else found.failure
 
+    def last_dialed(self, address: str) -> list[str]:
+        """Return the numeric addresses to which ``address`` has led in the latest attempt."""
+        found = self._destinations.get(address)
+        return [] if found is None else list(map(numeric_address, found.endpoints))
+
     def link_to(self, address: str) -> Link | None:
         """Return the open link to ``address``, or None. Each connection has its own object."""
         found = self._destinations.get(address)

@@ -17,10 +17,12 @@ import trio
 from dynamo_py.cluster.view import ClusterView, NodeView
 from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.errors import DynamoError
+from dynamo_py.net.links.dialing import DialFailure
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import PathStats
 from dynamo_py.wire.client.vitals import FailedContact, LinkVitals, RejectedPeer
+from dynamo_py.wire.handshake import wrong_node
 from dynamo_py.wire.peer.membership import AskProgress
 from dynamo_py.wire.reasons.kinds import Cause
 
@@ -41,6 +43,8 @@ REPORTED_MAX = 16
 """Maximum number of links in a report."""
 FAILED_CONTACTS_MAX = 32
 """Maximum number of silent members for which a report gives the reason."""
+DIALED_MAX = 3
+"""Maximum number of IP addresses that such a reason lists."""
 
 
 class LinkMeter:
@@ -221,14 +225,28 @@ class LinkMeter:
                 if problem and seen.node in self._round_trips_s:
                     problem += ", but the last known address still works"
                     failed.append(FailedContact(seen.name, address, Cause.NAME_UNRESOLVED, problem))
-            elif failure := self._links.last_failure(address):
-                failed.append(FailedContact(seen.name, address, failure.cause, failure.message))
-            elif seen.name in unreachable and self._links.is_connected(address):
-                # The kernel would have closed the connection if the host acknowledged nothing.
-                problem = "the connection is open, but no reply arrives"
-                failed.append(FailedContact(seen.name, address, Cause.NO_REPLY, problem))
+            elif failure := self._failure(seen, seen.name in unreachable):
+                problem, cause, subject = failure
+                if cause == Cause.WRONG_NODE and subject == seen.name:
+                    cause = Cause.HANDSHAKE_FAILED  # The address is right, but the data is not.
+                dialed = self._links.last_dialed(address)[:DIALED_MAX]
+                if dialed and dialed != [address] and cause != Cause.NAME_UNRESOLVED:
+                    problem += f" (dialed {', '.join(dialed)})"
+                failed.append(FailedContact(seen.name, address, cause, problem))
         failed.sort(key=lambda each: (each.peer not in unreachable, each.peer))
         return failed[:FAILED_CONTACTS_MAX]
+
+    def _failure(self, seen: NodeView, is_unreachable: bool) -> DialFailure | None:
+        """Return why a silent member does not answer, or None if that is not known."""
+        link = self._links.link_to(seen.peer_address)
+        if link is None:
+            return self._links.last_failure(seen.peer_address)
+        if link.node != seen.node:  # The link was opened while another member had this address.
+            other = self._view().name_of(link.node)
+            return DialFailure(wrong_node(other).message, Cause.WRONG_NODE, other)
+        # The kernel would have closed the connection if the host acknowledged nothing.
+        problem = "the connection is open, but no reply arrives"
+        return DialFailure(problem, Cause.NO_REPLY, "") if is_unreachable else None
 
     def report(self) -> list[LinkVitals]:
         """Return the links that have lost the most packets, and the slowest ones in this region."""

@@ -224,8 +224,8 @@ class FailedContact(NamedTuple):
     """The member's address for other nodes."""
     cause: str
     """``name_unresolved``, ``connection_refused``, ``no_reply`` (the connection is accepted),
-    ``handshake_failed`` or ``untrusted_certificate``. It is empty for a timeout or another error.
-    Treat an unknown value as empty."""
+    ``wrong_node``, ``handshake_failed`` or ``untrusted_certificate``. It is empty for a timeout or
+    another error. Treat an unknown value as empty."""
     problem: str
     """The error of the latest attempt."""
 

@@ -71,6 +71,8 @@ class Cause(StrEnum):
     """The host has accepted the connection, but the process sends nothing."""
     HANDSHAKE_FAILED = auto()
     """A process answers at the address, but one side rejects the other's handshake."""
+    WRONG_NODE = auto()
+    """Another node than the expected one answers at the address. The subject is its name."""
     ADVICE_DIFFERS = auto()
     """The message advises a caller in Python. The subject has two lines: that advice, and its
     replacement for dyn-cli. See `dynamo_py.wire.reasons.advice`."""
