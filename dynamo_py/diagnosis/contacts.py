@@ -16,6 +16,7 @@ from dynamo_py.wire.reasons.kinds import Cause
 
 QUOTED_MAX = 2
 """Maximum number of errors that a finding quotes."""
+RUNBOOK = "Unreachable nodes"
 
 
 class Contacts:
@@ -47,24 +48,18 @@ class Contacts:
     def remedy(self) -> str:
         """Return the next step if the error is in DNS or in the handshake, and otherwise ""."""
         if self.cause == Cause.NAME_UNRESOLVED:
-            host, _ = self.host_and_port()
-            return (
-                f"run {code('getent hosts ' + host)} on {self._observers(self.all[0])} and repair"
-                f" DNS, then make sure that {self.all[0].peer} runs (a stopped pod has no name)"
-            )
+            return f"test DNS with {self.command('getent hosts {host}')}"
+        if self.cause == Cause.WRONG_NODE:
+            return f"find out why {self.all[0].address} does not lead to {self.all[0].peer}"
         if self.cause == Cause.HANDSHAKE_FAILED:
-            first = self.all[0]
-            return (
-                f"read the logs of {first.peer} and {self._seen_by[first][0]}, and compare their"
-                " certificates, clocks and advertised addresses (if a data directory is lost, see"
-                ' "A lost disk" in the manual)'
-            )
+            return f"look for the reason of the failed handshake in the log of {self.all[0].peer}"
         return ""
 
-    def host_and_port(self) -> tuple[str, str]:
-        """Return the address of the main error for a shell, or placeholders if there is none."""
-        host, _, port = (self.all[0].address if self.all else "HOST:PORT").rpartition(":")
-        return quoted(host.strip("[]"), also_escaped="`"), quoted(port, also_escaped="`")
+    def command(self, template: str) -> str:
+        """Format a command with the main error's ``{host}`` and ``{port}``, and where to run it."""
+        host, _, port = self.all[0].address.rpartition(":")
+        host, port = (quoted(each, also_escaped="`") for each in (host.strip("[]"), port))
+        return f"{code(template.format(host=host, port=port))} on {self._seen_by[self.all[0]][0]}"
 
     def _observers(self, contact: FailedContact) -> str:
         return self._machines.listed(self._seen_by[contact])

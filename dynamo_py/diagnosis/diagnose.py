@@ -41,6 +41,7 @@ _RULES = (
     settings.findings,
 )
 _OUTAGES = {*BAD_STORES, Code.NODE_DOWN, Code.CERTIFICATE_REJECTED, Code.BROKEN_LINK}
+_BAD_PORTS = {Code.FILE_LIMIT, Code.NODE_PAUSES, Code.CERTIFICATE_EXPIRING}
 _HOT_SPOTS = {Code.HOT_KEY, Code.CONTENDED_KEY, Code.HOT_GROUP}
 
 _CAUSES = {
@@ -52,7 +53,7 @@ _CAUSES = {
     Code.NOT_EXAMINED: {*BAD_LINKS, Code.CERTIFICATE_REJECTED},
     Code.NODE_BUSY: {*_HOT_SPOTS, Code.NOISY_CLIENT, Code.TOMBSTONE_SCANS, Code.LARGE_VALUES},
     Code.NODE_FLAPPING: {*BAD_LINKS, Code.NODE_PAUSES, Code.LARGE_VALUES},
-    Code.UNUSABLE_ADDRESS: {*_OUTAGES, *BAD_LINKS, Code.FILE_LIMIT, Code.NODE_PAUSES},
+    Code.UNUSABLE_ADDRESS: {*_OUTAGES, *BAD_LINKS, *_BAD_PORTS},
 }
 """The causes that hide each symptom. If a symptom lists nodes, its causes must cover them all."""
 

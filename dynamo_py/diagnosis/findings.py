@@ -108,7 +108,7 @@ class Finding(NamedTuple):
     evidence: str
     """All observations in one text. A rule separates them with `markup.lines`."""
     remedy: str
-    """The next step. It makes sense on its own, and is never a command that can lose data."""
+    """One next step. It makes sense on its own, and is never a command that can lose data."""
     nodes: tuple[str, ...] = ()
     """The nodes whose other symptoms this finding can explain, or that show the symptom."""
     bucket: str = ""

@@ -9,7 +9,7 @@ from functools import cached_property
 
 from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.diagnosis.condensing import is_large
-from dynamo_py.diagnosis.findings import Finding, Severity
+from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.diagnosis.symptoms import Symptom, symptoms_of
 from dynamo_py.wire.client.activity import NodeActivity
@@ -71,6 +71,8 @@ class Situation:
 
     def can_explain(self, finding: Finding) -> bool:
         """Return whether ``finding`` may hide its effects, because the user gets it as a task."""
+        if finding.code is Code.CERTIFICATE_EXPIRING and not finding.nodes:
+            return False  # The certificate is still valid, or is a client's.
         return finding.severity > Severity.NOTE and not self.is_ignored(finding)
 
     @property

@@ -94,6 +94,11 @@ def without_majority(partitions: int, total: int, out_of_sync: Sequence[str]) ->
     )
 
 
+def with_runbook(step: str, title: str) -> str:
+    """Add the title of the manual's section that has the steps after ``step``."""
+    return f'{step}; for later steps, see "{title}" in the manual'
+
+
 def client(user: str, host: str) -> str:
     """Name a client, such as ``user bob at 10.0.0.9``."""
     return f"user {user} at {host}" if user else f"client at {host}"

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 import trio
 
+from dynamo_py.cluster.view import NodeView
 from dynamo_py.diagnosis.diagnose import diagnose
 from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.node.vitals.links import LinkMeter
 from dynamo_py.wire.client.cluster import Status
-from dynamo_py.wire.client.vitals import FailedContact, RejectedPeer
+from dynamo_py.wire.client.vitals import TLS, ExpiringCertificate, FailedContact, RejectedPeer
 from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.reasons.kinds import Cause
 from tests.diagnosis.test_incidents import findings, simulation, warnings
 from tests.diagnosis.test_rules import member, report
+from tests.diagnosis.test_suffering import STATUS, suffered, with_n3
 
 NAMES = ("n1", "n2", "n3")
 
@@ -34,37 +41,42 @@ def finding_about(silent, cause, *, is_running=False, **fields):
 
 
 @pytest.mark.parametrize(
-    ("cause", "step", "may_be_lost"),
+    ("cause", "step"),
     [
-        (Cause.NAME_UNRESOLVED, "`getent hosts n3.db`", False),
-        (Cause.CONNECTION_REFUSED, "check whether n3 runs", True),
-        (Cause.NO_REPLY, "frozen", False),
-        (Cause.HANDSHAKE_FAILED, "read the logs of n3 and n1", False),
-        ("", "not cut off", True),
-        ("of a later release", "not cut off", True),
+        (Cause.NAME_UNRESOLVED, "`getent hosts n3.db` on n1"),
+        (Cause.CONNECTION_REFUSED, "check whether n3 runs"),
+        (Cause.NO_REPLY, "frozen"),
+        (Cause.HANDSHAKE_FAILED, "the log of n3"),
+        (Cause.WRONG_NODE, "why n3.db:7701 does not lead to n3"),
+        ("", "the host of n3 is up"),
+        ("of a later release", "the host of n3 is up"),
     ],
 )
-def test_the_error_decides_the_next_step_for_a_silent_node(cause, step, may_be_lost):
+def test_the_error_decides_the_next_step_for_a_silent_node(cause, step):
     finding = finding_about(["n3"], cause)
     assert finding.facts[1:] == (
         "from n1 and n2 to n3 at n3.db:7701: the error",
         "from this machine: its own error",
     )
     assert step in finding.remedy
-    assert finding.remedy.endswith('"Disaster recovery" in the manual') == may_be_lost
+    assert finding.remedy.endswith('"Unreachable nodes" in the manual')
 
 
 @pytest.mark.parametrize("cause", ["", Cause.CONNECTION_REFUSED, Cause.NAME_UNRESOLVED])
 def test_a_minority_doubts_its_own_view_and_points_to_the_runbook(cause):
     finding = finding_about(["n2", "n3"], cause)
     assert "this side (n1) is no majority, and may itself be cut off" in finding.facts
-    assert finding.remedy.startswith(("check", "run `getent"))
+    assert finding.remedy.startswith(("run `doctor` locally", "check whether", "test DNS"))
     assert finding.remedy.endswith('"Lost nodes" in the manual')
 
 
 @pytest.mark.parametrize(
     ("cause", "step"),
-    [(Cause.NAME_UNRESOLVED, "repair DNS"), (Cause.CONNECTION_REFUSED, "`nc -vz n3.db 7701`")],
+    [
+        (Cause.NAME_UNRESOLVED, "test DNS"),
+        (Cause.CONNECTION_REFUSED, "`nc -vz n3.db 7701` on n1"),
+        (Cause.NO_REPLY, "`ping -M do -s 1472 n3.db` on n1"),
+    ],
 )
 def test_a_node_that_runs_is_never_to_be_started(cause, step):
     finding = finding_about(["n3"], cause, is_running=True)
@@ -75,7 +87,7 @@ def test_a_node_that_runs_is_never_to_be_started(cause, step):
 
 
 @pytest.mark.parametrize(
-    ("silent", "step"), [(["n3"], "give n3 a certificate"), (["n2", "n3"], "check `ca.crt`")]
+    ("silent", "step"), [(["n3"], "give n3 a certificate"), (["n2", "n3"], "compare `ca.crt`")]
 )
 def test_a_node_that_rejects_all_certificates_is_checked_first(silent, step):
     rejected = [RejectedPeer(name, "unknown authority", "") for name in silent]
@@ -84,13 +96,75 @@ def test_a_node_that_rejects_all_certificates_is_checked_first(silent, step):
     assert finding.remedy.startswith(step)
 
 
+@pytest.mark.parametrize("host", ["10.0.0.3", "fd00::3"])
+def test_a_node_that_has_fallen_back_to_its_ip_address_may_need_no_certificate(host):
+    rejected = [RejectedPeer("n3", f"its certificate does not name {host}: renew it", host)]
+    finding = finding_about(["n3"], Cause.UNTRUSTED_CERTIFICATE, rejected=rejected)
+    assert finding.remedy.startswith(f"read in the log of n3 why it advertises {host}")
+    assert "renew" not in finding.evidence
+
+
+@pytest.mark.parametrize(
+    ("left_s", "is_rejected", "expected"),
+    [
+        (-5, False, ["certificate_expiring"]),
+        (None, True, ["certificate_rejected"]),
+        (None, False, ["unusable_address"]),
+        (5000, False, ["certificate_expiring", "unusable_address"]),
+    ],
+)
+def test_a_client_is_not_blamed_for_rejecting_a_bad_certificate(left_s, is_rejected, expected):
+    certificates = [ExpiringCertificate("tls.crt", "n", left_s, "a: b")] if left_s else []
+    vitals = with_n3(certificates=certificates, clients=suffered("ProtocolError", [9], TLS))
+    if is_rejected:
+        vitals[0] = report("n1", rejected=[RejectedPeer("n3", "expired", "")])
+    found = diagnose(Situation(STATUS, vitals=vitals, unusable={"n3": "a bad certificate"}))
+    assert [each.code for each in found] == expected
+    assert "9 connections" in found[-1].evidence
+
+
+def test_a_valid_certificate_explains_no_failure_of_dns():
+    expiring = [ExpiringCertificate("tls.crt", "n", 5000, "a: b")]
+    failed = [FailedContact("n1", "n1.db:7701", Cause.NAME_UNRESOLVED, "the error")]
+    vitals = with_n3(certificates=expiring, failed_contacts=failed)
+    assert "unusable_address" in [each.code for each in diagnose(Situation(STATUS, vitals=vitals))]
+
+
+@pytest.mark.parametrize(("linked", "cause"), [(b"n2", "no_reply"), (b"n3", "wrong_node")])
+async def test_a_link_to_another_node_is_no_open_connection(linked, cause, autojump_clock):
+    nodes = {n.encode(): NodeView(n.encode(), n, "", 1, "member", "up", n) for n in NAMES[:2]}
+    view = SimpleNamespace(me=b"n1", nodes=nodes, is_up=lambda node: True, name_of=bytes.decode)
+    link = Mock(received=0, node=linked)
+    links = Mock(ask=AsyncMock(side_effect=NodeUnavailable("")), link_to=lambda address: link)
+    links.why_unresolved.return_value, links.last_dialed.return_value = "", []
+    meter = LinkMeter(links, lambda: view)
+    await meter.probe(is_regional=False)
+    (failed,) = meter.failed_contacts()
+    assert failed.cause == cause
+    assert ("another node, n3," if linked == b"n3" else "connection is open") in failed.problem
+
+
+@pytest.mark.slow
+def test_a_stale_dns_record_shows_the_address_that_was_dialed():
+    async def main(sim):
+        await trio.sleep(5)
+        name = sim.nodes[1].view.address_of(sim.nodes[3].view.me)
+        sim.network.addresses_of = lambda address: ("old:1" if address == name else address,)
+        sim.crash(3)
+        await trio.sleep(10)
+        first, *_ = await findings(sim)
+        assert first.facts[1].endswith("(dialed old:1)")
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "error", "step"),
     [
         (lambda sim: sim.crash(3), "connection refused", "whether n3 runs"),
         (lambda sim: sim.pause(3), "no reply arrives", "frozen"),
-        (lambda sim: sim.split([1, 2], [3]), "no answer within", "firewalls"),
+        (lambda sim: sim.split([1, 2], [3]), "no answer within", "firewall"),
     ],
 )
 def test_the_nodes_report_the_error_of_each_fault(fault, error, step):

@@ -258,7 +258,7 @@ def test_the_finding_about_a_lost_node_ends_with_its_replacement():
     async def main(sim):
         sim.crash(3)
         await trio.sleep(10)
-        assert (await findings(sim))[0].remedy.endswith('"Disaster recovery" in the manual')
+        assert (await findings(sim))[0].remedy.endswith('"Unreachable nodes" in the manual')
         sim.add(is_staged=True)
         await trio.sleep(10)
         await sim.store.admin.replace("n3", "n4")

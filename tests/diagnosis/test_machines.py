@@ -67,7 +67,7 @@ def test_a_dead_machine_is_one_finding():
 
 @pytest.mark.parametrize(
     ("replaced", "advice"),
-    [((), "first resolve the outage"), (("c1", "c2"), "commit")],
+    [((), "resolve the outage"), (("c1", "c2"), "review")],
 )
 def test_a_join_should_not_be_committed_beside_a_dead_machine(replaced, advice):
     nodes = members(dict.fromkeys("abcd", 2), {"c": DOWN, "d": {"membership": "joining"}})
@@ -108,8 +108,7 @@ def test_a_dead_process_is_left_to_the_service_of_its_machine():
     (finding,) = diagnose(situation(members(UNEQUAL, {"a2": DOWN})))
     assert finding.culprit == "node a2"
     assert finding.remedy.startswith("look for a2 in the log of the service on machine a")
-    assert "`dyn-cli check --machine a`" in finding.remedy
-    assert "`processes` is too low" in finding.remedy
+    assert "restart" not in finding.remedy
 
 
 def test_a_machine_whose_name_another_region_uses_is_named_with_its_region():
@@ -196,9 +195,9 @@ def test_a_large_machine_alone_is_no_majority(sizes):
     assert finding.evidence.endswith("no node reaches a majority")
 
 
-@pytest.mark.parametrize(("host", "advice"), [("10.0.0.2", "--host 10.0.0.2"), ("", "renew DIR")])
+@pytest.mark.parametrize(("host", "advice"), [("b.db", "--host b.db"), ("", "renew DIR")])
 def test_a_rejected_certificate_also_explains_the_nodes_that_were_not_probed(host, advice):
-    nodes = members(LARGE, {"b": DOWN | {"address": "10.0.0.2:7700"}})
+    nodes = members(LARGE, {"b": DOWN | {"address": "b.db:7700"}})
     found = situation(nodes, {"a1": {"rejected": [RejectedPeer("b2", "expired", host)]}})
     assert lines(found) == "warning certificate_rejected: machine b"
     assert advice in diagnose(found)[0].remedy

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -14,22 +15,28 @@ from dynamo_py.diagnosis.markup import lines
 
 SENTENCE_WORDS_MAX = 10
 FACT_WORDS_MAX = 45
-REMEDY_WORDS_MAX = 45
+REMEDY_WORDS_MAX = 32
+SECOND_STEP = re.compile(r"; |, (and|or) |\b(then |otherwise|HOST|PORT)")
+RUNBOOK = re.compile(r'; for later steps, see "(.+)" in the manual$')
 DESTRUCTIVE = re.compile(r"(cluster|region) (remove|replace)|--force|\bwipe|\brm |block its")
 ROOT = Path(__file__).parents[2]
 
 
+@cache
+def headings() -> set[str]:
+    """Return the titles of the sections of the operator's manual."""
+    text = "".join(page.read_text() for page in ROOT.glob("docs/operate/*.md"))
+    return {title.strip("`") for title in re.findall(r"^#+ (.+)", text, re.M)}
+
+
 def check_shape(finding: Finding) -> Finding:
-    """Return a rendered finding, unless it is too long or advises a step that can lose data."""
+    """Return a rendered finding, unless it is too long, has two steps or can lose data."""
     assert 1 <= len(finding.facts) <= FACTS_MAX, finding
     assert all(len(fact.split()) <= FACT_WORDS_MAX for fact in finding.facts), finding.facts
-    # A step may be followed by one clause, which says what to do if it finds nothing.
-    assert finding.remedy.count(";") <= 1, finding.remedy
+    assert not SECOND_STEP.search(RUNBOOK.sub("", finding.remedy)), finding.remedy
     assert len(finding.remedy.split()) <= REMEDY_WORDS_MAX, finding.remedy
     assert not DESTRUCTIVE.search(finding.remedy), finding.remedy
-    for page, anchor in re.findall(r"(docs/\S+\.md)#?([\w-]*)", finding.remedy):
-        text = (ROOT / page).read_text().lower()
-        assert f"# {anchor.replace('-', ' ')}" in text, finding.remedy
+    assert set(RUNBOOK.findall(finding.remedy)) <= headings(), finding.remedy
     return finding
 
 

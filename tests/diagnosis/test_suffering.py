@@ -271,7 +271,7 @@ def test_a_lossy_client_explains_only_the_problems_that_it_has_reported():
 
 def test_an_expired_cursor_names_both_limits_of_the_change_log():
     (finding,) = diagnose(Situation(STATUS, vitals=with_n3(clients=suffered("CursorExpired", [1]))))
-    assert "`change_log_s` and `change_log_bytes`" in finding.remedy
+    assert "without its cursor" in finding.remedy
 
 
 def test_stalls_are_remembered_for_three_minutes_unless_the_process_has_paused():

@@ -65,7 +65,7 @@ def test_a_node_that_is_down_is_to_be_checked():
         " 156 writes are waiting for n3"
     )
     (remedy,) = found.todo
-    assert remedy.startswith("check that the host of n3 is up")
+    assert remedy.startswith("check whether the host of n3 is up")
     assert found.tone is Tone.WARNING
 
 
@@ -97,7 +97,7 @@ def test_a_minority_does_not_claim_that_the_others_are_down():
         "1 of 5 nodes is up (n2, n3, n4 and 1 more unreachable from here for 4 min), 25 % of the"
         " keys have no reachable replica"
     )
-    assert found.todo[0].startswith("check this side's network")
+    assert found.todo[0].startswith("run `doctor` locally")
 
 
 def test_keys_with_most_replicas_unreachable_are_a_danger():
@@ -150,8 +150,7 @@ def test_replicas_that_differ_are_not_called_equal(pair, text):
         (
             {"disk_full": True},
             Tone.DANGER,
-            "free up disk space on n3, but delete no file in its data directory;"
-            " `dyn-cli bucket list --all` shows the buckets",
+            "free up disk space on n3, but delete no file in its data directory",
         ),
         (
             {"ahead_ms": -40_000},
@@ -179,7 +178,7 @@ def test_the_state_names_all_nodes_that_need_something():
 def test_a_planned_change_is_to_be_committed_or_discarded():
     staged = "n3 is staged to leave: `dyn-cli cluster plan`, then `commit`"
     found = summary_of(*five(), waiting=[staged])
-    assert found.todo == ["commit or discard the planned membership change: `dyn-cli cluster plan`"]
+    assert found.todo == ["review the planned membership change with `dyn-cli cluster plan`"]
 
 
 def test_fewer_nodes_than_replicas_ask_for_more():
@@ -204,7 +203,7 @@ def test_an_open_cluster_asks_operators_to_restrict_access():
     found = summary_of(*five(), exposure=exposure)
     assert found.tone is Tone.WARNING
     assert found.todo == starting("n1", "", Concern(*exposure.split(": "))).todo
-    assert found.todo == [f"restrict access to this cluster, because {exposure}"]
+    assert found.todo[0].startswith("restrict access to this cluster")
 
 
 @pytest.mark.parametrize(
@@ -213,7 +212,7 @@ def test_an_open_cluster_asks_operators_to_restrict_access():
         ("", {}, Tone.GOOD, ""),
         ("", {"state": "leaving"}, Tone.BUSY, ""),
         ("", {"lag_seconds": 600}, Tone.WARNING, "us, which is 10 min behind"),
-        ("xyz", {}, Tone.WARNING, "check the link to region us"),
+        ("xyz", {}, Tone.WARNING, "ask in region us"),
         ("xy", {"is_home": True}, Tone.DANGER, '"Losing a region" in the manual'),
         ("ab", {}, Tone.DANGER, '"Lost nodes" in the manual'),
     ],

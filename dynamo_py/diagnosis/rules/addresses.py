@@ -6,11 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from statistics import median
 
-from dynamo_py.diagnosis.contacts import Contacts
+from dynamo_py.diagnosis.contacts import RUNBOOK, Contacts
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
-from dynamo_py.diagnosis.markup import code, command, lines, without_code
+from dynamo_py.diagnosis.markup import code, lines, without_code
 from dynamo_py.diagnosis.shared_faults import Affected, by_machine
 from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import with_runbook
 from dynamo_py.wire.client.cluster import NodeStatus
 from dynamo_py.wire.reasons.kinds import Cause
 
@@ -47,8 +48,7 @@ def findings(found: Situation) -> Iterator[Finding]:
                 subject.culprit,
                 f"{node.name} runs, but from this machine, its client address {node.address} fails:"
                 f" {without_code(reason)}",
-                f"run {command('doctor')} on a client's machine; if it fails there too, check DNS,"
-                f" the firewalls, and {code('advertise')} and the limits of {subject.name}",
+                with_runbook(f"try {node.address} from a client's machine", RUNBOOK),
                 (node.name,),
             )
 
@@ -75,7 +75,6 @@ def _slow(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Fin
             subject.culprit,
             f"a client's round trip to {node.name} at {node.address} takes"
             f" {trips_ms[node.name]:,} ms, but {median(others_ms):,.0f} ms to other nodes",
-            f"check the network and any proxy between the clients and {subject.name}, with"
-            f" {code('mtr')}",
+            f"trace the path from a client's machine to {node.address} with {code('mtr')}",
             (node.name,),
         )

@@ -15,10 +15,9 @@ from typing import NamedTuple, TypeVar
 
 from dynamo_py.config import SIBLINGS_WARNING
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, warning_if
-from dynamo_py.diagnosis.markup import command
 from dynamo_py.diagnosis.rules.data import GROUP_ADVICE
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import NAMED_MAX, bucket_name, client, key_command, share
+from dynamo_py.diagnosis.words import NAMED_MAX, bucket_name, client, share
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
@@ -101,8 +100,7 @@ def _contended_keys(nodes: list[NodeActivity]) -> Iterator[Finding]:
                 f"key {shown_key(key)}",
                 f"{rate:,.0f} commits a second conflict on it, which is"
                 f" {share(round(rate), round(total))} of the commits on their nodes",
-                f"run fewer concurrent transactions on {shown_key(key)}, or spread it over several"
-                f" keys; {command('top')} shows the effect",
+                f"run fewer concurrent transactions on {shown_key(key)}",
                 bucket=bucket_name(key),
             )
 
@@ -127,10 +125,7 @@ def _hot_keys(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
         evidence = _concentration(rate, total)
         if sender:
             evidence += f", mostly from {sender}"
-        remedy = (
-            f"cache {shown_key(key)} in its clients, or spread it over several keys;"
-            f" {key_command('explain', key)} shows its nodes"
-        )
+        remedy = f"cache {shown_key(key)} in its clients"
         severity = warning_if(rate >= HOT_KEY_PER_S)
         finding = Finding(Code.HOT_KEY, severity, f"key {shown_key(key)}", evidence, remedy)
         yield _Attributed(finding._replace(bucket=bucket_name(key)), sender)
@@ -165,10 +160,7 @@ def _tombstone_scans(nodes: list[NodeActivity]) -> Iterator[_Attributed]:
             main = max(loads, key=lambda each: each.tombstones)
             sender, culprit = client(main.user, main.host), f"bucket {bucket}"
             evidence = f"{skipped:,} of {rows:,} rows in recent scans were deleted or expired"
-            remedy = (
-                f"make {sender} resume its scans of {bucket} after the last key that it has"
-                f" handled, or use the change feed: {command('changes', bucket=bucket)}"
-            )
+            remedy = f"make {sender} resume its scans of {bucket} after the last handled key"
             finding = Finding(Code.TOMBSTONE_SCANS, Severity.WARNING, culprit, evidence, remedy)
             yield _Attributed(finding._replace(bucket=bucket), sender)
 
@@ -203,5 +195,5 @@ def _noisy_client(nodes: list[NodeActivity]) -> Iterator[Finding]:
             warning_if(len(busy_ms) > 1),  # The only client slows no other client down.
             name,
             f"it has {in_flight:,.0f} requests in flight ({part} of all), mostly {kind}{where}",
-            f"make {name} send fewer {kind} concurrently; {command('top')} shows the effect",
+            f"make {name} send fewer {kind} concurrently",
         )

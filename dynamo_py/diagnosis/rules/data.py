@@ -71,8 +71,8 @@ def _siblings(found: Situation) -> Iterator[Finding]:
             critical_if(count >= SIBLINGS_MAX),
             f"key {shown_key(key)}" + (f", written by {writer}" if last else ""),
             f"it has {count} siblings, and puts are rejected beyond {SIBLINGS_MAX}",
-            f"merge the siblings that {key_command('get', key)} shows, and make {writer} use"
-            f" {code('update')} or pass the context of a get",
+            f"make {writer} use {code('update')}, which merges the siblings that"
+            f" {key_command('get', key)} shows",
             bucket=bucket_name(key),
         )
 
@@ -113,7 +113,7 @@ def _growing_buckets(found: Situation) -> Iterator[Finding]:
                 Severity.NOTE,
                 f"bucket {bucket}",
                 f"its replicas take about {size(sizes[bucket])}, and grow by {size(rate)} an hour",
-                f"if {bucket} should not grow, delete its old keys, or let new values expire with"
+                f"if {bucket} should not grow, let new values expire with"
                 f" {command('bucket set', bucket, 'ttl=SECONDS')}",
             )
 
@@ -136,8 +136,7 @@ def _stuck_locks(found: Situation) -> Iterator[Finding]:
                 f"{lock.holder} has held it for {span(lock.age_ms / 1000)}, with"
                 f" {counted(lock.waiters, 'client')} waiting for up to"
                 f" {span(lock.longest_wait_ms / 1000)}",
-                f"check whether the holder of lock {name} hangs ({lock.holder}); after"
-                f" {code('kill PID')} on its host, the lease expires",
+                f"check whether the holder of lock {name} hangs ({lock.holder})",
             )
 
 
@@ -150,7 +149,6 @@ def _held_keys(found: Situation) -> Iterator[Finding]:
                 warning_if(age_ms >= STUCK_HOLD_MS),
                 f"key {shown_key(key)}",
                 f"a transaction has held it for {span(age_ms / 1000)}, so its gets and puts wait",
-                f"repair the nodes that {command('cluster status')} shows as down or full;"
-                f" {shown_key(key)} is released once its transaction's keys accept writes",
+                f"run {command('cluster status')} to find the node that blocks {shown_key(key)}",
                 bucket=bucket_name(key),
             )

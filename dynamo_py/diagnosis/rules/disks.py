@@ -10,7 +10,16 @@ from dynamo_py.diagnosis.markup import code, command, lines, with_commands
 from dynamo_py.diagnosis.shared_faults import Affected, NodeRule, by_machine
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.symptoms import Suffering
-from dynamo_py.diagnosis.words import ago, counted, disks_of, listed, share, size, span
+from dynamo_py.diagnosis.words import (
+    ago,
+    counted,
+    disks_of,
+    listed,
+    share,
+    size,
+    span,
+    with_runbook,
+)
 from dynamo_py.storage.disk_health import HUNG_S
 from dynamo_py.wire.client.cluster import NodeStatus
 from dynamo_py.wire.client.vitals import STALL_S, DiskVitals, NodeVitals
@@ -61,18 +70,16 @@ def _damage(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptom
     name, scrub = subject.name, command("scrub", vitals.node)
     if subject.nodes[1:]:
         scrub = f"{command('scrub', 'NODE')} for {listed(subject.nodes)}"
+    check = f"check the disk of {name} with {code('dmesg')}"
     if vitals.damage:
-        advice = f": {with_commands(vitals.damage_advice)}" if vitals.damage_advice else ""
-        remedy = f"run {scrub}, because data on {name} is damaged{advice}"
+        remedy = f"run {scrub} to see how to repair the damage on {name}"
         yield Code.DAMAGE, Severity.CRITICAL, with_commands(lines(*vitals.damage)), remedy
     elif vitals.disk.failure:
-        service = found.machines.services([vitals.node])
-        remedy = f"check the disk of {name} with {code('dmesg')}, and then restart {service}"
+        remedy = with_runbook(check, "commit failed")
         yield Code.DISK_FAILED, Severity.CRITICAL, with_commands(vitals.disk.failure), remedy
     elif vitals.damage_found:
         evidence = f"{vitals.node} has repaired {counted(vitals.damage_found, 'damaged part')}"
-        remedy = f"check the disk of {name} with {code('dmesg')}, and run {scrub}"
-        yield Code.DAMAGE_REPAIRED, Severity.NOTE, f"{evidence} since it started", remedy
+        yield Code.DAMAGE_REPAIRED, Severity.NOTE, f"{evidence} since it started", check
 
 
 def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:
@@ -81,17 +88,13 @@ def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms
     # `commit_ms` is the usual duration of a commit, and `wait_ms` is the current write's wait.
     stalled_ms = disk.wait_ms if disk.wait_ms >= STALLED_MS else 0
     commit_ms = max(disk.commit_ms, stalled_ms)
-    remedy = (
-        f"look for other users of the disk of {name} with {code('iostat -x 1')}, or use a faster"
-        " disk"
-    )
+    remedy = f"look for other users of the disk of {name} with {code('iostat -x 1')}"
     if disk.wait_ms >= HUNG_S * 1000:
         yield (
             Code.HUNG_DISK,
             Severity.CRITICAL,
             f"a write has been waiting for the disk for {span(disk.wait_ms / 1000)}",
-            f"check the disk of {name} with {code('dmesg')}, and stop no other node until it"
-            " works again",
+            f"check the disk of {name} with {code('dmesg')} before you stop any other node",
         )
     # A lagging event loop also makes commits slow, and then the disk is not at fault.
     elif commit_ms >= max(SLOW_COMMIT_MS, LAG_FACTOR * vitals.lag_ms):
@@ -133,11 +136,9 @@ def _space(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms
     is_soon_full = left_s is not None and left_s < FULL_IN_S_MIN
     used_share_max = 0.5 if is_soon_full else USED_SHARE_MAX
     remedy = f"free up disk space on {name}"
-    how = f"{command('bucket list --all')} shows the buckets"
     if disk.is_full:
-        remedy = f"{remedy}, but delete no file in its data directory; {how}"
+        remedy = f"{remedy}, but delete no file in its data directory"
         yield Code.DISK_FULL, Severity.CRITICAL, lines(*facts), remedy
     elif disk.used_bytes > total_bytes * used_share_max:
         severity = critical_if(left_s is not None and left_s < URGENT_FULL_IN_S)
-        more = "machines" if found.machines.shared else "nodes"
-        yield Code.DISK_FILLING, severity, lines(*facts), f"{remedy}, or add {more}; {how}"
+        yield Code.DISK_FILLING, severity, lines(*facts), remedy

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
+from dynamo_py.diagnosis.contacts import RUNBOOK
 from dynamo_py.diagnosis.findings import Code, Finding, Severity
 from dynamo_py.diagnosis.markup import code
 from dynamo_py.diagnosis.shared_faults import Affected, by_machine
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import ago, counted
+from dynamo_py.diagnosis.words import ago, counted, with_runbook
 from dynamo_py.wire.client.cluster import NodeStatus
 from dynamo_py.wire.client.vitals import Outages, Pauses
 
@@ -39,8 +40,7 @@ def findings(found: Situation) -> Iterator[Finding]:
             NETWORK,
             f"other nodes have seen {found.machines.listed(explained)} go down, most recently"
             f" {ago(min(each.age_ms for each in cut_off))}, but none has restarted or paused",
-            f"check the {NETWORK} with {code('mtr')}, and test its MTU with"
-            f" {code('ping -M do -s 1472 HOST')}",
+            with_runbook(f"look for packet loss on the {NETWORK} with {code('mtr')}", RUNBOOK),
             tuple(explained),
         )
     flapping = {
@@ -59,8 +59,7 @@ def findings(found: Situation) -> Iterator[Finding]:
             Severity.WARNING,
             found.machines.named(names),
             f"other nodes have seen {subject} go down {count} times, most recently {ago(age_ms)}",
-            f"look for crashes in the log of {subject} and in {code('dmesg')}, and check the"
-            " network",
+            f"look for crashes in the log of {subject}",
             tuple(names),
         )
 
@@ -137,9 +136,6 @@ def _pausing(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[
         f" {counted(pauses.pauses, 'pause')} of up to {pauses.longest_ms / 1000:.1f} s, most"
         f" recently {ago(pauses.age_ms)}"
     )
-    remedy = (
-        f"check {subject.name} for swapping, a CPU quota, a busy hypervisor or other programs, with"
-        f" {code('vmstat 1')}; a very large set or map can block the node too"
-    )
+    remedy = with_runbook(f"watch {subject.name} with {code('vmstat 1')}", "A node pauses")
     culprit = subject.culprit
     yield Finding(Code.NODE_PAUSES, Severity.WARNING, culprit, evidence, remedy, (node.name,))

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, warning_if
-from dynamo_py.diagnosis.markup import command
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.words import client, size
 from dynamo_py.wire.client.activity import PAST_STEP_S
@@ -52,10 +51,7 @@ def findings(found: Situation) -> Iterator[Finding]:
         ]
         if waits_ms:
             evidence += f", and requests between nodes wait up to {max(waits_ms):,} ms behind them"
-        remedy = (
-            f"make {name} use fewer large values of {bucket} concurrently, or smaller ones;"
-            f" {command('top')} lists the largest values"
-        )
+        remedy = f"make {name} use fewer large values of {bucket} concurrently"
         # Gossip waits in the same queues, so any node may have seemed to be down.
         nodes = tuple(found.status_of)
         yield Finding(Code.LARGE_VALUES, warning_if(bool(waits_ms)), name, evidence, remedy, nodes)

@@ -12,13 +12,14 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from dynamo_py.diagnosis.condensing import is_large
-from dynamo_py.diagnosis.contacts import QUOTED_MAX, Contacts
+from dynamo_py.diagnosis.contacts import QUOTED_MAX, RUNBOOK, Contacts
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
-from dynamo_py.diagnosis.markup import code, command, lines
+from dynamo_py.diagnosis.markup import code, lines
 from dynamo_py.diagnosis.rules import large_values
 from dynamo_py.diagnosis.rules.instability import is_pausing
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import listed, share, span
+from dynamo_py.diagnosis.words import listed, share, span, with_runbook
+from dynamo_py.wire.reasons.kinds import Cause
 
 CONNECTING_MS = 5000
 """A node that has started more recently may not have its links yet."""
@@ -300,11 +301,7 @@ def _finding(
     if worst is Code.BROKEN_LINK:
         contacts = Contacts(found, lambda *names: tuple(sorted(names)) in faults)
         facts = contacts.evidence() or facts
-        test = code(" ".join(["nc -vz", *contacts.host_and_port()]))
-        remedy = contacts.remedy() or (
-            f"check the firewalls and routes of the {culprit}, and {code('peer_listen')} and"
-            f" {code('peer_advertise')}; the nodes run, so test the path between them with {test}"
-        )
+        remedy = with_runbook(contacts.remedy() or _path_test(culprit, contacts), RUNBOOK)
     if len(faults) > 1:
         facts.append(f"{len(faults)} links are affected")
     nodes = tuple(sorted({name for pair in faults for name in pair}))
@@ -313,10 +310,17 @@ def _finding(
     return Finding(worst, critical_if(is_outage), culprit, lines(*facts), remedy, nodes)
 
 
+def _path_test(culprit: str, contacts: Contacts) -> str:
+    if not contacts.all:  # Older nodes report no addresses.
+        return f"check the firewalls of the {culprit}"
+    if contacts.cause == Cause.NO_REPLY:  # Small packets have opened the connection.
+        return f"test the MTU with {contacts.command('ping -M do -s 1472 {host}')}"
+    return f"look for a firewall or a wrong address with {contacts.command('nc -vz {host} {port}')}"
+
+
 def congestion_remedy(culprit: str) -> str:
     """Return the next step for a network that is slow or loses packets."""
-    tools = f"{code('mtr')} and {code('ip -s link')}"
-    return f"check the {culprit} for congestion and errors, with {tools}"
+    return f"look for congestion on the {culprit} with {code('mtr')}"
 
 
 def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator[Finding]:
@@ -332,12 +336,12 @@ def _regions_behind(faults: Mapping[Pair, _Fault], found: Situation) -> Iterator
         lag_s_max = BAD_LINK_LAG_S_MAX if causes else REGION_LAG_S_MAX
         if region.state == "active" and region.lag_seconds > lag_s_max:
             lag = span(region.lag_seconds)
+            check = f"check the link to region {region.name}, which is {lag} behind"
             yield Finding(
                 Code.REGION_BEHIND,
                 Severity.WARNING,
                 f"region {region.name}",
                 lines(f"it may lack other regions' writes of the last {lag}", *causes[:1]),
-                f"check the link to region {region.name}, which is {lag} behind;"
-                f" {command('region list')} shows its progress",
+                with_runbook(check, "A region is behind"),
                 tuple(region.nodes),
             )

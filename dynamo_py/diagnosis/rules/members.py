@@ -97,7 +97,7 @@ def _too_few_partitions(found: Situation) -> Iterator[Finding]:
         warning_if(partitions < nodes * TOKENS_MIN),
         "cluster",
         f"{nodes:,} nodes share only {counted(partitions, 'partition')}, so {effect}",
-        f"before you add nodes, move to a new cluster with {option} or more, as in the manual",
+        f"before you add nodes, move to a new cluster with {option}, as in the manual",
     )
 
 
@@ -138,10 +138,7 @@ def _not_serving(node: NodeStatus, subject: Affected, found: Situation) -> Itera
 def _busy(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
     if (vitals := found.vitals_of.get(node.name)) and vitals.lag_ms >= BUSY_LAG_MS:
         evidence = f"each step of a request waits {vitals.lag_ms:,} ms for the event loop"
-        more = "machines" if subject.nodes[1:] else "nodes"
-        remedy = (
-            f"give {subject.name} more CPU time, or add {more}; {command('top')} shows the load"
-        )
+        remedy = f"give {subject.name} more CPU time"
         yield Finding(Code.NODE_BUSY, Severity.NOTE, subject.culprit, evidence, remedy)
 
 
@@ -167,7 +164,7 @@ def _file_limit(node: NodeStatus, subject: Affected, found: Situation) -> Iterat
     )
     if (held := hoarder([node.name], found)) and 2 * held[1] >= used:
         evidence = lines(evidence, f"{held[0]} holds {held[1]:,} connections")
-        remedy = f"check {held[0]} for a leak of connections, or {remedy}"
+        remedy = f"check {held[0]} for a leak of connections"
     severity = critical_if(is_exhausted)
     yield Finding(Code.FILE_LIMIT, severity, subject.culprit, evidence, remedy, (node.name,))
 
@@ -189,13 +186,12 @@ def _not_examined(found: Situation) -> Iterator[Finding]:
         and is_release_known_to_lack(node.release, LEVEL_WITH_PROBLEMS)
     ]:
         evidence = "release 0.5 reports neither its pauses nor its clients' recent problems"
-        remedy = f"upgrade {machines.listed(partly)}; until then, {command('top')} shows the errors"
+        remedy = f"upgrade {machines.listed(partly)}"
         yield Finding(Code.NOT_EXAMINED, Severity.NOTE, machines.named(partly), evidence, remedy)
     severity = Severity.NOTE
     if silent:
         culprit, evidence = machines.named(silent), "no measurements have arrived in time"
-        names = machines.listed(silent)
-        remedy = f"run {command('doctor')} again, and check the load and the log of {names}"
+        remedy = f"check the load of {machines.listed(silent)}"
         # A node that is just joining or leaving may not have a process that could answer.
         started = (name for name in silent if name not in found.newcomers)
         are_settled = (found.status_of[name].membership == "member" for name in started)
@@ -217,6 +213,6 @@ def _own_warnings(found: Situation) -> Iterator[Finding]:
         if warning.node in found.status_of and warning.node not in found.vitals_of:
             nodes[without_code(warning.text)].append(warning.node)
     for text, names in nodes.items():
-        remedy = f"read the log of {found.machines.listed(names)}, and resolve its warning"
+        remedy = f"look for this warning in the log of {found.machines.listed(names)}"
         culprit = found.machines.named(names)
         yield Finding(Code.NODE_WARNING, Severity.WARNING, culprit, text, remedy)

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from dynamo_py.diagnosis.contacts import Contacts
+from dynamo_py.config import has_host_name
+from dynamo_py.diagnosis.contacts import RUNBOOK, Contacts
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.markup import code, command, lines, without_code
 from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import listed, share, span, without_majority
+from dynamo_py.diagnosis.words import listed, share, span, with_runbook, without_majority
 from dynamo_py.wire.client.cluster import LostMajority, NodeStatus
 from dynamo_py.wire.reasons.kinds import Cause
 
@@ -44,20 +45,17 @@ def _rejected_certificates(found: Situation) -> Iterator[Finding]:
             if any(each.peer in rejected for each in vitals.rejected)
         ]
         owners, seen_by = found.machines.listed(names), found.machines.listed(judges)
-        evidence = f"as seen from {seen_by}: {without_code(rejected[names[0]].problem)}"
-        trust = f"check {code('ca.crt')} and the clock of {seen_by}"
+        problem = without_code(rejected[names[0]].problem)
+        hosts = sorted({each.missing_host for each in rejected.values() if each.missing_host})
+        remedy = f"give {owners} a certificate from {command('security renew', 'DIR', host=hosts)}"
         if lacks_host:
-            hosts = sorted({each.missing_host for each in rejected.values()})
-            remedy = (
-                f"set {code('advertise')} and {code('peer_advertise')} of {owners} to a host"
-                " name in the certificate, or install a certificate from"
-                f" {command('security renew', 'DIR', host=hosts)}"
-            )
+            problem = problem.partition(": ")[0]  # The advice that follows may not fit.
+            # A node also falls back to its IP address if DNS fails, which only its own log tells.
+            if not any(":" not in host and has_host_name(f"{host}:") for host in hosts):
+                remedy = f"read in the log of {owners} why it advertises {listed(hosts)}"
         elif found.count_units(judges) < found.count_units(names):  # The odd one is the judge.
-            remedy = f"{trust}; if they are right, renew the certificate of {owners}"
-        else:
-            renew = command("security renew", "DIR")
-            remedy = f"give {owners} a certificate from {renew}; if it has a valid one, {trust}"
+            remedy = f"compare {code('ca.crt')} and the clock of {seen_by} with those of {owners}"
+        evidence, remedy = f"as seen from {seen_by}: {problem}", with_runbook(remedy, RUNBOOK)
         nodes = [found.status_of[name] for name in names]
         is_outage = any(map(found.is_half_down, {node.region for node in nodes}))
         severity = critical_if(is_outage or bool(found.lost_majority(nodes)))
@@ -87,38 +85,23 @@ def next_step(down: Sequence[NodeStatus], found: Situation) -> str:
     cause, names = contacts.cause, [node.name for node in down]
     silent = found.machines.listed(names)
     is_remote, is_half_down = found.region not in ("", region), found.is_half_down(region)
-    if check := contacts.remedy():
-        if not is_half_down or cause == Cause.HANDSHAKE_FAILED:
-            return check
+    if remedy := contacts.remedy():
+        check = remedy
     elif _has_live_machine(down[0], found) and (cause or not contacts.all):
-        # A restart of the service also stops the machine's healthy nodes.
-        first, *others = found.machines.hosting(names)
-        is_safe = command("check --machine", "MACHINE" if others else first.title)
-        return (
-            f"look for {listed(names)} in the log of {found.machines.services(names)}; if a process"
-            f" hangs, or {code('processes')} is too low, restart the service once {is_safe} passes"
-        )
+        check = f"look for {listed(names)} in the log of {found.machines.services(names)}"
     elif cause == Cause.NO_REPLY:
-        return (
-            f"look for a frozen or swapping process on {silent} with {code('ps')}, and resume or"
-            " restart it; if there is none, read the log and check the network and its MTU"
-        )
+        check = f"look for a frozen or swapping process on {silent} with {code('ps')}"
     elif cause == Cause.CONNECTION_REFUSED:
-        check = (
-            f"check whether {found.machines.subject(names, 'runs', 'run')}: if not, read the log"
-            " and start the service, and otherwise check the firewalls and advertised addresses"
-        )
+        check = f"check whether {found.machines.subject(names, 'runs', 'run')}"
     elif is_remote:
-        check = f"check the link to region {region}, and ask there whether {silent} can be reached"
+        check = f"ask in region {region} whether {silent} can be reached there"
     elif is_half_down:
-        check = f"check this side's network, and run {code('doctor')} locally on {silent}"
+        check = f"run {code('doctor')} locally on {silent} to get the other side's view"
     else:
-        check = f"check that the host of {silent} is up and not cut off, and its address in DNS"
-    runbook = "Lost nodes" if is_half_down else "Disaster recovery"
-    if is_remote and is_half_down:
-        runbook = "Losing a region"
-    lost = "most machines are" if is_half_down else "a machine is"
-    return f'{check}; only if {lost} lost for good, follow "{runbook}" in the manual'
+        check = f"check whether the host of {silent} is up"
+    if is_half_down and cause not in (Cause.HANDSHAKE_FAILED, Cause.WRONG_NODE):
+        return with_runbook(check, "Losing a region" if is_remote else "Lost nodes")
+    return with_runbook(check, RUNBOOK)
 
 
 def outage_ms(node: NodeStatus) -> int:
@@ -146,7 +129,7 @@ def _catching_up(lost: LostMajority, found: Situation) -> Finding:
     This is only a note, because other findings report a bootstrap that is stuck.
     """
     names = found.machines.listed(lost.out_of_sync)
-    remedy = f"wait for {names}; {command('cluster status')} shows the progress"
+    remedy = f"wait for {names} to catch up"
     culprit = found.machines.named(lost.out_of_sync)
     return Finding(Code.NO_MAJORITY, Severity.NOTE, culprit, _described(lost, found), remedy)
 

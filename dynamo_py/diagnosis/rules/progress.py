@@ -75,12 +75,12 @@ def _staged_changes(found: Situation) -> Iterator[Finding]:
             f"{found.machines.subject(names, 'is', 'are')} staged to {change}"
             for change, names in by_change.items()
         )
-        remedy = f"commit or discard the planned membership change: {command('cluster plan')}"
+        remedy = f"review the planned membership change with {command('cluster plan')}"
         # A committed join can wait for a dead member's data, whose removal then needs --force.
         if any(each.detail == "join" for each in staged):
             planned = {each.node for each in staged}
             if dead := [n.name for n in found.stopped if n.tokens and n.name not in planned]:
-                remedy = f"first resolve the outage of {found.machines.listed(dead)}; then {remedy}"
+                remedy = f"resolve the outage of {found.machines.listed(dead)} before you commit"
         yield Finding(Code.CHANGE_STAGED, Severity.NOTE, "cluster", lines(*facts), remedy)
 
 
@@ -129,8 +129,7 @@ def _stuck_change(found: Situation) -> Iterator[Finding]:
             Severity.WARNING,
             found.machines.named(names or [worst.node]),
             lines(stall, *worst.obstacles),
-            f"run {command('cluster transfers')} and {command('cluster status')} to unblock"
-            f" {change}",
+            f"run {command('cluster transfers')} to see what blocks {change}",
         )
 
 
@@ -183,8 +182,7 @@ def _purge_backlog(found: Situation) -> Iterator[Finding]:
             found.machines.named([each.node for each in behind]),
             f"{worst.node} holds {counted(worst.purge_pending, 'deleted or expired key')}, and the"
             f" oldest should have been purged {span(worst.purge_overdue_s)} ago",
-            f"run {command('cluster status')} to see what purging waits for, or add nodes if it"
-            " names nothing",
+            f"run {command('cluster status')} to see what purging waits for",
         )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from dynamo_py.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.diagnosis.words import with_runbook
 from dynamo_py.observability.shell import quoted
 from dynamo_py.wire.client.vitals import Concern, ExpiringCertificate
 from dynamo_py.wire.reasons import released
@@ -37,7 +38,7 @@ def findings(found: Situation) -> Iterator[Finding]:
 
 def exposure(culprit: str, concern: Concern) -> Finding:
     """Return the finding for nodes that anyone can use, given the warning of one of them."""
-    remedy = f"restrict access to this cluster, because {concern.problem}: {concern.advice}"
+    remedy = with_runbook("restrict access to this cluster", "Enabling TLS on a running cluster")
     return Finding(Code.INSECURE, Severity.WARNING, culprit, concern.problem, remedy)
 
 
@@ -62,5 +63,6 @@ def _certificates(found: Situation) -> Iterator[Finding]:
             critical_if(is_of_node and first.left_s < URGENT_S),
             culprit,
             concern.problem,
-            f"replace the expiring certificate of {culprit}: {advice}",
+            f"replace the certificate of {culprit}: {advice}",
+            tuple(name for name, each in by_node.items() if is_of_node and each.left_s <= 0),
         )

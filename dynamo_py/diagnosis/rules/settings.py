@@ -68,11 +68,11 @@ def _difference(name: str, by_node: Mapping[str, str], region: str, found: Situa
     # A running node can apply some settings immediately. The others need a restart.
     if SETTINGS[name].change.when == "now":
         change = command("config set", "NODE" if odd[1:] else odd[0], f"{name}={usual}")
-        remedy = f"run {change}, or change the other nodes too"
+        remedy = f"run {change}"
     else:
         services = machines.services(odd)
         assignment = code(f"{variable_of(name)}={quoted(usual, also_escaped='`')}")
-        remedy = f"restart {services} with {assignment}, or change the others"
+        remedy = f"restart {services} with {assignment}"
     whole = {each for nodes in users.values() for each in machines.split(nodes).machines}
     places = {machines.of[n].label if machines.of[n] in whole else n: by_node[n] for n in odd}
     values = listed([f"{value} on {place}" for place, value in places.items()])
@@ -99,8 +99,7 @@ def _missing_http_ports(region: str, found: Situation) -> Iterator[Finding]:
             f"HTTP port of {machines.listed(closed)}",
             f"{machines.subject(closed, 'has', 'have')} no HTTP port, but applications use that"
             f" port on {machines.listed(used_names)}",
-            f"restart {machines.services(closed)} with {code('--http')}; if no client needs that"
-            f" port, pass this culprit to {code('--ignore')}",
+            f"restart {machines.services(closed)} with {code('--http')}",
         )
 
 

@@ -31,7 +31,7 @@ from dynamo_py.diagnosis.rules.instability import (
 from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.diagnosis.symptoms import OF_DISKS, OF_ONE_NODE, NodeProblem, Suffering, Symptom
 from dynamo_py.diagnosis.words import NAMED_MAX, ago, client, counted, listed, nodes_named
-from dynamo_py.wire.client.vitals import DELAYED_S, QUEUED, QUEUED_S, SLOW_S
+from dynamo_py.wire.client.vitals import DELAYED_S, LOGIN, QUEUED, QUEUED_S, SLOW_S, TLS
 
 PAUSED_MS_MIN, LAG_MS_MIN = 1000, 30
 """The total of a node's pauses, and the lag of its event loop, from which it can stand out."""
@@ -44,6 +44,7 @@ _BAD_NODES = {
     *(Code.NODE_DOWN, Code.CERTIFICATE_REJECTED, Code.NODE_PAUSES, Code.NODE_FLAPPING),
     *(Code.FILE_LIMIT, Code.NOT_SERVING),
 }
+_BAD_HANDSHAKES = {Code.CERTIFICATE_REJECTED, Code.CERTIFICATE_EXPIRING, Code.UNUSABLE_ADDRESS}
 _BAD_LOAD = {
     *(Code.LARGE_VALUES, Code.NOISY_CLIENT, Code.HOT_KEY, Code.HOT_GROUP, Code.TOMBSTONE_SCANS),
     *(Code.HELD_KEY, Code.CONTENDED_KEY),
@@ -64,17 +65,12 @@ _SUSPECTS = (Code.NO_MAJORITY, Code.LARGE_VALUES, Code.HELD_KEY, Code.NOISY_CLIE
 _OF_LIMITS = ("Overloaded", "HTTP 503")
 """The errors whose messages name their cause, which is a limit."""
 _ADVICE = {
-    "PermissionDenied": f"grant the right with {command('security grant')}, or correct the client",
-    "TooManySiblings": "make the client merge the siblings, and put with the context of its read",
-    "CursorExpired": (
-        f"restart the reader without its cursor, and make {code('change_log_s')} and"
-        f" {code('change_log_bytes')} large enough for its longest pause"
-    ),
-    "LockLost": f"give the lock a longer {code('ttl')}, or pass {code('renew=True')}",
-    "Locked": f"hold the lock for less time, or pass a longer {code('wait')}",
-    "UnreadableValue": (
-        "make the bucket's codec and the client's model fit the stored values, or overwrite them"
-    ),
+    "PermissionDenied": f"if the client needs the right, use {command('security grant')}",
+    "TooManySiblings": "make the client put the merged siblings with the context of its read",
+    "CursorExpired": "restart the reader without its cursor",
+    "LockLost": f"take the lock with a longer {code('ttl')}",
+    "Locked": "hold the lock for less time",
+    "UnreadableValue": "make the bucket's codec and the client's model fit the stored values",
     "SiblingsFound": "give the bucket or the update a resolver",
     "HTTP 413": "make the client send smaller values",
 }
@@ -107,6 +103,8 @@ def _explains(cause: Finding, suffering: Suffering, seen: NodeProblem) -> bool:
             seen.problem.is_reported and suffering in (Suffering.FAILING, Suffering.SLOW)
         )
         return is_on_the_way and seen.problem.host in cause.hosts
+    if seen.problem.operation == TLS:  # A client that rejects a bad certificate is not at fault.
+        return cause.code in _BAD_HANDSHAKES and seen.node in cause.nodes
     if kind == "TooManySiblings":
         return cause.code is Code.SIBLINGS
     if kind == "Locked" or (kind == QUEUED and cause.code is Code.STUCK_LOCK):
@@ -127,51 +125,38 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
             return _unexplained(symptom, found, others)
         case Suffering.SLOW_TRANSFER:
             name = Code.REQUESTS_SLOW
-            remedy = (
-                f"check the bandwidth, the proxies and the load of {culprit}, or use smaller values"
-            )
+            remedy = f"check the bandwidth of {culprit}"
         case Suffering.UNSELECTIVE:
             name = Code.UNSELECTIVE_FINDS
-            remedy = (
-                f"make the finds of {culprit} use an index that includes the fields of"
-                f" {code('where')}; {command('bucket ensure-index')} creates one"
-            )
+            remedy = f"give the finds of {culprit} an index with the fields of {code('where')}"
         case Suffering.STARVED:
             name = Code.CONTENDED_KEY
-            remedy = (
-                f"run fewer concurrent transactions and updates on {culprit}, make them shorter, or"
-                f" spread them over more keys; {command('top')} shows the effect"
-            )
+            remedy = f"run fewer concurrent transactions and updates on {culprit}"
         case Suffering.QUEUED:
             name = Code.CONTENDED_KEY
-            remedy = f"shorten the queues for {culprit}: hold each lock briefly, or use more locks"
+            remedy = f"shorten the queues for {culprit}: hold each lock briefly"
         case Suffering.REFUSED:
             name = Code.CONNECTIONS_REFUSED
-            remedy = (
-                f"read the log of {culprit}, and use {code('ss -tn')} to look for a client that"
-                " opens too many connections"
-            )
+            remedy = f"run {code('ss -tn')} on {culprit} to see which client holds the connections"
             if held := hoarder(_nodes(symptom), found):
                 culprit = f"{culprit} and {held[0]}"
                 remedy = f"make {held[0]} close some of its {held[1]:,} connections"
-            if "client port" in _example(symptom):  # The other limits are no settings.
-                remedy += f", or raise {code('server.client_connections_max')}"
+            elif "client port" in _example(symptom):  # The other limits are no settings.
+                remedy = f"raise {code('server.client_connections_max')} on {culprit}"
         case Suffering.SHED:
             name = Code.CONNECTIONS_REFUSED
-            remedy = (
-                f"make {symptom.main(client_of) or 'the clients'} reuse connections, or give"
-                f" {found.machines.named(_nodes(symptom))} more CPU time"
-            )
+            remedy = f"make {symptom.main(client_of) or 'the clients'} reuse connections"
         case Suffering.LOCKED_OUT:
             name = Code.LOGINS_FAILING
-            remedy = f"correct the credential or the TLS settings of {culprit}"
+            remedy = f"correct the credential of {culprit}"
+            if symptom.main(lambda each: each.problem.operation) != LOGIN:  # Either may be wrong.
+                nodes = found.machines.listed(_nodes(symptom))
+                remedy = f"compare the TLS settings of {culprit} with the certificate of {nodes}"
         case Suffering.REJECTED:
             name = Code.REQUESTS_REJECTED
             kind = kind_of(symptom.seen[0])
             source = "the evidence" if _example(symptom) else "the client's log"
             advice = _ADVICE.get(kind, f"see the error's message in {source}")
-            if kind == "InvalidRequest" and symptom.is_reported:
-                advice += "; a value may not fit the bucket's codec, or may be too large"
             remedy = f"resolve the {kind} errors of {culprit}: {advice}"
     return Finding(name, Severity.WARNING, culprit, _evidence(symptom, found), remedy)
 
@@ -290,12 +275,9 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
         start = culprit or "the load"
         first, *rest = verdicts or ["nothing stands out"]
         verdicts = [f"the cause is unknown, and {first}", *rest]
-    remedy = (
-        f"find out why requests {'are slow' if is_slow else 'fail'}, starting with {start}:"
-        f" run {command('top')}, and read the nodes' logs"
-    )
-    if symptom.is_reported:
-        remedy += "; check the clients' timeouts, their load and their network too"
+    problem = "requests are slow" if is_slow else "requests fail"
+    tool = "the clients' logs" if symptom.is_reported else command("top")
+    remedy = f"use {tool} to find out why {problem}, starting with {start}"
     kind = Code.REQUESTS_SLOW if is_slow else Code.REQUESTS_FAILING
     evidence = lines(_evidence(symptom, found), *verdicts)
     return Finding(kind, Severity.WARNING, culprit or _CLUSTER, evidence, remedy)
