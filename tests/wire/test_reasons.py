@@ -25,14 +25,13 @@ from dynamo_py.wire.failures import to_error, to_message
 from dynamo_py.wire.levels import RELEASES
 from dynamo_py.wire.peer.membership import NodeFacts
 from dynamo_py.wire.reasons import released, sentences
-from dynamo_py.wire.reasons.kinds import Cause, Kind, PairProblem
+from dynamo_py.wire.reasons.kinds import Cause, PairProblem
 
 N1 = NodeStatus("n1", "", "", "", 1, "member", "up", 8, 0, 0, 0)
 STATUS = Status("c", 1, "", True, [N1], [], 8, 3)
 FACTS = NodeFacts("n1", 1, "", "", 8, 0, 0, 0, 0)
 SIX = [f"m{number}" for number in range(1, 7)]
 START_OR_REMOVE = "n3 is down: start it, or remove it"
-REWORDED = (Kind.ALL_PURGING_BLOCKED, Kind.REMOVAL_UNSETTLED, Kind.NOT_ADMITTED)
 IN_TURNS = "a member is down, so tokens move in turns"
 
 
@@ -218,11 +217,8 @@ def test_releases_before_0_4_reject_everywhere_as_a_number(w, is_lacking):
 
 def test_the_tools_of_release_0_5_still_recognize_todays_sentences():
     """If you reword one, say in the upgrade notes that older tools lose the finding."""
-    for line, reason in (WAITS | WARNINGS).items():
-        if reason.kind in REWORDED:
-            assert "or remove" not in reason.text, "a silent node may only be cut off"
-        else:
-            assert sentences.wait_line(reason) == line
+    assert [sentences.wait_line(each) for each in WAITS.values()] == list(WAITS)
+    assert [each.text for each in WARNINGS.values()] == list(WARNINGS)
 
 
 CERTIFICATE = ExpiringCertificate("node.crt", "n1", 9, "a: b")

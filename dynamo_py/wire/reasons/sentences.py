@@ -85,7 +85,7 @@ def tombstones_blocked(keys: int, obstacle: str) -> Reason:
 
 def all_purging_blocked(node: str) -> Reason:
     """Report that the member ``node`` is down, and has not been confined to neighbourhoods."""
-    text = "may have records of any partition, so all purging waits until it answers"
+    text = "may have records of any partition, so all purging waits: start or remove it"
     return Reason(Kind.ALL_PURGING_BLOCKED, text, node)
 
 
@@ -93,14 +93,14 @@ def removal_unsettled(removed: Collection[str], down: Collection[str]) -> Reason
     """Report that the members ``down`` have not confirmed the removal of ``removed``."""
     text = (
         f"cannot settle the removal of {named(_some(removed))} without {named(_some(down))}, so"
-        " purging waits in the partitions of the removed nodes"
+        " purging waits in the partitions of the removed nodes: start or remove all dead nodes"
     )
     return Reason(Kind.REMOVAL_UNSETTLED, text, awaited=_some(down), removed=_some(removed))
 
 
 def not_admitted(partitions: int, down: Collection[str]) -> Reason:
     """Report that the members ``down`` have not admitted a node to some of its partitions."""
-    text = f"cannot store {partitions} of its partitions yet: no answer from {named(_some(down))}"
+    text = f"cannot store {partitions} of its partitions yet: start or remove {named(_some(down))}"
     return Reason(Kind.NOT_ADMITTED, text, amount=partitions, awaited=_some(down))
 
 
