@@ -56,6 +56,15 @@ CLIENT_TESTS := tests/client tests/caches tests/celery_backend tests/http \
 	tests/testing/test_virtual_time.py \
 	--ignore=tests/http/console/test_page.py --ignore=tests/client/typing/test_type_checkers.py
 
+# The part of these tests that other Pythons repeat: event loops, threads, forks, TLS, pickles, URLs
+# and the introspection of types.
+INTERPRETER_TESTS := tests/celery_backend tests/caches/test_caches.py tests/http/test_https.py \
+	tests/testing/test_virtual_time.py \
+	$(addprefix tests/client/,backends parts typing values test_arguments.py test_by_field_edits.py \
+		test_connecting.py test_connections.py test_every_client.py test_forks.py test_reprs.py \
+		test_results.py test_timeouts.py test_tls.py test_typed_buckets.py test_urls.py) \
+	--ignore=tests/client/typing/test_type_checkers.py
+
 COMPILED := $(VENV)/compiled
 ASYNC_CHECKED := $(VENV)/async-checked
 ASYNC_SOURCES := $(shell grep -rl 'async ' --include='*.py' dynamo_py ring gossip tools)
@@ -75,7 +84,7 @@ PYTHON = $(shell tools/fastest-python)
 	help demo shop test test-all test-rest test-long test-system tests check lint ruff types \
 	imports up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
 	test-lowest-client install-tests install-pythons install-client install-long \
-	install-programs install-from-debian install-from-conda \
+	install-programs install-from-debian install-from-conda lock \
 	compiled-clients compiled-client compiled-lowest-client
 
 help: ## list the targets
@@ -142,11 +151,11 @@ endif
 test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency versions
 	+@$(call with-lowest,test-lowest-client)
 
-test-pythons: ## test the client with every installed Python from 3.11 on
+test-pythons: ## run the interpreter-dependent tests with every installed Python from 3.11 on
 	+@$(call with-each-python,test-client)
 
 test-client: $(TEST_READY)
-	@$(BIN)/python $(QUICK_PYTEST) $(CLIENT_TESTS)
+	@$(BIN)/python $(QUICK_PYTEST) $(INTERPRETER_TESTS)
 
 test-lowest-client: $(LOWEST_READY)
 	@$(LOWEST)/bin/python $(QUICK_PYTEST) $(CLIENT_TESTS)
@@ -233,6 +242,19 @@ sim-same: $(RUN_READY) ## check that each seed runs the same in two processes: C
 sim-mutants: $(RUN_READY) ## count the seeds that find each planted bug: COUNT=
 	@$(BIN)/python -m studies.mutants --count $(or $(COUNT),40)
 
+# The extras' files are constrained by the others, so that all of them fit into one environment.
+LOCK = uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header $(OPTIONS)
+BESIDE_DEV := -c requirements/runtime.txt -c requirements/dev.txt
+
+lock: ## regenerate the hashed requirements files (needs uv): OPTIONS=--upgrade
+	$(LOCK) pyproject.toml --group build -o requirements/runtime.txt
+	$(LOCK) pyproject.toml --group dev -c requirements/runtime.txt -o requirements/dev.txt
+	for group in uring pip pyright; do \
+		$(LOCK) --group $$group -o requirements/$$group.txt || exit; done
+	for group in object-store peers docs; do \
+		$(LOCK) --group $$group $(BESIDE_DEV) -o requirements/$$group.txt || exit; done
+	$(LOCK) --group analysis $(BESIDE_DEV) -c requirements/docs.txt -o requirements/analysis.txt
+
 clean: ## remove the virtual environment, caches and build products
 	rm -rf $(VENV) build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find dynamo_py ring gossip tools tests -name __pycache__ -type d -prune -exec rm -rf {} +
@@ -261,7 +283,7 @@ $(COMPILED): $(TEST_READY)
 	@touch $@
 
 compiled-client: $(TEST_READY)
-	@$(call collect,$(VENV),$(CLIENT_TESTS))
+	@$(call collect,$(VENV),$(INTERPRETER_TESTS))
 
 compiled-lowest-client: $(LOWEST_READY)
 	@$(call collect,$(LOWEST),$(CLIENT_TESTS))
