@@ -1,15 +1,55 @@
-"""The planted bugs of `make sim-mutants` fit the code as it is."""
+"""The planted bugs of `make sim-mutants` fit the code, and a rotating share of them is found."""
 
 from __future__ import annotations
 
 import ast
 import builtins
 import re
+import subprocess
 
 import pytest
 
 from planted_bugs import CORRECT
-from studies.mutants import MUTANTS, ROOT, Mutant, load, load_all, unchanged
+from studies.mutants import (
+    MUTANTS,
+    ROOT,
+    RUN_WALL_S_MAX,
+    Mutant,
+    load,
+    load_all,
+    look_for,
+    run_many,
+    unchanged,
+)
+
+SHARES = 24
+"""Number of shares into which the bugs without an assertion are divided. A commit runs one."""
+SEEDS_MAX = 40
+
+
+def share_of_this_commit() -> list[Mutant]:
+    """Choose by the commit's hash, so that a failure can be repeated. An sdist has no commit."""
+    commit = "0"
+    if (ROOT / ".git").exists():
+        commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True)
+    return [each for each in load_all() if not each.assertion][int(commit, 16) % SHARES :: SHARES]
+
+
+def search(mutant: Mutant, first_seed: int, seeds: int):
+    options = f"--from {first_seed} --count {seeds} --duration 30 --processes 1 --stop-at-first"
+    options += f" --run-limit {RUN_WALL_S_MAX}"
+    return look_for(mutant, options.split(), run_many, root=ROOT)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", share_of_this_commit(), ids=lambda mutant: mutant.name)
+def test_a_planted_bug_is_found(mutant: Mutant) -> None:
+    finding = search(mutant, 1, SEEDS_MAX)
+    assert finding.is_as_wanted, finding
+    # The suite itself runs a bug's test on the correct code, unless the bug brings other changes.
+    if mutant.given or not mutant.test:
+        control = search(unchanged(mutant), finding.seed or 1, 1)
+        assert control.is_as_wanted, control
 
 
 @pytest.mark.parametrize("name", [file.stem for file in sorted(MUTANTS.glob("*.toml"))])
