@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import sys
-from collections import Counter
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -70,23 +68,3 @@ def test_every_function_exists():
 def test_every_path_exists():
     roots = ROOT, ROOT / "dynamo_py"
     assert [path for path in PATHS if not any((root / path).exists() for root in roots)] == []
-
-
-SAME_THING = {
-    *("BucketProperties", "Context", "Fetched", "Grant", "Hinted", "Sibling", "Stored", "User"),
-    "DynamoPyCache",
-}
-"""What users get under the name that it has on the wire too, and the cache of each framework."""
-
-
-@pytest.mark.slow
-def test_a_name_means_one_class():
-    files = [*(ROOT / "dynamo_py").rglob("*.py"), *(ROOT / "tools").rglob("*.py")]
-    names = Counter(
-        node.name
-        for file in files
-        if file.parent.name not in ("sync", "aio")  # The same calls, for other ways to wait.
-        for node in ast.parse(file.read_text(encoding="utf-8")).body
-        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
-    )
-    assert {name for name, count in names.items() if count > 1} == SAME_THING

@@ -1,6 +1,6 @@
 """The manual's advice for a symptom ends it: real nodes in this process, and their files.
 
-Commands and programs are taken from the page. `test_runbooks.py` lists all symptoms.
+Commands and programs are taken from the page.
 """
 
 from __future__ import annotations

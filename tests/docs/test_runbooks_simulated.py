@@ -1,7 +1,4 @@
-"""What docs/operate/troubleshooting.md says about a symptom ends it: clusters in the simulator.
-
-`test_runbooks.py` lists all symptoms with their tests.
-"""
+"""What docs/operate/troubleshooting.md says about a symptom ends it: clusters in the simulator."""
 
 from __future__ import annotations
 
