@@ -10,7 +10,7 @@ together. Three machines with eight nodes each must therefore count like three n
 
 `FailureUnits` applies these rules to the members of a region, and `ReplicaMachines` to the quorums
 of a partition. With too few machines to survive the loss of one, both count nodes, and
-`ClusterView.placement_warnings` warns about it. docs/design/machines.md lists every count.
+`ClusterView.placement_warnings` warns about it. docs/design/machines.md lists the counts.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Syncing one row into a B-tree writes its whole page and several others, which co
 of CPU time for a single put. A log writes only the row. So each batch is appended to the log, and
 also kept in a memtable (an in-memory table) that serves reads. Later, a checkpoint moves the
 accumulated rows into the tables, writing each row once and in table order. docs/design/storage.md
-has the measurements.
+gives the reasons.
 
     apply --> log, synced --> recent memtable --a checkpoint starts--> full memtable --> tables
 
