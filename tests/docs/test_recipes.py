@@ -46,7 +46,6 @@ NOT_CHECKED = {
     ("develop/models.md", "Stored values that do not fit"): ONE_CLIENT,
     ("develop/models.md", "Changing a model"): ONE_CLIENT,
     ("develop/models.md", "Custom codecs"): ONE_CLIENT,
-    (CLIENT, "Errors"): ONE_CLIENT,
     (CACHES, "Choosing the store"): ONE_CLIENT,
     (CACHES, "Caching views with Flask-Caching"): ONE_CLIENT,
     (CACHES, "dogpile.cache"): "says that each process may compute the value",
