@@ -39,8 +39,7 @@ NOT_RUN = {
 }
 PAGES_NOT_RUN = {
     "docs/reference/python-api.md": "has signatures, which are no programs",
-    "docs/reference/performance.md": "measures for minutes; see tests/tools/dyn_cli/bench",
-    "docs/reference/benchmark-command.md": "measures for minutes, like performance.md",
+    "docs/reference/benchmark-command.md": "measures for minutes; see tests/tools/dyn_cli/bench",
     "docs/contributing/benchmarks.md": "measures for hours; tests/tools/bench covers the programs",
 }
 OWN_RUNS = {

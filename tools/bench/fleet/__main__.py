@@ -1,6 +1,6 @@
 """`python -m bench fleet`: shows how the cost of each operation grows with the number of nodes.
 
-All nodes run the production code in the simulator. See docs/reference/fleet-benchmark.md.
+All nodes run the production code in the simulator. See docs/reference/performance.md.
 """
 
 from __future__ import annotations

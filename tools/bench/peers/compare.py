@@ -3,7 +3,7 @@
 Each run starts all three systems, and applies each load to one system after the other. The first
 loads come from a generator written in C, and measure the servers. The remaining loads come from
 Python programs that use each system's client. The run ends with the open loops of
-`bench.peers.open_loop`. docs/reference/peer-benchmark.md describes the comparison.
+`bench.peers.open_loop`. docs/reference/performance.md describes the comparison.
 """
 
 from __future__ import annotations
