@@ -1,9 +1,10 @@
-"""Generates the message reference in client-protocol.md and node-protocol.md in docs/reference.
+"""Generates the message reference in docs/reference/client-protocol.md.
 
     python tools/message_tables.py
 
-The content under "## Messages" in these pages comes from the classes in `dynamo_py.wire`: their
-decorators, fields, class docstrings and field docstrings.
+The content under "## Messages" comes from the classes in `dynamo_py.wire`: their decorators,
+fields, class docstrings and field docstrings. tools/site/build_site.py completes the page about the
+protocol between nodes in the same way, but only for the site.
 
 A *level* is a version of the protocol. A *topic* is a module of messages, and becomes one section.
 """
@@ -36,16 +37,12 @@ from dynamo_py.wire.messages import (
 from dynamo_py.wire.rights import Need
 from dynamo_py.wire.topics import TOPICS
 
-DOCS = Path(__file__).resolve().parent.parent / "docs"
+ROOT = Path(__file__).resolve().parent.parent
+CLIENT_PAGE = "docs/reference/client-protocol.md"
+NODE_PAGE = "tools/site/node-protocol.md"
 PAGES = {
-    "reference/client-protocol.md": [
-        *(each for each in TOPICS if ".client." in each.__name__),
-        messages,
-    ],
-    "reference/node-protocol.md": [
-        *(each for each in TOPICS if ".peer." in each.__name__),
-        region_entries,
-    ],
+    CLIENT_PAGE: [*(each for each in TOPICS if ".client." in each.__name__), messages],
+    NODE_PAGE: [*(each for each in TOPICS if ".peer." in each.__name__), region_entries],
 }
 NO_MESSAGES = (Message, Request, AboutKeys, Delivery, FieldTest, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
@@ -78,6 +75,8 @@ def written(page: str, name: str) -> str:
     end = after.find("\n## ")
     rest = after[end:] if end >= 0 else ""
     topics = "\n".join(_topic(module) for module in PAGES[name])
+    if name == NODE_PAGE:  # `_markdown` writes links for a page in docs/reference.
+        topics = topics.replace("](../", "](../../docs/")
     return f"{before}{HEADING}{introduction}\n{topics}{rest}"
 
 
@@ -231,6 +230,5 @@ def _markdown(text: str) -> str:
 
 
 if __name__ == "__main__":
-    for name in PAGES:
-        path = DOCS / name
-        path.write_text(written(path.read_text(encoding="utf-8"), name), encoding="utf-8")
+    path = ROOT / CLIENT_PAGE
+    path.write_text(written(path.read_text(encoding="utf-8"), CLIENT_PAGE), encoding="utf-8")

@@ -1,6 +1,6 @@
 """The one-line description of each metric, which Prometheus and Grafana show next to its name.
 
-docs/reference/metrics.md explains how to react to each metric.
+``tools/metric_reference.py`` generates docs/reference/metrics.md from them.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ METRIC_TEXTS = {
     "busiest_group_requests_per_second": (
         "Gets and puts per second in the busiest group of a sorted bucket, sampled every minute."
     ),
-    "certificate_expires_timestamp_seconds": "Earliest expiry time of the node's certificates.",
-    "prefetches_total": "Records and pages that threads have read, because reads reach the disk.",
+    "certificate_expires_timestamp_seconds": (
+        "Earliest expiry time of the node's certificates. Absent without certificates."
+    ),
+    "prefetches_total": "Records and pages that were not in memory, and were read from disk.",
     "checkpoints_total": "Checkpoints, which move writes from the commit log into the tables.",
     "client_connection_bytes": (
         "Bytes buffered for clients' incomplete requests and unread replies."
@@ -33,11 +35,13 @@ METRIC_TEXTS = {
     "clock_alarms_total": (
         "Messages from a node whose clock is more than 10 s ahead of this node's."
     ),
-    "commit_duration_seconds": "Latency of commits.",
+    "commit_duration_seconds": "Latency of commits to the node's disk.",
     "commit_failures_total": "Commits that failed because the disk is full or broken.",
     "commit_seconds_total": "Total time spent in commits.",
-    "commit_wait_seconds": "How long the oldest uncommitted write has been waiting for the disk.",
-    "commits_total": "Commits to the node's store.",
+    "commit_wait_seconds": (
+        "Age of the oldest uncommitted write. From 5 s, the disk counts as hung."
+    ),
+    "commits_total": "Commits to the node's disk. Transactions have their own metrics.",
     "committed_changes_total": "Rows written by commits.",
     "damage_found_total": "Parts of the store that a scrub has found damaged.",
     "damaged_parts": "Parts of the store with damage that has not been repaired.",
@@ -51,7 +55,7 @@ METRIC_TEXTS = {
     "exchanges_total": "Pairs of replicas that differed and were repaired.",
     "foreground_baseline_seconds": "p99 latency of client requests without background work.",
     "foreground_p99_seconds": "p99 latency of client requests.",
-    "change_log_bytes": "Size of the change log, in bytes.",
+    "change_log_bytes": "Size of the change log. If it stays at its limit, cursors expire early.",
     "change_readers_waiting": "Readers of a change feed that wait at this node for a change.",
     "cut_bytes": "Size of the replaced versions that are kept for consistent cuts, in bytes.",
     "cut_pause_seconds_total": "Time for which replies were delayed to take consistent cuts.",
@@ -71,7 +75,9 @@ METRIC_TEXTS = {
     "http_connection_bytes": "Bytes buffered for incomplete HTTP requests and unread responses.",
     "http_connections": "Open HTTP connections.",
     "http_connections_closed_total": "HTTP connections closed because of a limit.",
-    "largest_group_keys": "Approximate number of keys in the largest group of a sorted bucket.",
+    "largest_group_keys": (
+        "Approximate number of keys in the largest group of a sorted bucket, or 0 below 8,192."
+    ),
     "lock_longest_wait_seconds": "Longest time for which a client has been waiting for a lock.",
     "lock_waiters": "Clients that are waiting for a lock at this node.",
     "logins_failed_total": "Logins with a wrong credential.",
@@ -101,10 +107,15 @@ METRIC_TEXTS = {
     "records": "Keys stored on this node.",
     "request_duration_seconds": "Latency of client gets, puts and commits of transactions.",
     "requests_answered_total": "Gets, puts and commits that were answered, including errors.",
-    "requests_conflicted_total": "Writes whose condition did not hold. Not counted as failures.",
+    "requests_conflicted_total": (
+        "Writes whose condition did not hold, including attempts to take a held lock."
+    ),
     "requests_failed_total": "Failed requests of any kind, excluding conflicts and redirects.",
     "requests_in_flight": "Client requests in flight.",
-    "requests_redirected_total": "Requests that the client automatically resends to another node.",
+    "requests_redirected_total": (
+        "Requests that the client automatically resends, for example because the node is"
+        " starting, drained or stopping."
+    ),
     "requests_shed_total": "Client requests rejected with Overloaded.",
     "revocation_lists_outdated": (
         "Certificate revocation lists that are past their next update time."
@@ -117,10 +128,10 @@ METRIC_TEXTS = {
     "scrubbed_rows_total": "Stored rows that scrubs have verified.",
     "stored_bytes": "Bytes stored on this node.",
     "table_limit": "Bound of a cache or table in the node's memory.",
-    "table_used": "Current size of a cache or table in the node's memory.",
+    "table_used": "Current size of a cache or table in memory, in bytes or entries.",
     "tokens": "Tokens on the ring that this node owns.",
     "tombstones_collected_total": "Keys that tombstone collection has purged completely.",
-    "partitions_listed": "Partitions whose purges need this node.",
+    "partitions_listed": "Partitions in which deleted keys cannot be purged without this node.",
     "partitions_entering": "Partitions that this node should store, but is not admitted to yet.",
     "partitions_unsettled": (
         "Partitions whose purges need every member, until all members have confirmed a removal."
@@ -129,7 +140,8 @@ METRIC_TEXTS = {
         "How long ago the oldest deleted or expired key should have been purged, or 0."
     ),
     "tombstones_pending": (
-        "Keys with a tombstone or an expired value that is waiting for collection."
+        "Keys with a tombstone or an expired value that is waiting for collection. This can grow"
+        " while a member is down."
     ),
     "transaction_held_keys": "Keys on this node that unfinished transactions hold.",
     "transaction_longest_hold_seconds": "Age of the oldest hold of a transaction on a key, or 0.",

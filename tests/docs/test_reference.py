@@ -10,11 +10,12 @@ from pathlib import Path
 import click
 import pytest
 
+import command_reference
 import dynamo_py
+import metric_reference
 import setting_tables
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import cli
-from dyn_cli.node.run import run as node_run
 from dynamo_py import errors
 from dynamo_py.client.properties import BucketProperties
 
@@ -80,7 +81,7 @@ def test_the_page_on_python_says_of_each_error_whether_it_is_retryable():
     assert said == {name: getattr(errors, name).retryable for name in exported - {"DynamoError"}}
 
 
-# --- command-line.md ------------------------------------------------------------------------------
+# --- Commands and metrics -------------------------------------------------------------------------
 
 
 def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Command]]:
@@ -92,43 +93,27 @@ def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Co
             yield path + name, command
 
 
-def headings() -> dict[str, str]:
-    """The section of each command, by its heading."""
-    parts = re.split(r"^### ", text_of("reference/command-line.md"), flags=re.M)[1:]
-    return {part.partition("\n")[0]: part.partition("\n")[2] for part in parts}
+@pytest.mark.parametrize("generator", [command_reference, metric_reference])
+def test_a_generated_page_is_up_to_date(generator):
+    page = generator.TARGET.read_text(encoding="utf-8")
+    assert generator.written() == page, f"run python tools/{generator.__name__}.py"
 
 
-def heading_of(path: str, command: click.Command) -> str:
-    """The command with its arguments, as `--help` writes them."""
-    usage = command.collect_usage_pieces(click.Context(command))
-    return " ".join([path, *usage[1:]])
-
-
-def test_each_command_has_its_section():
-    assert set(headings()) == {heading_of(*each) for each in commands(cli)}
-
-
-def test_the_section_of_a_command_has_an_example():
-    sections = headings()
+def test_each_command_has_its_section_with_its_options():
+    sections = text_of("reference/commands.md").split("\n### ")
+    shared = text_of("reference/command-line.md")
     for path, command in commands(cli):
-        example = rf"^(?!#).*dyn-cli( --node \S+)? {path}\b"
-        assert re.search(example, sections[heading_of(path, command)], re.M), path
+        (section,) = (each for each in sections if re.match(rf"{path}\s", each))
+        options = {each.opts[0] for each in command.params if isinstance(each, click.Option)}
+        common = options & {each.opts[0] for each in cli.params}
+        assert [name for name in options - common if name not in section] == [], path
+        assert [name for name in common if name not in shared] == [], path
 
 
-def test_the_section_of_a_command_names_its_options():
-    sections, common = headings(), {option.name for option in cli.params}
-    page = text_of("reference/command-line.md")
-    shared = chapter(page, "## Keys").partition("###")[0]
-    shared += chapter(page, "## A cluster on this machine").partition("###")[0]
-    missing = [
-        (path, option.opts[0])
-        for path, command in commands(cli)
-        if command is not node_run  # Its options are the settings, in configuration.md.
-        for option in command.params
-        if isinstance(option, click.Option) and option.name not in common
-        if option.opts[0] not in sections[heading_of(path, command)] + shared
-    ]
-    assert missing == []
+def test_the_tour_runs_each_command():
+    tour = (ROOT / "tests/docs/command_tour.md").read_text(encoding="utf-8")
+    for path, _ in commands(cli):
+        assert re.search(rf"^(?!#).*dyn-cli( --node \S+)? {path}\b", tour, re.M), path
 
 
 def test_each_exit_status_stands_there():

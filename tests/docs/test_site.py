@@ -50,6 +50,17 @@ def test_links_to_source_files_lead_to_generated_pages(tmp_path):
     assert (pages / "docs/ring.svg").read_text() == "<svg/>"
 
 
+def test_the_messages_between_nodes_are_listed_only_on_the_site(tmp_path):
+    name = "tools/site/node-protocol.md"
+    introduction = (ROOT / name).read_text(encoding="utf-8")
+    write(tmp_path / "repository", {name: introduction})
+
+    build_site.Collector(tmp_path / "repository", tmp_path / "pages").add_all_pages()
+
+    assert "\n### " not in introduction
+    assert "\n#### 40 ReplicaPut\n" in (tmp_path / "pages" / name).read_text(encoding="utf-8")
+
+
 @pytest.mark.long
 @needs_mkdocs
 def test_broken_links_and_unlisted_pages_fail_the_build(tmp_path, capfd):

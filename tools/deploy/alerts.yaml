@@ -180,7 +180,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has reached a connection limit and rejected connections"
-          runbook_url: docs/reference/metrics.md#metrics
+          runbook_url: docs/operate/monitoring.md#alerts
 
       - alert: DynamoLacksFiles
         expr: dynamo_open_files > 0.8 * dynamo_open_files_max
@@ -195,7 +195,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Event loop lag on {{ $labels.instance }} delays requests by {{ $value | humanizeDuration }}"
-          runbook_url: docs/reference/metrics.md#metrics
+          runbook_url: docs/operate/monitoring.md#alerts
 
       - alert: DynamoCopiesIncomplete
         expr: dynamo_partitions_incomplete > 0
@@ -242,7 +242,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has used up its hint quota and cannot store more writes for nodes that are down"
-          runbook_url: docs/reference/metrics.md#metrics
+          runbook_url: docs/operate/monitoring.md#alerts
 
       - alert: DynamoDataDamaged
         expr: >-

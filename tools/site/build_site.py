@@ -18,9 +18,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+import message_tables
+
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-PAGE_PATTERNS = ("*.md", "docs/**/*.md", "gossip/*.md", "ring/*.md")
+PAGE_PATTERNS = ("*.md", "docs/**/*.md", "gossip/*.md", "ring/*.md", message_tables.NODE_PAGE)
 IMAGE_SUFFIXES = (".png", ".svg")
 
 CODE_OR_LINK = re.compile(
@@ -33,12 +35,12 @@ NOT_SEARCHED = (
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "docs/README.md",
-    "docs/reference/node-protocol.md",
     "docs/reference/client-protocol.md",
     "docs/contributing/",
     "docs/design/",
     "gossip/",
     "ring/",
+    "tools/",
 )
 """Path prefixes of the pages that the search leaves out: the index, and pages for few users."""
 
@@ -55,7 +57,6 @@ SEARCH_BOOSTS = {
     "docs/operate/troubleshooting.md": 0.8,
     "docs/reference/metrics.md": 0.7,
     "docs/learn/glossary.md": 0.7,
-    "docs/reference/command-line.md": 0.6,
     "docs/reference/performance.md": 0.6,
     "docs/reference/python-api.md": 0.5,
     "docs/reference/": 0.6,
@@ -104,14 +105,14 @@ class Collector:
 
     def _add_page(self, page: Path) -> None:
         """Copy a page, with its links adjusted and its definitions marked for the search."""
-        text = CODE_OR_LINK.sub(
-            lambda match: self._follow_link(page, match), page.read_text(encoding="utf-8")
-        )
+        name, text = page.relative_to(self._root).as_posix(), page.read_text(encoding="utf-8")
+        if name == message_tables.NODE_PAGE:  # The repository has only its introduction.
+            text = message_tables.written(text, name)
+        text = CODE_OR_LINK.sub(lambda match: self._follow_link(page, match), text)
         # In the glossary, each row's first cell defines a term. Elsewhere, only a name in code font
         # does.
         definition = FIRST_CELL if page.stem == "glossary" else CODE_IN_FIRST_CELL
         text = definition.sub(lambda cell: DEFINITION_MARK + cell[0] + DEFINITION_MARK, text)
-        name = page.relative_to(self._root).as_posix()
         self._destination(name).write_text(front_matter(name) + text, encoding="utf-8")
 
     def _follow_link(self, page: Path, match: re.Match[str]) -> str:

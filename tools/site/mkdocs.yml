@@ -116,6 +116,7 @@ nav:
       - Upgrades: docs/operate/upgrades.md
       - Import and export: docs/operate/import-and-export.md
       - Moving to more partitions: docs/operate/more-partitions.md
+      - Monitoring: docs/operate/monitoring.md
       - The web console: docs/operate/web-console.md
       - Finding the cause of a problem: docs/operate/doctor.md
       - Troubleshooting: docs/operate/troubleshooting.md
@@ -125,13 +126,14 @@ nav:
   - Reference:
       - Python API reference: docs/reference/python-api.md
       - Command line: docs/reference/command-line.md
+      - Commands: docs/reference/commands.md
       - Configuration: docs/reference/configuration.md
-      - Metrics and traces: docs/reference/metrics.md
+      - Metrics: docs/reference/metrics.md
       - Performance: docs/reference/performance.md
       # build_site.py fills in the pages of docs/reference that are not listed elsewhere.
       - Formats and details: [REFERENCE_PAGES]
       - Client protocol: docs/reference/client-protocol.md
-      - Protocol between nodes: docs/reference/node-protocol.md
+      - Protocol between nodes: tools/site/node-protocol.md
       - Changelog: CHANGELOG.md
   - Design:
       - Architecture: ARCHITECTURE.md

@@ -52,7 +52,7 @@ class Access(Message, frozen=True):
 
     entries: list[AccessEntry]
     """The users, credentials and rights that are currently in effect.
-    docs/reference/node-protocol.md describes `AccessEntry`."""
+    The protocol between nodes defines `AccessEntry`."""
     outcomes: list[AccessOutcome] = []
     """The results of a restore. If a user was skipped, the user's credentials and rights were
     skipped too, and are not listed separately."""

@@ -77,7 +77,8 @@ def backup(
     DIR is a new directory, or a URL such as s3://backups/monday. The backup contains all keys with
     all their values, bucket properties, users and rights. It is a consistent cut: the state of all
     keys at one time. If it is not, the command says why. After an interruption, run the same
-    command again to resume.
+    command again to resume. The exit status is 1 if the backup is degraded, which means that it may
+    lack acknowledged writes.
 
     With --incremental, the first run takes a full backup, and each later run adds the keys that
     have changed. `restore --at` can restore the state of any run.

@@ -29,6 +29,7 @@ def drain(settings: Settings, node: str | None, machine: str | None, force: bool
 
     Clients switch to other nodes, and NODE delivers its hints (the writes that it holds for other
     nodes). When the command returns, you can stop NODE. After a restart, it serves requests again.
+    Hints for nodes that are down stay on its disk.
 
     The command is rejected if too few nodes would remain to form quorums.
     """

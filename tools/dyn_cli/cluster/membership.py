@@ -148,7 +148,10 @@ def replace(
 @command("commit", timeout_s=CHANGE_S)
 @_force
 async def commit(store: Store, timeout_s: float, force: bool) -> Answer:
-    """Apply all staged membership changes."""
+    """Apply all staged membership changes.
+
+    The exit status is 5 if nothing is staged.
+    """
     committing = store.admin.commit(force=force, timeout=timeout_s)
     return _answer(await _with_loss_report(store, committing, is_forced=force))
 

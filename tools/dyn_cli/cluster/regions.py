@@ -107,7 +107,8 @@ def remove(settings: Settings, region: str, force: bool) -> Answer:
     """Remove a region once the others have all its data.
 
     The region rejects clients from now on, and its nodes exit at the end. If you interrupt the
-    command, the nodes continue; run it again to resume waiting.
+    command, the nodes continue; run it again to resume waiting. Run a forced removal in a region
+    that stays.
     """
     return _change(
         settings,

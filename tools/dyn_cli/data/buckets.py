@@ -138,7 +138,7 @@ def drop_bucket(settings: Settings, bucket: str, force: bool) -> Answer:
     error or an interruption, run the command again to delete the remaining keys.
 
     Values that are written while the command runs may survive. The exit status is 1 if the bucket
-    has neither keys nor properties.
+    has neither keys nor properties. A node that was down does not bring the deleted keys back.
     """
     if not force and not is_terminal(sys.stdin):
         raise usage_error(

@@ -79,6 +79,7 @@ async def get(
 
     Concurrent writes can leave a key with several values, called siblings. In that case they are
     listed on stderr and the exit status is 1. The exit status is also 1 if the key does not exist.
+    A set is printed with one member per line, and a map as JSON.
 
     \b
     Examples:

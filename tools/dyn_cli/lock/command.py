@@ -59,7 +59,8 @@ def lock(
     """Run a command while holding a distributed lock.
 
     The lock is held until the command and its background processes have exited. If the lock cannot
-    be renewed, or dyn-cli is killed, they are all terminated before another job can start.
+    be renewed, or dyn-cli is killed, they are all terminated before another job can start. This
+    command needs Linux.
 
     The exit status is the command's own, or 5 if the lock could not be acquired or was lost. The
     command receives a fencing token in DYN_LOCK_TOKEN. This number increases with each new holder

@@ -33,7 +33,8 @@ _NOUNS = {Space.RECORDS: "records", Space.HINTS: "hints", Space.META: "metadata 
 def salvage(settings: Settings, damaged_dir: Path, new_dir: Path, unlisted: bool) -> Answer:
     """Copy the intact rows of a damaged store into a new directory.
 
-    Stop the node first. DAMAGED_DIR is not changed. Exits with 1 if any row is lost.
+    Stop the node first. DAMAGED_DIR is not changed. Exits with 1 if any row is lost. To read a
+    store that was set aside, name its file instead of DAMAGED_DIR.
     """
     with progress_line("reading") as show:
         result = salvaging.salvage(

@@ -26,7 +26,8 @@ def scrub(settings: Settings, node: str | None) -> Answer:
     """Verify the stored data of all nodes, or of NODE, now.
 
     Nodes also do this by themselves once a day. The exit status is 1 if a node has found damage.
-    --timeout limits only the wait for a node that does not answer.
+    --timeout limits only the wait for a node that does not answer. If a node could not be scrubbed
+    and no damage was found, the exit status is 4.
     """
     estimate = ProgressEstimate()
     with progress_line("scrubbing") as show:
