@@ -27,7 +27,8 @@ from loopback import isolated
 from ports import free_ports
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+TOUR = ROOT / "tests/docs/command_tour.md"
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), TOUR]
 
 NOT_RUN = {
     "make test": "runs this test",
@@ -44,7 +45,7 @@ PAGES_NOT_RUN = {
 }
 OWN_RUNS = {
     "docs/operate/running-a-cluster.md": "## Disaster recovery",
-    "docs/reference/command-line.md": "## A cluster on this machine",
+    "tests/docs/command_tour.md": "## A cluster on this machine",
 }
 """Long pages that are split at a heading. The second part runs separately, in a new directory."""
 PAGE_S_MAX = 570.0
