@@ -16,20 +16,46 @@ from dynamo_py.storage.engines.logged import LoggedEngine
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "reference/memory.md").read_text(encoding="utf-8")
 FACTORS = {"": 1, "KiB": 1024, "MiB": 1024**2}
+CONSTANTS = {
+    "row_cache": "storage.row_cache.CACHE_BYTES_MAX",
+    "actors": "causality.minter.REMEMBERED_MIN",
+    "lock_leases": "replica.lease_ages.TIMED_LOCKS_MAX",
+    "bucket_bitmaps": "replica.occupancy.TRACKED_BUCKETS_MAX",
+    "recent changes": "regions.home.recent_changes.KEYS_MAX",
+    "failed logins": "server.access.authentication.FAILURES_KEPT_MAX",
+    "sqlite_pages": "storage.engines.sqlite_file.CACHE_BYTES",
+    "statements": "storage.engines.sqlite_file.WRITER_STATEMENTS_CACHED",
+    "rocksdb_blocks": "storage.engines.rocksdb.database.BLOCK_CACHE_BYTES",
+    "rocksdb_memtables": "storage.engines.rocksdb.space.WRITE_BUFFER_BYTES_MAX",
+    "pending_writes": "storage.committer.PENDING_BYTES_MAX",
+    "commit_log": "storage.checkpoints.LOG_BYTES_MAX",
+    "deferred requests": "server.peers.deferred_requests.WAITING_BYTES_MAX",
+    "backup_versions": "replica.snapshots.BYTES_MAX",
+    "snapshot_versions": "replica.snapshots.BYTES_MAX",
+    "embedded records": "storage.inline_reads.reader.CACHE_BYTES_MAX",
+    "embedded pages": "storage.inline_reads.table_file.CACHE_BYTES",
+    "strong keys": "client.routing.lanes.CLOCKED_KEYS_MAX",
+    "unknown outcomes": "client.routing.writes.UNSETTLED_KEYS_MAX",
+    "awaited locks": "client.locks.TRACKED_LOCKS_MAX",
+    "delivered keys": "client.changes.reader.REMEMBERED_KEYS_MAX",
+}
+"""The constant behind each row of the page, by the row's first cell."""
 
 
 def full_mb(heading: str) -> int:
     """Return the sum of the last column, between this heading and the next one."""
     section = PAGE.partition(f"# {heading}\n")[2].partition("\n#")[0]
-    return sum(map(int, re.findall(r"\| (\d+)\*? \|$", section, re.M)))
+    return sum(map(int, re.findall(r"\| (\d+) \|$", section, re.M)))
 
 
 @pytest.mark.slow
 def test_each_documented_bound_is_the_value_of_its_constant():
     pytest.importorskip("rocksdict")
-    rows = re.findall(r"\| `([\w.]+)\.([A-Z_]+)` \| ([\d,]+) ?(\w*) \|", PAGE)
+    rows = re.findall(r"^\| `?([\w ]+)`? \| [^|]+ \| ([\d,]+) ?(\w*) \|", PAGE, re.M)
     assert len(rows) == PAGE.count("\n| ") - PAGE.count("\n|---")
-    for module, name, number, unit in rows:
+    assert [row[0] for row in rows] == list(CONSTANTS)
+    for table, number, unit in rows:
+        module, _, name = CONSTANTS[table].rpartition(".")
         documented = int(number.replace(",", "")) * FACTORS[unit]
         assert getattr(import_module(f"dynamo_py.{module}"), name) == documented, (module, name)
 
