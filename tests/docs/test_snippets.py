@@ -33,7 +33,6 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), TOUR]
 NOT_RUN = {
     "make test": "runs this test",
     "make demo": "sets up .venv; tests/tools/shopping_cart/test_demo.py plays the demo",
-    "make shop": "stays until Ctrl-C; tests/tools/shopping_cart/web opens the page",
     "python3 -m venv ~/dyn && . ~/dyn/bin/activate": "is done for whoever runs the tests",
     "pip install '.[dask]'": "`make test-long` installs the engines",
     "pip install .": "needs a package index for what it depends on",

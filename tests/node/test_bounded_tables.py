@@ -1,8 +1,7 @@
 """No table of a node or a client grows with past keys, locks, buckets, users or clients.
 
 Each round uses the features under new names, and then removes its data. If a test fails, tie the
-table that it names to live data, or give it a bound. Then add the bound to `SMALL_TABLES`, and to
-docs/reference/memory.md.
+table that it names to live data, or give it a bound. Then add the bound to `SMALL_TABLES`.
 """
 
 from __future__ import annotations

@@ -41,13 +41,6 @@ def test_an_option_that_two_benchmarks_have_is_declared_in_the_shared_module(opt
     assert [flag for flag in repeated if not all(map(is_shared, options[flag]))] == []
 
 
-def test_the_manual_describes_exactly_the_shared_options(options):
-    page = (ROOT / "docs/contributing/benchmarks.md").read_text(encoding="utf-8")
-    section = page.partition("### Shared options")[2]
-    shared = [flag for flag, uses in options.items() if any(map(is_shared, uses))]
-    assert sorted(re.findall(r"^\| `(--[\w-]+)[ A-Z]*` \|", section, re.M)) == sorted(shared)
-
-
 def commands_in_the_manual() -> list[tuple[str, str]]:
     """Return the name and the arguments of each benchmark that a page mentions."""
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
