@@ -28,7 +28,7 @@ from simulated_regions import eventually
 
 pydantic = pytest.importorskip("pydantic", minversion="2.12")  # For ``exclude_if``.
 
-from studies.field_histories.histories import FieldHistory  # noqa: E402
+from fuzzers.field_histories.histories import FieldHistory  # noqa: E402
 
 
 def on_one_node(test):

@@ -1,1 +1,1 @@
-"""Long-running checks of the store's guarantees, fuzzers, and the search for planted bugs."""
+"""Long-running checks of the store's guarantees, and the search for planted bugs."""

@@ -1,4 +1,4 @@
-"""Generated and fuzzed CSV files. `python -m studies.csv_files` runs the same checks for longer."""
+"""Generated and fuzzed CSV files. `fuzzers.csv_files` runs the same checks for longer."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from studies.csv_files.checks import check_export, check_table
-from studies.csv_files.fuzzing import check_input, mutated, seed_input
-from studies.csv_files.tables import generate_keys, generate_ordinary_table, generate_table
-from studies.file_checks import Violation
+from fuzzers.csv_files.checks import check_export, check_table
+from fuzzers.csv_files.fuzzing import check_input, mutated, seed_input
+from fuzzers.csv_files.tables import generate_keys, generate_ordinary_table, generate_table
+from fuzzers.file_checks import Violation
 
 pytestmark = pytest.mark.slow
 

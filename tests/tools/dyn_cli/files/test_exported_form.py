@@ -17,7 +17,7 @@ from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, from_cells, from_line, saved_key, values_of
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
 from dynamo_py.client.values.codecs import codec_named
-from studies.csv_files.checks import exported
+from fuzzers.csv_files.checks import exported
 
 
 def cells_of(saved: Saved) -> dict[str, str]:

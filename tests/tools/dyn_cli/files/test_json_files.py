@@ -21,7 +21,7 @@ from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import ROW_TOO_LARGE
 from dyn_cli.framework.failures import Refused
 from dynamo_py.errors import InvalidRequest
-from studies import json_files
+from fuzzers import json_files
 
 OID = "65a1b2c3d4e5f60718293a4b"
 

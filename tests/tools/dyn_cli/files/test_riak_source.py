@@ -16,7 +16,7 @@ from dyn_cli.files.riak import server as riak_server
 from dyn_cli.files.riak.answers import BadResponse, Head, listed_keys, siblings_in
 from dyn_cli.files.riak.server import RiakServer
 from dyn_cli.framework.failures import Refused
-from studies.riak_answers import BOUNDARY, SentValue, check, header_lines, multipart
+from fuzzers.riak_answers import BOUNDARY, SentValue, check, header_lines, multipart
 
 PLAIN = [(b"Content-Type", b"text/plain")]
 

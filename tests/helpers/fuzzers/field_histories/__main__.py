@@ -6,7 +6,7 @@ import argparse
 import sys
 from collections import Counter
 
-from studies.field_histories.histories import FieldHistory
+from fuzzers.field_histories.histories import FieldHistory
 
 
 def main() -> int:

@@ -1,8 +1,10 @@
 """Checks that `dyn-cli import` accounts for every row of a JSON file.
 
-``python -m studies.json_files --files N`` writes random rows in random shapes, annotations and
-encodings, damages some of them, and compares the result of an import with the rows.
-``--fuzz-minutes M`` mutates such files and checks the rules that hold for any input.
+    PYTHONPATH=tests/helpers python -m fuzzers.json_files --files 10000
+
+``--files N`` writes random rows in random shapes, annotations and encodings, damages some of them,
+and compares the result of an import with the rows. ``--fuzz-minutes M`` mutates such files and
+checks the rules that hold for any input.
 
 *Annotations* are the type wrappers of MongoDB and DynamoDB exports, such as ``{"N": "7"}``, and
 ``unwrap`` names their kind. A *page* is a DynamoDB response, whose rows are in the array ``Items``.
@@ -31,7 +33,7 @@ from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
 from dyn_cli.framework.failures import Refused
-from studies.file_checks import Checks, Violation, command_for
+from fuzzers.file_checks import Checks, Violation, command_for
 
 SHAPES = ("lines", "consecutive", "pretty", "compact array", "array of lines", "pretty array")
 ENCODINGS = ("utf-8",) * 5 + ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")

@@ -11,8 +11,8 @@ from random import Random
 
 from dyn_cli.files.plans import ImportOptions
 from dyn_cli.framework.failures import Refused
-from studies.csv_files.checks import check_file, exported
-from studies.csv_files.tables import generate_keys, generate_table
+from fuzzers.csv_files.checks import check_file, exported
+from fuzzers.csv_files.tables import generate_keys, generate_table
 
 INPUT_BYTES_MAX = 4096
 _OPTIONS: dict[str, tuple[object, ...]] = {

@@ -1,4 +1,4 @@
-"""The command ``python -m studies.damage`` (run in ``tools``)."""
+"""The command ``PYTHONPATH=tests/helpers python -m fuzzers.damage``."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tempfile import TemporaryDirectory
 import click
 
 from dynamo_py.testing.processes import GC_ALLOCATIONS
-from studies.damage.cluster import ClusterTrials
-from studies.damage.single import SingleTrials
+from fuzzers.damage.cluster import ClusterTrials
+from fuzzers.damage.single import SingleTrials
 from studies.objectives import Objective, directory_option, print_objectives, print_progress
 
 LIMITS = {

@@ -1,7 +1,9 @@
 """Fuzzes the parsers that `dyn-cli import riak://…` uses for Riak's responses.
 
-``python -m studies.riak_answers --fuzz-minutes M`` runs in one process and uses no network. Each
-case writes a random object or key listing as Riak does, and checks three things:
+    PYTHONPATH=tests/helpers python -m fuzzers.riak_answers --fuzz-minutes 30
+
+The fuzzer runs in one process and uses no network. Each case writes a random object or key listing
+as Riak does, and checks three things:
 
 1. The intact response is read back exactly.
 2. The response is refused if it is cut off anywhere.

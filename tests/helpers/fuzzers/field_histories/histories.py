@@ -15,15 +15,15 @@ from dynamo_py.causality.field_changes import split_context
 from dynamo_py.causality.field_merge import merged_by_field
 from dynamo_py.client.updates.by_field import merges
 from dynamo_py.errors import ConditionFailed, QuorumNotMet, UnreadableValue
-from studies.field_histories.naive import (
+from fuzzers.field_histories.naive import (
     NaiveEdit,
     NaiveWrite,
     allowed,
     has_removal_one_tick_before,
     visible_edits,
 )
-from studies.field_histories.replicas import OneKey, result_of
-from studies.field_histories.writers import DEFAULTS, GENERATED, LOSSY, WRITERS, Editor, spoil
+from fuzzers.field_histories.replicas import OneKey, result_of
+from fuzzers.field_histories.writers import DEFAULTS, GENERATED, LOSSY, WRITERS, Editor, spoil
 
 STEPS = 16
 KEY = "k"

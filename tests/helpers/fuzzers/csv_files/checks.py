@@ -29,8 +29,8 @@ from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
 from dyn_cli.framework.failures import Refused
-from studies.csv_files.tables import Cell, GeneratedTable
-from studies.file_checks import Violation
+from fuzzers.csv_files.tables import Cell, GeneratedTable
+from fuzzers.file_checks import Violation
 
 _RESUMES_MAX = 4
 """Maximum number of positions in each file at which resuming is tested."""
@@ -152,7 +152,7 @@ def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
 
     In the second pass, the reader detects the other options itself.
     """
-    path.write_bytes(table.data)  # The study saves this file if a check fails.
+    path.write_bytes(table.data)  # The fuzzer saves this file if a check fails.
     # The reader takes a hint about the delimiter from the file's suffix.
     path = path.with_name(f"table{table.suffix}")
     path.write_bytes(table.data)

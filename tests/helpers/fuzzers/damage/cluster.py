@@ -21,7 +21,7 @@ from dynamo_py.client.scrubbing import scrub
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.hosts import Host
-from studies.damage.files import (
+from fuzzers.damage.files import (
     BUCKETS,
     KEYS,
     PARTITIONS,

@@ -28,7 +28,7 @@ from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES
 from dynamo_py.sync import Store, open_node
-from studies.damage.files import (
+from fuzzers.damage.files import (
     BUCKETS,
     KEYS,
     OLD_PAGE,

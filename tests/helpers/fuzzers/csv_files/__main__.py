@@ -1,8 +1,8 @@
 """Runs the checks of the CSV reader for longer than the tests do, in one process.
 
-    python -m studies.csv_files --files 10000
-    python -m studies.csv_files --fuzz-minutes 30
-    python -m studies.csv_files --replay build/csv-failures/fuzz-1234
+    PYTHONPATH=tests/helpers python -m fuzzers.csv_files --files 10000
+    PYTHONPATH=tests/helpers python -m fuzzers.csv_files --fuzz-minutes 30
+    PYTHONPATH=tests/helpers python -m fuzzers.csv_files --replay build/csv-failures/fuzz-1234
 
 The fuzzer is coverage-guided if atheris is installed, and mutates at random otherwise.
 """
@@ -12,10 +12,10 @@ from __future__ import annotations
 from pathlib import Path
 from random import Random
 
-from studies.csv_files.checks import check_export, check_table
-from studies.csv_files.fuzzing import INPUT_BYTES_MAX, check_input, mutated, seed_input
-from studies.csv_files.tables import generate_keys, generate_ordinary_table, generate_table
-from studies.file_checks import Checks, command_for
+from fuzzers.csv_files.checks import check_export, check_table
+from fuzzers.csv_files.fuzzing import INPUT_BYTES_MAX, check_input, mutated, seed_input
+from fuzzers.csv_files.tables import generate_keys, generate_ordinary_table, generate_table
+from fuzzers.file_checks import Checks, command_for
 
 
 def check_generated(path: Path, seed: int) -> None:
