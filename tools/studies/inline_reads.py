@@ -1,4 +1,4 @@
-"""`python -m studies.inline_reads`: checks the gets of a shared directory under faults.
+"""`python -m studies.inline_reads`: checks a shared directory while its owners fail.
 
 Four workers read all keys, in two threads each. Each key has one writer, which stores increasing
 numbers. Meanwhile, the owner is killed, made to fork, or interrupted with Ctrl-C. Checkpoints run
@@ -8,10 +8,16 @@ The workers note in shared memory which numbers were acknowledged, and which wer
 *stale* if it returns less than was acknowledged before it started, and it *goes backwards* if it
 returns less than any process had read. The latter also exposes an uncommitted value that a kill
 has lost. With ``--bug``, the study succeeds only if it finds that planted bug.
+
+With ``--add``, the workers add to one total instead, and use the sync, asyncio and trio clients in
+turn. Only kills are injected. A killed worker may have had one addition in flight, which may or may
+not count. To check more precisely than that, each worker also counts its additions in its own key.
+The study fails if an addition is lost or doubled, a call fails, or a takeover is too slow.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import mmap
 import multiprocessing
@@ -23,8 +29,9 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import cycle, takewhile
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,8 +39,10 @@ from typing import Any, NoReturn
 from unittest.mock import patch
 
 import click
+import trio
 
-from dynamo_py import sync
+import dynamo_py
+from dynamo_py import aio, sync
 from dynamo_py.embedded.sharing.owner_file import read_owner
 from dynamo_py.storage import checkpoints
 from dynamo_py.storage.inline_reads import publisher, reader, table_file
@@ -45,6 +54,17 @@ CHECKPOINT_S = 0.3
 TIMEOUT_S = 30.0
 SIGNALS = {"kills": signal.SIGKILL, "forks": signal.SIGUSR1, "interrupts": signal.SIGINT}
 INTERRUPTS_PER_FAULT = 20
+
+KINDS = {
+    "counter": "counts",
+    "strong-counter": "strong/counts",
+    "update": "numbers",
+    "strong-update": "strong/numbers",
+}
+"""The bucket for each way of adding."""
+CLIENTS = ("sync", "asyncio", "trio")
+TOTAL = "total"
+TAKEOVER_S_MAX = 2.0
 
 _read_tables: Callable[..., object] = table_file.TableFile.read
 BUGS: dict[str, list[Any]] = {
@@ -64,7 +84,7 @@ BUGS: dict[str, list[Any]] = {
 class Board:
     """The numbers that all processes share. A lost update of a row only weakens a check."""
 
-    ROWS = 6
+    ROWS = 7
 
     def __init__(self, home: Path) -> None:
         with (home / "board").open("a+b") as file:
@@ -73,9 +93,15 @@ class Board:
         rows = [words[KEYS * row : KEYS * (row + 1)] for row in range(self.ROWS)]
         self.started, self.acknowledged, self.seen = rows[:3]
         """The latest numbers, by key."""
-        self.reads, self.writes, self.ready_pids = rows[3:]
+        self.reads, self.writes, self.ready_pids = rows[3:6]
         """By worker."""
+        self.additions = rows[6]
+        """By `Adder`. An adder that replaces a killed one has a new number."""
         self.faults = home / "faults"
+
+    def findings(self) -> str:
+        """Return the faults that were reported."""
+        return self.faults.read_text() if self.faults.exists() else ""
 
     def fail(self, text: str) -> NoReturn:
         """Report a fault, and end this process."""
@@ -177,6 +203,12 @@ def _work(home: Path, number: int, bug: str | None, study_pid: int) -> None:
     Worker(home, number).run(study_pid)
 
 
+def _spawn(target: Callable[..., None], *arguments: object) -> BaseProcess:
+    process = multiprocessing.get_context("spawn").Process(target=target, args=arguments)
+    process.start()
+    return process
+
+
 def run(
     home: Path, bug: str | None, *, seconds: float, rounds_min: int
 ) -> tuple[Counter[str], str]:
@@ -184,10 +216,7 @@ def run(
     board, counts = Board(home), Counter[str]()
 
     def started(number: int) -> BaseProcess:
-        context = multiprocessing.get_context("spawn")
-        process = context.Process(target=_work, args=(home, number, bug, os.getpid()))
-        process.start()
-        return process
+        return _spawn(_work, home, number, bug, os.getpid())
 
     workers = [started(number) for number in range(WORKERS)]
     ends_s = time.monotonic() + seconds
@@ -213,14 +242,22 @@ def run(
             worker.join()
     counts["interrupts"] *= INTERRUPTS_PER_FAULT
     counts.update(reads=sum(board.reads), writes=sum(board.writes))
-    return counts, board.faults.read_text() if board.faults.exists() else ""
+    return counts, board.findings()
 
 
 def _wait_for_writes(board: Board) -> bool:
     """Wait until every worker has written again. Return False after a fault."""
-    before, ends_s = board.writes[:WORKERS].tolist(), time.monotonic() + 3 * TIMEOUT_S
+    before = board.writes[:WORKERS].tolist()
+    return _wait(
+        board, lambda: all(now > then for now, then in zip(board.writes, before, strict=False))
+    )
+
+
+def _wait(board: Board, is_done: Callable[[], bool]) -> bool:
+    """Wait until ``is_done`` returns True. Return False after a fault."""
+    ends_s = time.monotonic() + 3 * TIMEOUT_S
     while not board.faults.exists():
-        if all(now > then for now, then in zip(board.writes, before, strict=False)):
+        if is_done():
             return True
         if time.monotonic() > ends_s:
             board.faults.write_text("a worker hangs, or has crashed")
@@ -228,14 +265,133 @@ def _wait_for_writes(board: Board) -> bool:
     return False
 
 
+class Adder:
+    """One process that adds to the total and to its own key in turn. Its number names that key."""
+
+    def __init__(self, home: Path, kind: str, number: int, study_pid: int) -> None:
+        self._home, self._kind, self._number, self._study_pid = home, kind, number, study_pid
+
+    def run(self) -> None:
+        """Add until the file ``stop`` exists, or the study's process has ended."""
+        board, client = Board(self._home), CLIENTS[self._number % len(CLIENTS)]
+        try:
+            if client == "asyncio":
+                asyncio.run(self._run_in_loop(board, aio.open_node))
+            elif client == "trio":
+                trio.run(self._run_in_loop, board, dynamo_py.open_node)
+            else:
+                with sync.open_node(self._home / "data", shared=True) as node:
+                    for key in self._keys():
+                        self._add(node.store, key)
+                        board.additions[self._number] += 1
+        except Exception:
+            board.fail(traceback.format_exc())
+
+    async def _run_in_loop(self, board: Board, open_node: Callable[..., Any]) -> None:
+        async with open_node(self._home / "data", shared=True) as node:
+            for key in self._keys():
+                await self._add(node.store, key)
+                board.additions[self._number] += 1
+
+    def _keys(self) -> Iterator[str]:
+        return takewhile(
+            lambda _: os.getppid() == self._study_pid and not (self._home / "stop").exists(),
+            cycle((TOTAL, str(self._number))),
+        )
+
+    def _add(self, store: Any, key: str) -> Any:
+        """Add 1 to ``key``. With an async ``store``, the result must be awaited."""
+        if self._kind.endswith("counter"):
+            return store.bucket(KINDS[self._kind]).counter(key).add(1)
+        return store.bucket(KINDS[self._kind], codec="json").update(key, lambda old: (old or 0) + 1)
+
+
+def run_adders(
+    home: Path, kind: str, *, seconds: float, kills_min: int, additions_per_kill: int
+) -> tuple[list[float], str]:
+    """Kill owners until the time and the kills are over. Return takeover times and findings.
+
+    ``kind`` is one of `KINDS`. The times are in seconds, from a kill until a call that started
+    after it was answered.
+    """
+    board, adders, takeovers_s = Board(home), list[BaseProcess](), list[float]()
+    running: dict[int | None, int] = {}  # The adders' numbers, by process id.
+
+    def start() -> None:
+        adders.append(_spawn(Adder(home, kind, len(adders), os.getpid()).run))
+        running[adders[-1].pid] = len(adders) - 1
+
+    def counts() -> list[int]:
+        return [board.additions[number] for number in running.values()]
+
+    def wait_for_additions(count: int) -> bool:
+        """Wait until the running adders have made ``count`` more additions in total."""
+        wanted = sum(counts()) + count
+        return _wait(board, lambda: sum(counts()) >= wanted)
+
+    ends_s = time.monotonic() + seconds
+    try:
+        for _ in range(WORKERS):
+            start()
+        while wait_for_additions(additions_per_kill) and _wait(board, lambda: all(counts())):
+            if len(takeovers_s) >= kills_min and time.monotonic() >= ends_s:
+                (home / "stop").touch()
+                _wait(board, lambda: all(adders[each].exitcode == 0 for each in running.values()))
+                break
+            owner, killed_s = adders[running.pop(read_owner(home / "data").pid)], time.monotonic()
+            owner.kill()
+            owner.join()
+            # Each survivor may have one call that started before the kill.
+            wait_for_additions(len(running) + 1)
+            takeovers_s.append(time.monotonic() - killed_s)
+            start()
+    finally:
+        for adder in adders:
+            adder.kill()
+            adder.join()
+    additions = board.additions[: len(adders)].tolist()
+    killed = set(range(len(adders))) - set(running.values())
+    return takeovers_s, board.findings() or "\n".join(_wrong_sums(home, kind, additions, killed))
+
+
+def _wrong_sums(home: Path, kind: str, additions: list[int], killed: set[int]) -> Iterator[str]:
+    """Compare the stored numbers with each adder's number of acknowledged ``additions``."""
+    acknowledged, in_doubt = Counter[str](), Counter[str]()
+    for number, count in enumerate(additions):
+        # An adder alternates between the total and its own key, and starts with the total.
+        acknowledged.update({TOTAL: (count + 1) // 2, str(number): count // 2})
+        if number in killed:  # Its next addition may have been stored without an answer.
+            in_doubt[str(number) if count % 2 else TOTAL] += 1
+    with sync.open_node(home / "data", shared=True) as node:
+        for key, count in acknowledged.items():
+            if kind.endswith("counter"):
+                stored = node.store.bucket(KINDS[kind]).counter(key).value()
+            else:
+                stored = node.store.bucket(KINDS[kind], codec="json").get(key).one() or 0
+            if not count <= stored <= count + in_doubt[key]:
+                yield f"key {key} has {stored} after {count} acknowledged additions"
+
+
 @click.command()
 @click.option("--minutes", type=click.FloatRange(0), default=10.0, show_default=True)
 @click.option("--bug", type=click.Choice(list(BUGS)), help="Plant this bug, and expect to find it.")
-def main(minutes: float, bug: str | None) -> None:
-    """Check that no get is stale or goes backwards while owners fail."""
+@click.option("--add", "kind", type=click.Choice(list(KINDS)), help="Check additions of this kind.")
+def main(minutes: float, bug: str | None, kind: str | None) -> None:
+    """Check that no get is stale or goes backwards, or no addition is lost, while owners fail."""
+    if bug and kind:
+        raise click.UsageError("the planted bugs affect only gets: give --bug or --add, not both")
     with TemporaryDirectory() as home:
-        counts, faults = run(Path(home), bug, seconds=60 * minutes, rounds_min=1)
-    click.echo(", ".join(f"{count:,} {name}" for name, count in counts.items()))
+        if kind:
+            takeovers_s, faults = run_adders(
+                Path(home), kind, seconds=60 * minutes, kills_min=1, additions_per_kill=2000
+            )
+            slowest_s = max(takeovers_s, default=0.0)
+            click.echo(f"{len(takeovers_s)} kills, slowest takeover {slowest_s:.2f} s")
+            if slowest_s > TAKEOVER_S_MAX:
+                faults += f"\na takeover took more than {TAKEOVER_S_MAX:g} s"
+        else:
+            counts, faults = run(Path(home), bug, seconds=60 * minutes, rounds_min=1)
+            click.echo(", ".join(f"{count:,} {name}" for name, count in counts.items()))
     click.echo(faults.strip() or "no fault")
     sys.exit("wrong read" not in faults if bug else bool(faults))
 
