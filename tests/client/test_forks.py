@@ -134,6 +134,43 @@ def test_forked_processes_have_connections_of_their_own_and_a_forgotten_close_is
     assert run(program, address) == "the end\n"
 
 
+WORKERS = """
+import ctypes, multiprocessing, os, sys
+from dynamo_py.sync import connect
+
+# Like a web application, the module connects on import, before any worker exists.
+counter = connect(sys.argv[1]).bucket("workers").counter("n")
+
+def add():
+    for _ in range(25):
+        counter.add(1, timeout=60)
+
+if __name__ == "__main__":
+    if sys.argv[2] == "C code":
+        for _ in range(4):
+            if ctypes.PyDLL(None).fork() == 0:
+                add()
+                os._exit(0)
+        assert [os.wait()[1] for _ in range(4)] == [0] * 4
+    else:
+        workers = [multiprocessing.get_context(sys.argv[2]).Process(target=add) for _ in range(4)]
+        for worker in workers:
+            worker.start()
+        for worker in workers:
+            worker.join()
+    print(counter.value(timeout=60))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn", "C code"])
+def test_every_addition_counts_however_a_program_starts_its_workers(method, address, tmp_path):
+    (tmp_path / "workers.py").write_text(WORKERS)
+    command = [sys.executable, tmp_path / "workers.py", address, method]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PLENTY_S)
+    assert (done.stdout, done.returncode) == ("100\n", 0), done.stderr
+
+
 @pytest.mark.slow
 def test_a_child_that_ends_or_closes_the_store_leaves_the_connections_of_its_parent(run, address):
     program = """

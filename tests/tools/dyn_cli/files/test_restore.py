@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -150,6 +154,50 @@ def test_an_interrupted_restore_resumes_without_a_note_in_the_backup(
     assert dyn_cli("restore", "monday").status == 0
     assert contents(bucket) == KEYS
     assert dyn_cli("restore", "monday").status == ExitStatus.REFUSED
+
+
+KILLED_HALFWAY = """
+import os, signal, sys
+from dyn_cli.main import run
+from dynamo_py.backup.restore import restoring
+
+async def restore_half(requests, batch, restore_keys=restoring.restore_keys, **options):
+    await restore_keys(requests, batch[::2], **options)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+restoring.restore_keys = restore_half
+run(sys.argv[1:])
+"""
+
+
+@pytest.mark.parametrize("event", ["drop", "other writes", "notes removed"])
+@pytest.mark.parametrize("mode", ["", "--merge", "--replace --force"])
+def test_a_killed_restore_is_completed_by_the_next_run(request, dyn_cli, store, mode, event):
+    bucket, command = store.bucket(request.node.name), ("restore", "monday", *mode.split())
+    wanted = {f"k{number}": b"%d" % number for number in range(40)}
+    bucket.overwrite_many(dict(list(wanted.items())[::2]))
+    bucket.overwrite_many(dict(list(wanted.items())[1::2]), ttl=86_400)
+    assert dyn_cli("backup", "monday", "--bucket", bucket.name).status == 0
+    store.admin.drop_bucket(bucket.name)
+    killed = subprocess.run([sys.executable, "-c", KILLED_HALFWAY, *command])
+    assert killed.returncode == -signal.SIGKILL
+    assert 0 < len(contents(bucket)) < len(wanted)
+    if event == "drop":
+        store.admin.drop_bucket(bucket.name)
+    elif event == "notes removed":
+        for note in Path(os.environ["XDG_STATE_HOME"]).glob("dyn-cli/*"):
+            note.unlink()
+    else:
+        written = dict.fromkeys([*list(wanted)[:10], "extra"], b"newer")
+        bucket.delete_many(list(wanted)[10:20])
+        bucket.overwrite_many(written)
+        if "--replace" not in mode:
+            wanted |= written
+        if not mode:  # The user must decide what happens to the newer values.
+            assert dyn_cli(*command).status == ExitStatus.REFUSED
+            command += ("--merge",)
+    assert dyn_cli(*command).status == 0
+    assert contents(bucket) == wanted
 
 
 def test_a_rejected_key_is_named_and_stops_no_other(bucket, dyn_cli, store):
