@@ -150,8 +150,8 @@ def _spread_partitions(placed: ring.Ring) -> int:
 def _plan_move(move: ring.Transfer, members: MemberMap) -> PlanMove:
     return PlanMove(
         move.token,
-        _name(members, move.giver),
-        _name(members, move.receiver),
+        members.name_of(move.giver),
+        members.name_of(move.receiver),
         UNKNOWN if move.size_bytes is None else move.size_bytes,
     )
 
@@ -193,8 +193,3 @@ def _bytes_by_node(placed: ring.Ring, sizes: Mapping[int, int]) -> dict[bytes, i
             so_far, size = held.get(node, 0), sizes.get(partition, UNKNOWN)
             held[node] = UNKNOWN if UNKNOWN in (so_far, size) else so_far + size
     return held
-
-
-def _name(members: MemberMap, node: bytes) -> str:
-    entry = members.get(node)
-    return node.hex() if entry is None else entry.name

@@ -33,7 +33,6 @@ from dynamo_py.cluster.state import save_row
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.codec import decode_body
@@ -49,8 +48,6 @@ DISCOVERY_S = 60.0
 """How long to wait for a host name that is shared by all nodes to resolve to each of them."""
 _KEY = b"founder_vote"
 _CONCURRENT_BALLOTS = "several nodes want to found the cluster at once"
-
-log = get_logger(__name__)
 
 
 class Voter:

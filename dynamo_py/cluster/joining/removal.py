@@ -87,7 +87,7 @@ class Removal:
         for node in self._incoming_links.close_if(
             self.is_removed, WrongState("its node is removed")
         ):
-            log.warning("link of a removed node closed", node=_name_of(view.members, node))
+            log.warning("link of a removed node closed", node=view.members.name_of(node))
         self.standing = standing_of(view.members, view.me)
         mine = view.members.get(view.me)
         state_before = self._state
@@ -233,9 +233,4 @@ def removal_in(table: Table, node: bytes) -> NodeRemoved | None:
     members = MemberMap(table.members)
     if not members.is_removed(node):
         return None
-    return removed_error(table.cluster, _name_of(members, node))
-
-
-def _name_of(members: MemberMap, node: bytes) -> str:
-    entry = members.get(node)
-    return node.hex() if entry is None else entry.name
+    return removed_error(table.cluster, members.name_of(node))

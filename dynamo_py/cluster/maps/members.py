@@ -158,6 +158,11 @@ class MemberMap:
         """Return the entry for ``node``, or None if it has never been a member."""
         return self._by_node.get(node)
 
+    def name_of(self, node: bytes) -> str:
+        """Return the node's name, or its id in hex if it has no entry."""
+        entry = self.get(node)
+        return node.hex() if entry is None else entry.name
+
     def is_removed(self, node: bytes) -> bool:
         """Return whether ``node`` was removed. False for an unknown node, which may be new."""
         return node in self.removed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -29,7 +29,6 @@ from dyn_cli.files.stream import (
 from dyn_cli.framework.failures import Refused
 
 Format = Literal["jsonl", "csv", "parquet"]
-FORMATS: tuple[Format, ...] = get_args(Format)
 BUCKETS_MAX = 10_000
 """Maximum number of buckets in an exported file for which the user's write permission is checked
 before the import starts."""
