@@ -21,7 +21,7 @@ PAUSE_MAX_S = 5.0
 """Maximum pause before a loop is restarted. The pause doubles with each failure, and is reset to
 `PAUSE_FIRST_S` if the loop ran for longer than this."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.background.supervise")
 
 
 class Supervisor:

@@ -10,7 +10,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, PermissionDenied, Pro
 from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.client.cluster import GetRing, GetStatus
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.backup.damage")
 
 
 async def _sole_owners(requests: Requests, wait_s: float) -> list[str]:

@@ -60,7 +60,7 @@ _EXPOSED_PASSWORD = re.compile(
 )
 """Celery masks its settings by itself. It ignores the query, and splits hosts at "," and ";"."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.celery.backend")
 
 
 class ResultBackend(KeyValueStoreBackend):

@@ -75,7 +75,7 @@ PLAN_S = Omitted(20.0)
 COMPARE_AGE_S_MAX = 86400
 """A greater ``compare_age`` is lowered to this, which only makes the comparison stricter."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.admin")
 
 
 def _region_name(name: object) -> str:

@@ -14,7 +14,7 @@ from dynamo_py.wire.client.buckets import TYPE_END
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix, key_bytes
 from dynamo_py.wire.rights import ROLE
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.users")
 
 
 class _Scope(StrEnum):

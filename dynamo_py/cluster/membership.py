@@ -89,7 +89,7 @@ _STATES = {
     gossip.State.LEFT: DOWN,
 }
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.cluster.membership")
 
 T = TypeVar("T")
 

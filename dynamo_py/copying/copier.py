@@ -44,7 +44,7 @@ from dynamo_py.runtime.lifetimes import for_each
 PARTITIONS_MAX = 3
 """Maximum number of partitions that catch up concurrently."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.copying.copier")
 
 
 class PartitionCopier:

@@ -42,7 +42,7 @@ from dynamo_py.wire.peer.change_log import LogsTaken, OfferLogs
 OFFER_S = 0.25
 """Pause before the logs that a primary has not taken yet are offered again."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.copying.former_logs")
 
 
 class FormerLogs:

@@ -38,7 +38,7 @@ EXCHANGES_MAX = 8
 DECIDED_PAUSES_S = (0.01, 0.1, 0.4, 1.0, 1.0, 1.0, 2.0)
 """Pauses between the checks of step 1. Their sum exceeds the time to resolve leftover proposals."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.copying.sealing")
 
 
 class BallotSealer:

@@ -19,7 +19,7 @@ MEMORY_PARTITIONS = 8
 """Default number of partitions of an in-memory node. Such a node never grows into a cluster, and it
 starts faster with few partitions."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.embedded.settings")
 
 
 def embedded_config(

@@ -63,7 +63,7 @@ invalid. It lets the connection that requested the change receive its reply firs
 BUFFER_CHECK_S = 1.0
 """Interval between checks of the connections' buffered bytes against their limit."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.node.connections")
 
 
 class Connections:

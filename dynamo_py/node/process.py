@@ -45,7 +45,7 @@ from dynamo_py.storage.node_storage import StoreSetAside, open_storage
 if TYPE_CHECKING:
     from dynamo_py.node.node import Node
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.node.process")
 
 FULL_GC_CHECK_S = 120.0
 """Interval between checks of whether a full garbage collection is due. Such a collection pauses the

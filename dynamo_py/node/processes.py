@@ -48,7 +48,7 @@ POLL_S = 0.05
 """Interval between checks for signals and exited nodes, on systems without ``sigtimedwait``."""
 _STOP = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.node.processes")
 
 
 @dataclass(slots=True)

@@ -93,7 +93,7 @@ _NOT_COPIED = (
 )
 """The name prefixes of the files that are rebuilt, or that describe a running process."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.node.salvage")
 
 
 class Salvaged(NamedTuple):

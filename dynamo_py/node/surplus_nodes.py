@@ -31,7 +31,7 @@ from dynamo_py.storage.engine import STORE_NAMES, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.wire.peer.membership import MemberEntry
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.node.surplus_nodes")
 
 
 def surplus_members(config: NodeConfig) -> list[int]:

@@ -23,6 +23,7 @@ from dynamo_py.runtime.application.node_threads import this_thread
 
 Level = Literal["debug", "info", "warning", "error"]
 Format = Literal["text", "json"]
+_LOSS_LOGGER = "dynamo_py.observability.log"
 
 
 class Logger:
@@ -62,7 +63,7 @@ class Logger:
 
 
 def get_logger(name: str) -> Logger:
-    """Return the logger for the module ``name``."""
+    """Return the logger ``name``. Users configure loggers by name, so a name never changes."""
     return Logger(name)
 
 
@@ -119,7 +120,7 @@ class _Handler(logging.StreamHandler[TextIO]):
 
     def text_of_loss(self, lines: int) -> str:
         """Return a log line that reports how many lines could not be written."""
-        return f"{self.format(record_of_loss(__name__, lines))}\n"
+        return f"{self.format(record_of_loss(_LOSS_LOGGER, lines))}\n"
 
     def _write(self, repeated: list[HeldBackLines[logging.LogRecord]]) -> None:
         for counted in repeated:

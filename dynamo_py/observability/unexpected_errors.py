@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dynamo_py.errors import NodeUnavailable, without_frames
 from dynamo_py.observability.log import get_logger
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.observability.unexpected_errors")
 
 OnUnexpected = Callable[[Exception], None]
 """A callback for an unexpected error, called after the request has failed. If the callback raises,

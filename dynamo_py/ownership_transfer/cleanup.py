@@ -69,7 +69,7 @@ RETRY_S = 1.0
 CHECK_S = 10.0
 """Interval at which all partitions are checked again, to find records that arrived late."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.cleanup")
 
 
 class _Confirmation(NamedTuple):

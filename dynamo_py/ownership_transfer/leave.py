@@ -29,7 +29,7 @@ CHECK_S = 0.2
 """Interval at which a leaving node checks whether it is empty, and retries a failed
 announcement."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.leave")
 
 
 class Departure:

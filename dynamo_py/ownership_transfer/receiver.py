@@ -65,7 +65,7 @@ requests."""
 COPYING = "copying"
 COPIED = "copied"
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.receiver")
 
 
 class _IncomingPartition(msgspec.Struct):

@@ -50,7 +50,7 @@ contains."""
 RETRY_S = 5.0
 """Pause after a failure, such as a full hint store."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.regrouping")
 
 
 class Regrouping:

@@ -41,7 +41,7 @@ CHECK_S = 0.5
 ANSWER_S = 2.0
 """Timeout for a member's report. It also limits the age of the reports that allow a step."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.replica_steps")
 
 
 class StepPreparation:

@@ -104,7 +104,7 @@ CHECK_S = 10.0
 """Interval at which the target owners are checked even if the cluster has not changed, because
 `TargetRing` may recompute them."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.sender")
 
 
 class _Copied(NamedTuple):

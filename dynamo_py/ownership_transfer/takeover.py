@@ -42,7 +42,7 @@ from dynamo_py.wire.peer.membership import TableEntry
 UNKNOWN_OWNER_S = 60.0
 """How long to wait for news of an unknown owner. After that, its join counts as forgotten."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.takeover")
 
 
 class Takeover:

@@ -35,7 +35,7 @@ from dynamo_py.wire.peer.membership import GetNodeFacts
 RETRY_S = 0.5
 """Pause before the members are asked again whether they have finished bootstrapping."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.ownership_transfer.zone_switch")
 
 
 def is_switch_due(view: ClusterView) -> bool:

@@ -73,7 +73,7 @@ STALLED_S = 1.0
 QUARANTINED_S = 5.0
 """Pause between exchanges of quarantined replicas (`dynamo_py.scrub.quarantine`)."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.recovery.bootstrap")
 
 
 class Bootstrap:

@@ -34,7 +34,7 @@ from dynamo_py.strong.proposals import Proposals
 PAGE_ROWS = 500
 """Maximum number of rows that one commit deletes."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.recovery.discard")
 
 
 class Evidence(NamedTuple):

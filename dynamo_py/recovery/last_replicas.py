@@ -42,7 +42,7 @@ RETRY_S = 0.5
 ASKED_MAX = 32
 """Maximum number of holders that are asked concurrently."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.recovery.last_replicas")
 
 
 async def replicas_on(peers: PeerAsking, view: ClusterView, node: bytes) -> HeldReplicas:

@@ -59,7 +59,7 @@ WARN_ATTEMPTS = 200
 _KEY = b"unchecked"
 """The key of the row that holds `UncheckedDirectory`."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.recovery.remote_check")
 
 
 class CheckPassed:

@@ -55,7 +55,7 @@ from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import Space
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.recovery.rollback_detection")
 
 
 class DirectoryState(NamedTuple):

@@ -37,7 +37,7 @@ REMOTE_S = 3.0
 SPONSORS_RETRY_S = 1.0
 """Pause before the sponsors are asked again."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.recovery.rollback_inquiry")
 
 
 class RollbackInquiry:

@@ -45,7 +45,7 @@ OVERLOADED_SLOWDOWN = 3
 COPIED_NODES_MAX = 4
 """Maximum number of witnesses that are copied concurrently."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.recovery.witnesses")
 
 
 class WitnessedBootstrap:

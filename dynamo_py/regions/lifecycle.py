@@ -50,7 +50,7 @@ POLL_S = 0.5
 FRESH_S = 5.0
 """Maximum age of the confirmations. It doubles with each repetition, so that the change ends."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.regions.lifecycle")
 
 
 class RegionLifecycle:

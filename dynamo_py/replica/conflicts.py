@@ -36,7 +36,7 @@ KEYS_BYTES_MAX = 1024 * 1024
 OVERSIZED_BYTES = 3 * SIBLINGS_BYTES_MAX
 """Size of a record above which it is reported, because it may not fit into an ordinary frame."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.replica.conflicts")
 
 
 class Conflicts:

@@ -32,7 +32,7 @@ FREES_FROM_BYTES = 1024 * 1024
 """The size from which a snapshot frees the ranges that scans have passed. A smaller snapshot can
 be read repeatedly."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.replica.snapshots")
 
 
 class PartitionSnapshot:

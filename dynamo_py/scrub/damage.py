@@ -50,7 +50,7 @@ _PROBLEMS = {
     Integrity.MALFORMED: "a page is malformed",
 }
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.scrub.damage")
 
 
 def description_of(part: StorePart, verdict: Integrity) -> str:

@@ -31,7 +31,7 @@ from dynamo_py.storage.node_storage import NodeStorage
 CHECK_S = 1.0
 """Interval at which the other primaries are asked while a partition is quarantined."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.scrub.quarantine")
 
 
 def salvage_advice(kept: str) -> str:

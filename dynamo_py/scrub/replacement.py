@@ -49,7 +49,7 @@ REMEDY_BYTES_PER_S = 200_000
 START_S_MAX = 30.0
 """Time after which the damage is assumed to block the start, if the other replicas are in sync."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.scrub.replacement")
 
 
 class StoreReplacement:

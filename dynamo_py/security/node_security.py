@@ -51,7 +51,7 @@ includes the certificate from the first of these days on."""
 EXPIRING_MAX = 20
 """Maximum number of soon-to-expire client certificates that are remembered for warnings."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.security.node_security")
 
 
 class NodeSecurity:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 NAMES_MAX = 4096
 """Maximum number of IP addresses whose host names are kept. The oldest lookup is dropped first."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.security.secure_transport")
 
 
 class SecureTransport:

@@ -41,7 +41,7 @@ _PROBED_NUMBERS = struct.Struct(">QQ")
 HUNG_S = 5.0
 """A disk counts as hung if a write has waited this long, which is the default timeout of a put."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.storage.disk_health")
 
 
 class _DamagedOnlyStore(DamagedStore, Damaged):

@@ -23,7 +23,7 @@ from dynamo_py.storage.engine import DamagedStore, Durability, Engine
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.opening import check_installed
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.storage.node_storage")
 
 
 class StoreSetAside(DamagedStore):

@@ -59,7 +59,7 @@ _HANDOVER = b"actors-1"
 _CLAIM = b"actor-claim-1/"
 """Prefix of the row with the `LatestClaim` of a node, whose id follows."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.upkeep.actor_handover")
 
 
 class _Handover(msgspec.Struct, frozen=True, array_like=True):

@@ -38,7 +38,7 @@ permit."""
 SKIPPED_MAX = 32
 """Maximum number of partitions that are probed for records of the bucket per throttle permit."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.upkeep.index_builder")
 
 
 class _ExpectedEntries(NamedTuple):

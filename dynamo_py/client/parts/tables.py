@@ -33,7 +33,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import excerpt
 from dynamo_py.wire.keys import key_bytes
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.parts.tables")
 
 Chunk = dict[str | bytes, Any]
 """The values of one batch, by key."""

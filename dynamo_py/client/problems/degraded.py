@@ -16,7 +16,7 @@ INTERVAL_S = 60
 LINES_MAX = 256
 """Maximum number of recent lines that are remembered in order to omit their repeats."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.problems.degraded")
 
 
 def log_degraded(result: str, key: bytes, now_s: float) -> None:

@@ -42,7 +42,7 @@ class _Cursor(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Cursor).decode
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.scans.finding")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

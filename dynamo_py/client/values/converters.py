@@ -46,7 +46,7 @@ from dynamo_py.client.values.shapes import (
 from dynamo_py.client.values.stored_forms import Form, kinds_with_forms, marked_form
 from dynamo_py.observability.log import get_logger
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.values.converters")
 
 STORED_AS_TEXT = (
     PurePath,

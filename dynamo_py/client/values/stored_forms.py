@@ -20,7 +20,7 @@ from enum import Enum
 from dynamo_py.client.values.shapes import TypeShape, is_from_pydantic, is_plain_class
 from dynamo_py.observability.log import get_logger
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.values.stored_forms")
 
 
 class Form(Enum):

@@ -32,7 +32,7 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import excerpt
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.values.unknown_fields")
 
 _format = msgspec.json.encode
 

@@ -24,7 +24,7 @@ from dynamo_py.observability.log import get_logger
 LOOK_UP_S = 5.0
 """Interval between DNS lookups while members are missing."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.cluster.joining.discovery")
 
 
 class Discovery:

@@ -46,7 +46,7 @@ _SEEDS = b"seeds"
 """The key of the row that holds the seeds with which this node started to join a cluster."""
 _OR_SALVAGE = ". If there is none, run `dyn-cli salvage`, or restore a backup"
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.cluster.joining.founding")
 
 
 class FoundingContext(msgspec.Struct, frozen=True):

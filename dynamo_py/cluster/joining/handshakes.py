@@ -43,7 +43,7 @@ from dynamo_py.wire.levels import (
 )
 from dynamo_py.wire.messages import Hello, Welcome
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.cluster.joining.handshakes")
 
 
 class Handshakes:

@@ -63,7 +63,7 @@ ANSWER_S = 10.0
 RETRY_S = 0.2
 """Delay before all seeds are tried again."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.cluster.joining.joining")
 
 
 class Admissions:

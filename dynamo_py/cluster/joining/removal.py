@@ -38,7 +38,7 @@ ANNOUNCE_S = 10.0
 anyway."""
 RETRY_S = 0.2
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.cluster.joining.removal")
 
 
 class Removal:

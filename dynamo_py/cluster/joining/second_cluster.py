@@ -45,7 +45,7 @@ REPORTED_MAX = 100
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(tuple[str, str])
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.cluster.joining.second_cluster")
 
 
 class SecondCluster:

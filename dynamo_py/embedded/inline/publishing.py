@@ -19,7 +19,7 @@ from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.storage.inline_reads.publisher import IndexPublisher
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.embedded.inline.publishing")
 
 
 def _allows_inline_reads(config: NodeConfig) -> bool:

@@ -13,7 +13,7 @@ ID_CHARACTERS_MAX = 128
 PATH_CHARACTERS_MAX = 200
 """Maximum number of characters of a path that are logged."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.http.protocol.identification")
 
 
 class RequestIds:

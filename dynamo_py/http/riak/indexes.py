@@ -82,7 +82,7 @@ order and is fast for any length, whereas Python refuses to parse more than 4,30
 Entry = tuple[Term, bytes]
 """An index entry: a term, and the key of a value that has this term."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.http.riak.indexes")
 
 
 class Indexes(Lists):

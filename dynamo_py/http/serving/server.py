@@ -50,7 +50,7 @@ INLINE_COMPRESSION_BYTES_MAX = 64 * 1024
 """Maximum size of a body that is compressed on the event loop, which takes about a millisecond.
 Larger bodies are compressed in a thread."""
 
-log = deferring_logger(__name__)
+log = deferring_logger("dynamo_py.http.serving.server")
 
 
 class Check(Protocol):

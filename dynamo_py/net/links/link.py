@@ -140,7 +140,7 @@ HELD_ROUND_TRIPS_MIN = 3
 TOO_LATE = "the request arrived too late"
 """The error message for a request whose timeout expired before the receiver could read it."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.net.links.link")
 
 OnReply = Callable[[Message | DynamoError], None]
 """A callback that is called once, with the reply to a request or with the request's error."""

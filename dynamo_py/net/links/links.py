@@ -37,7 +37,7 @@ REPLACED_S = 1.0
 """How long `Links.close_refused` waits for a closed link to reconnect before it closes the next."""
 OTHER_NODE = "the member does not answer, but another node does"
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.net.links.links")
 
 
 class Links(OutgoingLinks[Link]):

@@ -47,7 +47,7 @@ received requests and replies that the other side has not read."""
 HELD_BYTES_MAX_SHORT = 64 * 1024 * 1024
 """The limit that replaces `HELD_BYTES_MAX` while this process is short of memory."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.net.links.listener")
 
 
 class HandshakeChecks(msgspec.Struct, frozen=True, kw_only=True):

@@ -77,7 +77,7 @@ _BOTH_FAMILIES = {"localhost": ("127.0.0.1", "::1"), "::": ("::", "0.0.0.0")}
 """Hosts that mean both an IPv4 and an IPv6 address. The first address is bound first and determines
 the port, and the second address then uses the same port."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.net.tcp.real_environment")
 
 
 def real_environment() -> Environment:

@@ -26,7 +26,7 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.handshake import HANDSHAKE_S
 from dynamo_py.wire.reasons.kinds import Cause
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.net.tls.connection")
 
 HANDSHAKE_BYTES = 16 * 1024
 """Maximum size of one read during a TLS handshake."""

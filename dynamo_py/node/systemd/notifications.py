@@ -28,7 +28,7 @@ DATAGRAM_BYTES_MAX = 4096
 STARTING = "starting"
 SERVING = "serving requests"
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.node.systemd.notifications")
 
 
 class Notifier:

@@ -49,7 +49,7 @@ NEEDED_S = 10.0
 STEP_PARTITIONS = 128
 """Number of partitions that are checked for records between two trio checkpoints."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.purging.neighbourhoods.admissions")
 
 
 class PartitionAdmissions:

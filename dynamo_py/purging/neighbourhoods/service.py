@@ -41,7 +41,7 @@ from dynamo_py.wire.reasons import sentences
 ANSWERS_MAX = 256
 """Maximum number of `ShareRoster` requests that wait for the disk. More are rejected."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.purging.neighbourhoods.service")
 
 
 def needs_neighbourhoods(view: ClusterView) -> bool:

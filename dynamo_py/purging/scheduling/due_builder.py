@@ -45,7 +45,7 @@ FULL_DISK_ENTRIES_MAX = 20_000
 FULL_DISK_PASS_S = 60.0
 """Pause between two passes over the records on a full disk."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.purging.scheduling.due_builder")
 
 
 class DueIndexBuilder:

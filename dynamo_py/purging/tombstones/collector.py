@@ -47,7 +47,7 @@ from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.peer.tombstones import CollectRow, KeyState
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.purging.tombstones.collector")
 
 
 class TombstoneCollector:

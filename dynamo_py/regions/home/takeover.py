@@ -53,7 +53,7 @@ FRESH_S = 5.0
 ANY_AGE_MS = 1 << 50
 """An age that covers all changes which a node remembers."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.regions.home.takeover")
 
 
 class _Plan(NamedTuple):

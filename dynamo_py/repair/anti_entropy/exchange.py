@@ -105,7 +105,7 @@ SMALL_RECORDS = 256
 """A replica with at most this many records sends all its record digests (2 KiB) instead of
 descending the Merkle tree. It skips steps 2 to 4 of the exchange."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.repair.anti_entropy.exchange")
 
 
 class Puller(Protocol):

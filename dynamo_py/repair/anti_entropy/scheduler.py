@@ -48,7 +48,7 @@ delay lets a single round cover all of them."""
 HINTS_FIRST_S = 2.0
 """Maximum head start of pending hints, whose records an exchange would send a second time."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.repair.anti_entropy.scheduler")
 
 
 class PairState(msgspec.Struct, gc=False):

@@ -59,7 +59,7 @@ PUBLISH_PAUSE_S = 0.2
 AGE_MS_MAX = 2**53
 """The highest hint age that a message can carry. Only a wrong clock produces a higher age."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.repair.hinted_handoff.delivery")
 
 
 class _Target(msgspec.Struct):

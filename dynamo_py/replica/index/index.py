@@ -81,7 +81,7 @@ EMPTY_SCANS_MAX = 128
 _HEADER_INDEX = HEADER_INDEX.encode()
 """Bytes that occur in every encoded record with an HTTP index header, for a quick check."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.replica.index.index")
 
 
 class KnownBuckets(Protocol):

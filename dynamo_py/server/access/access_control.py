@@ -81,7 +81,7 @@ _NOT_AUDITED: tuple[type, ...] = (
 """Requests that are not recorded in the audit log, and whose replies are never filtered."""
 _CHANGES_USERS = (ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.access.access_control")
 
 
 class KnownUsers:

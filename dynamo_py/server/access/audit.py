@@ -80,7 +80,7 @@ SHARED = (
 DONE = "done"
 
 Fields = dict[str, object]
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.access.audit")
 
 
 class AuditLog:

@@ -34,7 +34,7 @@ from dynamo_py.wire.levels import (
 from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
 from dynamo_py.wire.terms import has_quoted_step, is_top_level
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.admin.bucket_requests")
 
 
 class BucketRequests:

@@ -55,7 +55,7 @@ KEEP_S = 0.25
 InTurn = AbstractAsyncContextManager[None]
 """The context in which a handler validates and stores its change."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.admin.change_order")
 
 
 class ChangeArbiter:

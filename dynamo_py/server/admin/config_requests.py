@@ -44,7 +44,7 @@ ANSWER_S = 2.0
 _SECRET = re.compile("password|passphrase|secret|token|credential")
 _CONFIG_SET = "config set"
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.admin.config_requests")
 
 
 class RunningConfig:

@@ -37,7 +37,7 @@ POLL_S = 0.05
 STALLED_S = 20.0
 """If no hint is delivered for this long, the drain stops waiting for the remaining hints."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.admin.draining")
 
 
 class Draining:

@@ -82,7 +82,7 @@ SIZES_RETRY_S = 0.2
 _Change = ChangeMember | ChangeMachine | CommitChanges | ClearChanges
 _STATE_OF = {JOIN: MEMBER, LEAVE: LEAVING, REMOVE: REMOVED, REPLACE: REMOVED}
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.admin.member_requests")
 
 
 class MemberRequests:

@@ -53,7 +53,7 @@ from dynamo_py.wire.region_entries import HomeState, RegionEntry
 DIAL_S = 3.0
 """Timeout for the test connection to each node of a new region."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.admin.region_requests")
 
 
 class RegionRequests:

@@ -36,7 +36,7 @@ from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 CATCH_UP_S = 0.25
 """Maximum time to wait for the other nodes' users before a change is rejected."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.admin.user_requests")
 
 
 class UserRequests:

@@ -18,7 +18,7 @@ WARNED_MAX = 1000
 
 ADVICE = f"spread it {GROUP_ADVICE}"
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.server.clients.group_warnings")
 
 
 class GroupWarnings:

@@ -96,7 +96,7 @@ RUN_RECEIPT = RowChange(Space.META, -1, b"run", None)
 The log cannot replay a run. The tables therefore store the run's batch number, and this change
 proves that they once had it. If either the tables or the log are outdated, the other shows it."""
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.storage.engines.commit_log")
 
 
 LogPosition = tuple[int, int]

@@ -27,7 +27,7 @@ _SUMS = (
     " verdict FROM sums"
 )
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.storage.engines.renumbering")
 
 
 class SumRenumbering:

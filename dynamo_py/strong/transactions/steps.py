@@ -15,7 +15,7 @@ from dynamo_py.wire.client.values import Stored
 from dynamo_py.wire.keys import named_key
 from dynamo_py.wire.peer.transactions import CommitStep
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.strong.transactions.steps")
 
 BATCH_STEPS_MAX = 64
 """Maximum number of steps that start together, which bounds the stall of the event loop."""

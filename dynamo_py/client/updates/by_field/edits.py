@@ -58,7 +58,7 @@ from dynamo_py.client.values.defaults import Origin, origins_of, records_passed_
 from dynamo_py.errors import ConditionFailed, UnreadableValue
 from dynamo_py.observability.log import get_logger
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.updates.by_field.edits")
 
 DEFAULT_CHECKS_MAX = 64
 """Maximum number of fields that the creation of a key checks for having their default value."""

@@ -41,7 +41,7 @@ from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.reasons.overruled import overruled_by_property
 
-log = get_logger(__name__)
+log = get_logger("dynamo_py.client.updates.by_field.puts")
 
 
 class PreparedPut(NamedTuple):
