@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar
 
 import msgspec
 
-from dynamo_py.observability.printable import excerpt, one_line, printable
+from dynamo_py.runtime.observability.printable import excerpt, one_line, printable
 from dynamo_py.value_types import V_co
 
 if TYPE_CHECKING:

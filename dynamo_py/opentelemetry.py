@@ -29,7 +29,10 @@ from msgspec.structs import replace
 
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
 from dynamo_py.errors import DynamoError, WriteExpired
-from dynamo_py.http.protocol.exchange import (
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.runtime.observability import tracing
+from dynamo_py.server.clients.refusals import is_conflict
+from dynamo_py.server.http.protocol.exchange import (
     Handler,
     HttpError,
     HttpRequest,
@@ -37,11 +40,8 @@ from dynamo_py.http.protocol.exchange import (
     PlainHandler,
     Respond,
 )
-from dynamo_py.http.serving.failures import response_to
-from dynamo_py.http.serving.routes import HttpRoute
-from dynamo_py.net.links.link import OnReply
-from dynamo_py.observability import tracing
-from dynamo_py.server.clients.refusals import is_conflict
+from dynamo_py.server.http.serving.failures import response_to
+from dynamo_py.server.http.serving.routes import HttpRoute
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Scan
 from dynamo_py.wire.codec import decode_body, encode_body

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from hypothesis import settings
 
-from dynamo_py.observability.deferred_log import flush_log
+from dynamo_py.runtime.observability.deferred_log import flush_log
 
 # `ci` is the default everywhere: the same few examples on each run, however slow the machine.
 # `explore` looks for new ones: HYPOTHESIS_PROFILE=explore.

@@ -14,7 +14,7 @@ import pytest
 from dyn_cli.framework.failures import message_of
 from dyn_cli.framework.suggestions import for_same_store
 from dynamo_py.errors import InvalidRequest, with_final_outcome
-from dynamo_py.observability.shell import command, command_line
+from dynamo_py.runtime.observability.shell import command, command_line
 from dynamo_py.wire.failures import to_error, to_message
 from dynamo_py.wire.reasons.advice import advised, needs_force
 
@@ -135,7 +135,7 @@ def test_no_suggested_command_has_an_unquoted_value():
     found = [
         f"{name}:{value.lineno} {ast.unparse(value)}"
         for name, tree in sources("", having=r"dyn-cli|PROGRAM|--[a-z]|export |DYN_|`jq")
-        if not name.startswith(("dynamo_py/observability/shell.py", "dynamo_py/testing/"))
+        if not name.startswith(("dynamo_py/runtime/observability/shell.py", "dynamo_py/testing/"))
         for value in unquoted_values(tree)
     ]
     assert not found, "\n".join(found)

@@ -24,14 +24,14 @@ NODE = f"""{CLIENT} {TRIO}
     .ownership_transfer .purging .recovery .regions .repair .scrub .server .strong .upkeep
 """
 ONLY_WITH_PORTS = {
-    "dynamo_py.http.application",
-    "dynamo_py.http.metrics",
-    "dynamo_py.http.serving",
+    "dynamo_py.server.http.application",
+    "dynamo_py.server.http.metrics",
+    "dynamo_py.server.http.serving",
     "dynamo_py.net.tls.core",
-    "dynamo_py.regions.home.service",
-    "dynamo_py.regions.home.takeover",
-    "dynamo_py.regions.service",
-    "dynamo_py.regions.streaming",
+    "dynamo_py.background.regions.home.service",
+    "dynamo_py.background.regions.home.takeover",
+    "dynamo_py.background.regions.service",
+    "dynamo_py.background.regions.streaming",
 }
 ONLY_WITH_A_NODE = {"dynamo_py.wire.topics", "dynamo_py.storage.engines", "sqlite3"}
 GET = "from dynamo_py.sync import open_store\nwith open_store({!r}) as s: s.bucket('b').get('k')"
@@ -129,7 +129,7 @@ async def main():
         name="n", data_dir="n", listen=None, peer_listen=None, http_listen="127.0.0.1:0"
     )
     async with unshared_node(config, has_own_thread=False):
-        while "dynamo_py.http.metrics" not in sys.modules:
+        while "dynamo_py.server.http.metrics" not in sys.modules:
             await trio.sleep(0.01)
 trio.run(main)
 """

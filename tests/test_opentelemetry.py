@@ -15,10 +15,10 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 
 import dynamo_py
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.serving.routes import Routes
-from dynamo_py.observability import tracing
 from dynamo_py.opentelemetry import instrument, uninstrument
+from dynamo_py.runtime.observability import tracing
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.serving.routes import Routes
 from dynamo_py.testing import Simulation
 
 

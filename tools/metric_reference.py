@@ -11,8 +11,8 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from dynamo_py.http.metric_texts import METRIC_TEXTS
-from dynamo_py.http.metrics import PREFIX, exposition
+from dynamo_py.server.http.metric_texts import METRIC_TEXTS
+from dynamo_py.server.http.metrics import PREFIX, exposition
 from dynamo_py.testing import Simulation
 
 TARGET = Path(__file__).resolve().parent.parent / "docs/reference/metrics.md"

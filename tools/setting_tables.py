@@ -15,8 +15,8 @@ from msgspec import NODEFAULT
 
 from dyn_cli.node.setting_options import explanations
 from dynamo_py.config import SETTINGS
-from dynamo_py.config.values import Setting, choices_of
-from dynamo_py.config.values import written as as_in_toml
+from dynamo_py.runtime.setting_values import Setting, choices_of
+from dynamo_py.runtime.setting_values import written as as_in_toml
 
 TARGET = Path(__file__).resolve().parent.parent / "docs/reference/configuration.md"
 ROW = re.compile(r"^\| `([\w.]+)` \|.*\n", re.M)

@@ -8,10 +8,10 @@ import msgspec
 
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.net.links.intake import Intake
-from dynamo_py.replica.replica import Replica
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.runtime.environment import Clock
+from dynamo_py.storage.replica.replica import Replica
 
 
 class BackgroundContext(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from dynamo_py.observability.job_meter import JobMeter
+from dynamo_py.runtime.observability.job_meter import JobMeter
 from dynamo_py.wire.client.cluster import JobFigures
 
 

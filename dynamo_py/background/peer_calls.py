@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TypeVar, cast
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.wire.messages import DECLARED, Message, Request
 from dynamo_py.wire.peer.replicas import OtherPlacement
 

@@ -23,9 +23,9 @@ import trio
 from dynamo_py.background.peer_calls import ANSWER_S, ask
 from dynamo_py.cluster.liveness import while_up
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.on_demand import limits_of_node
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.peer.membership import AskProgress
 

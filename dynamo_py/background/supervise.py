@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.backoff import Backoff
+from dynamo_py.runtime.observability.log import get_logger
 
 PAUSE_FIRST_S = 0.1
 PAUSE_MAX_S = 5.0

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scrubbing import scrub
 from dynamo_py.errors import DynamoError, NodeUnavailable, PermissionDenied, ProtocolError
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client.cluster import GetRing, GetStatus
 
 log = get_logger("dynamo_py.backup.damage")

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dynamo_py.backup.format import Manifest
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import DynamoError
-from dynamo_py.observability.shell import command
-from dynamo_py.strong.ballots import COUNT_BITS
+from dynamo_py.requests.strong.ballots import COUNT_BITS
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 
 MARGIN_BALLOTS = 128

@@ -65,7 +65,7 @@ from dynamo_py.client.scans.arcs import Advance, advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import PAST_MOST_KEYS, RecordPages
 from dynamo_py.errors import CursorExpired, Damaged
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability.shell import quoted
 from dynamo_py.wire.client.changes import Backlog, ChangePage
 from dynamo_py.wire.keys import split_routing_key
 

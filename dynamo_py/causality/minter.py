@@ -18,7 +18,7 @@ import random
 from collections.abc import Sequence
 
 from dynamo_py.causality.version_vector import Actor, Dot, VersionVector
-from dynamo_py.observability.table_usage import TableUsage
+from dynamo_py.runtime.observability.table_usage import TableUsage
 
 REMEMBERED_MIN = 100_000
 """Number of most recently written keys whose actors are always kept in memory. At most twice as

@@ -16,8 +16,8 @@ only one write per lane.
 
 In a strong bucket, the sequence number is the client's estimate of the cluster's time, in ticks.
 This allows nodes to evict whole lanes, and then to reject all sequence numbers up to the highest
-that they have evicted (see `dynamo_py.strong.receipts`). A wrong estimate can cause a write to be
-rejected, but never causes a wrong result.
+that they have evicted (see `dynamo_py.requests.strong.receipts`). A wrong estimate can cause a
+write to be rejected, but never causes a wrong result.
 
 A restored value has a third kind of id: its original hybrid timestamp (8 bytes), a nonce (4 bytes)
 and a checksum of both (4 bytes). This preserves the time of the original write until the value is

@@ -25,12 +25,12 @@ from dynamo_py.client.timeouts import DEFAULT_S, Omitted, Patience
 from dynamo_py.client.users import WHOLE_BUCKET, User, has_wildcard, scope_of, user_from
 from dynamo_py.client.values.markers import NEVER
 from dynamo_py.config import NAME_CHARACTERS_MAX, REPLICAS_MAX
-from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.loop.real_clock import new_token
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.printable import excerpt
+from dynamo_py.runtime.setting_values import written
 from dynamo_py.wire.client import cluster as wire
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.buckets import GetBuckets, is_strong

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.net.security.private_files import check_is_private
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.net.tls.security_files import read_text
-from dynamo_py.observability.printable import excerpt
-from dynamo_py.security.private_files import check_is_private
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.limits import check_text
 from dynamo_py.wire.reasons.advice import advised
 

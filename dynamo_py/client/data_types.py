@@ -30,7 +30,7 @@ from dynamo_py.client.timeouts import DEFAULT_S
 from dynamo_py.client.updates.expiry import lifetime_of
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.errors import ConditionFailed, DynamoError, InvalidRequest, WrongState
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.keys import SEPARATOR, named_key, text_or_bytes
 

@@ -18,7 +18,7 @@ from dynamo_py.wire.client.cluster import GetStatus, NodeStatus, Status
 from dynamo_py.wire.client.members import CheckDrain, Drained, DrainNode
 from dynamo_py.wire.machine_names import nodes_on
 from dynamo_py.wire.reasons.advice import needs_force
-from dynamo_py.wire.reasons.released import is_unknown_message
+from dynamo_py.wire.reasons.compat import is_unknown_message
 
 OnHints = Callable[[int], object]
 """Receives the number of hints that are still being delivered."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.config import BUCKET_CODECS
 from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.client.buckets import (
     BucketProperties,
     GetBuckets,

@@ -40,13 +40,13 @@ from dynamo_py.errors import (
     WrongState,
     with_final_outcome,
 )
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.vitals import QUEUED_S, SLOW_S
 from dynamo_py.wire.keys import routing_key, short_key
 from dynamo_py.wire.locks import LOCK_PREFIX, LOCKS, Claim, decode_claim, encode_claim
+from dynamo_py.wire.reasons.compat import has_cause
 from dynamo_py.wire.reasons.kinds import Cause
-from dynamo_py.wire.reasons.released import has_cause
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket

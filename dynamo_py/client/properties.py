@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 from dynamo_py.client.values.markers import NEVER, Never
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties as SentProperties
 from dynamo_py.wire.client.buckets import SetBucket, type_of

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.values.codecs import refuse_coroutine
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
-from dynamo_py.observability.printable import excerpt
 from dynamo_py.resolve import Resolver
 from dynamo_py.resolve import named as resolver_named
+from dynamo_py.runtime.observability.printable import excerpt
 
 
 def resolved(found: Fetched, resolve: Resolver | None) -> Any:

@@ -6,7 +6,7 @@ import sys
 from math import inf
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 
 TIMEOUT_S = 5.0
 """The timeout of most calls, in seconds, if neither the call nor its store has one."""

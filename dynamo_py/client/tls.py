@@ -8,9 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.net.security.private_files import check_is_private
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.net.tls.core import TlsSession, connecting_context, show_certificate
-from dynamo_py.security.private_files import check_is_private
 
 _NAME_AUTHORITIES = "name the file with the authorities of the nodes, ca.crt"
 _NEEDS_BOTH = "it must have a certificate and its key, in PEM form"

@@ -259,7 +259,7 @@ def _node_options(query: str) -> dict[str, Any]:
     if not query:
         return {}
     from dynamo_py.config import SETTINGS  # Loads slowly, and clients of a cluster do not need it.
-    from dynamo_py.config.values import parsed
+    from dynamo_py.runtime.setting_values import parsed
 
     # The URL's path is the directory, and a standalone node has no seeds.
     known = {"codec", "timeout", *SETTINGS} - {"data_dir", "seeds"}

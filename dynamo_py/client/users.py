@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client import users as wire
 from dynamo_py.wire.client.buckets import TYPE_END
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix, key_bytes

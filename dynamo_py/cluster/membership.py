@@ -42,12 +42,12 @@ from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import DOWN, DRAINED, SUSPECT, UP, ClusterView, NodeView, Placement
 from dynamo_py.errors import UNREADABLE, DynamoError, StorageError
 from dynamo_py.net.links.links import Links
-from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.roster.roster import NO_ROSTER, RosterSnapshot
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.fan_out import fan_out
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.storage.replica.roster.roster import NO_ROSTER, RosterSnapshot
 from dynamo_py.wire.levels import (
     LEVEL_WITH_LARGE_CLUSTERS,
     LEVEL_WITH_LOST_MACHINES,

@@ -24,7 +24,6 @@ from dynamo_py.cluster.maps.members import JOINING, MemberMap, find_by_name_or_i
 from dynamo_py.cluster.maps.ownership import OwnershipTable, digest_of
 from dynamo_py.cluster.maps.regions import FILLING, FIRST, RegionMap
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
-from dynamo_py.replica.roster.roster import NO_ROSTER, RosterSnapshot
 from dynamo_py.ring import (
     Change,
     PreferenceList,
@@ -38,6 +37,7 @@ from dynamo_py.ring import (
     partitions_of,
     position_of,
 )
+from dynamo_py.storage.replica.roster.roster import NO_ROSTER, RosterSnapshot
 from dynamo_py.wire.bitmaps import bitmap_of
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD, UNKNOWN_LEVEL, release_of

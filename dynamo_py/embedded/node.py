@@ -30,7 +30,7 @@ from dynamo_py.embedded.sharing.on_trio import shared_store
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.node import Node
-from dynamo_py.observability.log import set_logging
+from dynamo_py.runtime.observability.log import set_logging
 from dynamo_py.runtime.outside_trio import for_trio
 from dynamo_py.storage.directory import IN_MEMORY
 from dynamo_py.storage.node_storage import NodeStorage

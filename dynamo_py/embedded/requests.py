@@ -27,8 +27,8 @@ from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.values import Get
 from dynamo_py.wire.key_requests import PACED
 from dynamo_py.wire.messages import Message
+from dynamo_py.wire.reasons.compat import has_cause
 from dynamo_py.wire.reasons.kinds import Cause
-from dynamo_py.wire.reasons.released import has_cause
 
 
 class EmbeddedRequests:

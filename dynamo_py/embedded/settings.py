@@ -12,7 +12,7 @@ import msgspec
 from dynamo_py.config import NAME_CHARACTERS_MAX, NodeConfig, config_from_mapping, with_values
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.node.optional_modules import import_for_embedded_node
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.directory import IN_MEMORY, data_directory, holds_node
 
 MEMORY_PARTITIONS = 8

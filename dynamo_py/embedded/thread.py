@@ -20,13 +20,13 @@ from dynamo_py.embedded.settings import embedded_config, has_ports
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.real_environment import TcpConnection
 from dynamo_py.node.node import Node
-from dynamo_py.observability.deferred_log import flush_log
 from dynamo_py.runtime.application.exiting import after_exit_handlers, cancel_at_exit
 from dynamo_py.runtime.application.green_threads import check_node_thread
 from dynamo_py.runtime.application.node_threads import for_node, this_thread
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, RealTrioClock, event_loop
+from dynamo_py.runtime.observability.deferred_log import flush_log
 from dynamo_py.runtime.process_id import process_id
 
 _Tokens = SimpleQueue[trio.lowlevel.TrioToken | BaseException]

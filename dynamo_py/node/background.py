@@ -14,58 +14,62 @@ from functools import partial
 import trio
 
 from dynamo_py.background.context import BackgroundContext
+from dynamo_py.background.copying.copier import PartitionCopier
+from dynamo_py.background.copying.departing_logs import DepartingLogs
+from dynamo_py.background.copying.displaced import DisplacedPrimaries
+from dynamo_py.background.copying.former_logs import FormerLogs
+from dynamo_py.background.copying.history import PlacementHistory
+from dynamo_py.background.copying.log_handover import LogHandover
+from dynamo_py.background.copying.losses import ReplicaLosses
+from dynamo_py.background.copying.proposal_handover import ProposalHandover
 from dynamo_py.background.long_jobs import LongJobs
+from dynamo_py.background.ownership_transfer.cleanup import Cleanup
+from dynamo_py.background.ownership_transfer.compat.regrouping import Regrouping
+from dynamo_py.background.ownership_transfer.compat.zone_switch import switch_when_due
+from dynamo_py.background.ownership_transfer.leave import Departure
+from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.background.ownership_transfer.replica_steps import StepPreparation, step_when_ready
+from dynamo_py.background.ownership_transfer.sender import TransferSender
+from dynamo_py.background.ownership_transfer.takeover import Takeover
+from dynamo_py.background.ownership_transfer.target_ring import TargetRing
+from dynamo_py.background.ownership_transfer.turns import TurnArbiter
+from dynamo_py.background.purging.neighbourhoods.local_data import LocalData
+from dynamo_py.background.purging.neighbourhoods.service import NeighbourhoodService
+from dynamo_py.background.purging.scheduling.due_builder import DueIndexBuilder
+from dynamo_py.background.purging.tombstones.collector import TombstoneCollector
+from dynamo_py.background.recovery.bootstrap import Bootstrap
+from dynamo_py.background.recovery.discard import discard_all
+from dynamo_py.background.recovery.progress import OwnProgress
+from dynamo_py.background.recovery.rollback_detection import (
+    DirectoryState,
+    RecoveryActions,
+    RollbackDetection,
+)
+from dynamo_py.background.recovery.stored_reports import StoredReports
+from dynamo_py.background.recovery.witnesses import WitnessedBootstrap
+from dynamo_py.background.repair.anti_entropy.exchange import AntiEntropy
+from dynamo_py.background.repair.anti_entropy.leaf_reader import LeafReader
+from dynamo_py.background.repair.anti_entropy.scheduler import ExchangeScheduler
+from dynamo_py.background.repair.anti_entropy.tree_builder import TreeBuilder, save_trees
+from dynamo_py.background.repair.hinted_handoff.delivery import HintDelivery
 from dynamo_py.background.roll_call import DamageTimes
+from dynamo_py.background.scrub.damage import KnownDamage
+from dynamo_py.background.scrub.scrubber import Scrubber
 from dynamo_py.background.supervise import Supervisor
 from dynamo_py.background.throttle import Throttle
+from dynamo_py.background.upkeep.actor_handover import ActorHandover
+from dynamo_py.background.upkeep.index_builder import IndexBuilder
+from dynamo_py.background.upkeep.log_trimming import LogTrimmer
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.copying.copier import PartitionCopier
-from dynamo_py.copying.departing_logs import DepartingLogs
-from dynamo_py.copying.displaced import DisplacedPrimaries
-from dynamo_py.copying.former_logs import FormerLogs
-from dynamo_py.copying.history import PlacementHistory
-from dynamo_py.copying.log_handover import LogHandover
-from dynamo_py.copying.losses import ReplicaLosses
-from dynamo_py.copying.proposal_handover import ProposalHandover
 from dynamo_py.node.connections import Connections
 from dynamo_py.node.parts import LocalParts, MemberParts
-from dynamo_py.ownership_transfer.cleanup import Cleanup
-from dynamo_py.ownership_transfer.leave import Departure
-from dynamo_py.ownership_transfer.receiver import TransferReceiver
-from dynamo_py.ownership_transfer.regrouping import Regrouping
-from dynamo_py.ownership_transfer.replica_steps import StepPreparation, step_when_ready
-from dynamo_py.ownership_transfer.sender import TransferSender
-from dynamo_py.ownership_transfer.takeover import Takeover
-from dynamo_py.ownership_transfer.target_ring import TargetRing
-from dynamo_py.ownership_transfer.turns import TurnArbiter
-from dynamo_py.ownership_transfer.zone_switch import switch_when_due
-from dynamo_py.purging.neighbourhoods.local_data import LocalData
-from dynamo_py.purging.neighbourhoods.service import NeighbourhoodService
-from dynamo_py.purging.scheduling.due_builder import DueIndexBuilder
-from dynamo_py.purging.tombstones.collector import TombstoneCollector
-from dynamo_py.recovery.bootstrap import Bootstrap
-from dynamo_py.recovery.discard import discard_all
-from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.recovery.rollback_detection import DirectoryState, RecoveryActions, RollbackDetection
-from dynamo_py.recovery.stored_reports import StoredReports
-from dynamo_py.recovery.witnesses import WitnessedBootstrap
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy
-from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
-from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
-from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder, save_trees
-from dynamo_py.repair.hinted_handoff.delivery import HintDelivery
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.runtime.environment import Clock, Environment
-from dynamo_py.scrub.damage import KnownDamage
-from dynamo_py.scrub.scrubber import Scrubber
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.node_storage import directory_of
-from dynamo_py.strong.proposals import Proposals
-from dynamo_py.upkeep.actor_handover import ActorHandover
-from dynamo_py.upkeep.index_builder import IndexBuilder
-from dynamo_py.upkeep.log_trimming import LogTrimmer
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.client.cluster import Reason, Transfers
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.reasons import sentences

@@ -29,17 +29,17 @@ from dynamo_py.net.links.listener import (
     Listener,
 )
 from dynamo_py.net.links.trio_link import Handle, Link
+from dynamo_py.net.security.exposure import hosts_of_cluster
+from dynamo_py.net.security.node_security import NodeSecurity, refuse_plain
 from dynamo_py.node.connection_problems import ConnectionProblems
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.tracing import recorder
-from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Connection, Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.tracing import recorder
+from dynamo_py.runtime.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.process_limits import FILES_PER_MEMBER, files_max
 from dynamo_py.runtime.subscribers import Subscribers
-from dynamo_py.security.exposure import hosts_of_cluster
-from dynamo_py.security.node_security import NodeSecurity, refuse_plain
 from dynamo_py.server.access.access_control import access_control_of
 from dynamo_py.server.clients.recent_problems import RecentProblems
 from dynamo_py.storage.node_storage import NodeStorage
@@ -55,7 +55,7 @@ from dynamo_py.wire.levels import (
 from dynamo_py.wire.peer.membership import AskProgress
 
 if TYPE_CHECKING:
-    from dynamo_py.http.serving.server import HttpServer
+    from dynamo_py.server.http.serving.server import HttpServer
 
 CLOSE_DELAY_S = 0.5
 """Delay before connections are closed that a change of `security.mode` or of a credential has made

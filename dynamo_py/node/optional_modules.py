@@ -21,8 +21,8 @@ def import_regions() -> None:
     A node without a peer port needs them only if its directory has other members or has had other
     regions. It finds that out while it starts.
     """
-    import_module("dynamo_py.regions.service")
-    import_module("dynamo_py.regions.home.service")
+    import_module("dynamo_py.background.regions.service")
+    import_module("dynamo_py.background.regions.home.service")
 
 
 def import_for_node(config: NodeConfig) -> None:
@@ -30,8 +30,8 @@ def import_for_node(config: NodeConfig) -> None:
     if config.peer_listen is not None:
         import_regions()
     if config.security.directory:
-        import_module("dynamo_py.security.node_keys")
-        import_module("dynamo_py.security.secure_transport")
+        import_module("dynamo_py.net.security.node_keys")
+        import_module("dynamo_py.net.security.secure_transport")
 
 
 def import_for_embedded_node(config: NodeConfig) -> None:
@@ -45,6 +45,6 @@ def import_for_embedded_node(config: NodeConfig) -> None:
     if config.listen or config.peer_listen or config.http_listen:
         import_module("encodings.idna")  # The socket module loads it for the first address.
     if config.http_listen is not None:
-        import_module("dynamo_py.http.application")
+        import_module("dynamo_py.server.http.application")
         with suppress(ImportError):  # The node can run without `/metrics`.
-            import_module("dynamo_py.http.metrics")
+            import_module("dynamo_py.server.http.metrics")

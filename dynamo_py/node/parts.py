@@ -9,19 +9,19 @@ from __future__ import annotations
 
 import msgspec
 
+from dynamo_py.background.recovery.progress import OwnProgress
 from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.node.connections import Connections
-from dynamo_py.observability.unexpected_errors import OnUnexpected
-from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.cuts.gate import ReplyGate
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.runtime.observability.unexpected_errors import OnUnexpected
 from dynamo_py.storage.node_storage import NodeStorage
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.storage.replica.stored_copies import StoredCopies
+from dynamo_py.storage.replica.voting import InSyncReplicas
 
 
 class LocalParts(msgspec.Struct, frozen=True, kw_only=True):

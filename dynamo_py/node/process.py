@@ -24,8 +24,6 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.real_environment import in_thread, real_environment
 from dynamo_py.node.systemd.service import NodeService
-from dynamo_py.observability.log import get_logger, write_repeated_lines
-from dynamo_py.observability.output import finish_output
 from dynamo_py.runtime.environment import NO_SISTERS, Environment, Sisters
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import NODE_TRIO_DELAY_S, event_loop, run_alone
@@ -39,6 +37,8 @@ from dynamo_py.runtime.loop.garbage import (
 )
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.memory_limits import MemoryLimits
+from dynamo_py.runtime.observability.log import get_logger, write_repeated_lines
+from dynamo_py.runtime.observability.output import finish_output
 from dynamo_py.runtime.process_limits import allow_all_files, explanation
 from dynamo_py.storage.node_storage import StoreSetAside, open_storage
 

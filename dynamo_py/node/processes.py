@@ -29,14 +29,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-import dynamo_py.http.application
-import dynamo_py.http.metrics
-import dynamo_py.node.node  # noqa: F401  # Load the program before forking; see above.
+import dynamo_py.node.node  # Load the program before forking; see above.
+import dynamo_py.server.http.application
+import dynamo_py.server.http.metrics  # noqa: F401
 from dynamo_py.config import NodeConfig
 from dynamo_py.node.systemd.notifications import SERVING, ChildReports, Notifier
 from dynamo_py.node.systemd.service import MISCONFIGURED, REMOVED
-from dynamo_py.observability.log import get_logger, write_repeated_lines
 from dynamo_py.runtime.backoff import Backoff
+from dynamo_py.runtime.observability.log import get_logger, write_repeated_lines
 from dynamo_py.runtime.parent_exit import terminate_with_parent
 
 PAUSE_S_MIN = 1.0

@@ -24,10 +24,10 @@ from contextlib import suppress
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError
 from dynamo_py.node.parts import MemberParts
-from dynamo_py.replica.state_rows import load_state
-from dynamo_py.replica.store import RowStore
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.state_rows import load_state
+from dynamo_py.storage.replica.store import RowStore
 
 GONE_S = 30.0
 """How long a member must be down before a node stops waiting for it. This outlasts a restart, and

@@ -13,8 +13,8 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import encoded_refusal
-from dynamo_py.observability.shell import command
 from dynamo_py.runtime.environment import Connection, Listening
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 from dynamo_py.wire.handshake import HANDSHAKE_S
 

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from functools import partial
 
+from dynamo_py.background.purging.neighbourhoods.offered_records import answer_offer
+from dynamo_py.background.purging.tombstones.barrier import Barriers
+from dynamo_py.background.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.config import NodeConfig
-from dynamo_py.cuts.requests import SnapshotRequests
-from dynamo_py.feed.requests import LogRequests
-from dynamo_py.feed.watches import LogWatches
 from dynamo_py.node.background import Background
 from dynamo_py.node.parts import LocalParts, MemberParts
-from dynamo_py.purging.neighbourhoods.offered_records import answer_offer
-from dynamo_py.purging.tombstones.barrier import Barriers
-from dynamo_py.purging.tombstones.requests import TombstoneRequests
+from dynamo_py.requests.cuts.requests import SnapshotRequests
+from dynamo_py.requests.feed.requests import LogRequests
+from dynamo_py.requests.feed.watches import LogWatches
+from dynamo_py.requests.strong.requests import AcceptorRequests
+from dynamo_py.requests.strong.survey import holders_digest
 from dynamo_py.server.dispatch import NodeHandlers
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
-from dynamo_py.strong.requests import AcceptorRequests
-from dynamo_py.strong.survey import holders_digest
 from dynamo_py.wire.peer.change_log import OfferLogs
 from dynamo_py.wire.peer.membership import ClaimActors
 from dynamo_py.wire.peer.roster import OfferRecords, ShareRoster

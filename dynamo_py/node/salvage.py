@@ -36,13 +36,7 @@ from dynamo_py.cluster.maps.members import REMOVED
 from dynamo_py.cluster.state import KEY, decode_row, state_row
 from dynamo_py.config import PARTITIONS_MAX, NodeConfig
 from dynamo_py.errors import WrongState
-from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.change_log.rows import LOG_RESET
-from dynamo_py.replica.index.index_parts import INDEX_RESET
-from dynamo_py.replica.roster.stored import ROSTER_RESET
-from dynamo_py.replica.tombstones.due_index import DUE_RESET
-from dynamo_py.replica.trees.tree_journal import HEAD, TREES
-from dynamo_py.replica.voting import status_row
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.directory import (
     DATABASE_FILE,
     FORMAT_WITH_FIELDS,
@@ -69,6 +63,12 @@ from dynamo_py.storage.engines.opening import check_installed, open_tables
 from dynamo_py.storage.engines.tables import SortedTables
 from dynamo_py.storage.pending import BATCH_CHANGES_MAX
 from dynamo_py.storage.process_lock import is_locked
+from dynamo_py.storage.replica.change_log.rows import LOG_RESET
+from dynamo_py.storage.replica.index.index_parts import INDEX_RESET
+from dynamo_py.storage.replica.roster.stored import ROSTER_RESET
+from dynamo_py.storage.replica.tombstones.due_index import DUE_RESET
+from dynamo_py.storage.replica.trees.tree_journal import HEAD, TREES
+from dynamo_py.storage.replica.voting import status_row
 from dynamo_py.storage.salvage.rows import CopiedRows, copy_rows
 from dynamo_py.wire.peer.membership import Table
 from ring.hashing import partitions_of

@@ -28,13 +28,13 @@ from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.seeds import WAIT_S, Seeds
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.net.security.exposure import hosts_of_cluster
+from dynamo_py.net.security.node_security import NodeSecurity
+from dynamo_py.net.security.private_files import check_replaceable
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.process_configs import share_a_port
 from dynamo_py.runtime.environment import Connection, Environment, Listening, Transport
 from dynamo_py.runtime.loop.event_loop import run_alone
-from dynamo_py.security.exposure import hosts_of_cluster
-from dynamo_py.security.node_security import NodeSecurity
-from dynamo_py.security.private_files import check_replaceable
 from dynamo_py.server.access.access_control import read_first_admin, writing_own_token
 from dynamo_py.storage.dry_run import DryRunFiles, check_store_files
 from dynamo_py.storage.node_storage import open_directory
@@ -85,7 +85,7 @@ def _service_user(config: NodeConfig) -> tuple[int, list[int]]:
     """Return the user that would run the node, and its groups if root checks for another user."""
     if os.geteuid() or not config.security.directory:
         return os.geteuid(), []
-    from dynamo_py.security.node_keys import files_in
+    from dynamo_py.net.security.node_keys import files_in
 
     data = Path(config.data_dir).absolute()
     owner = next(each for each in (data, *data.parents) if os.path.exists(each)).stat()

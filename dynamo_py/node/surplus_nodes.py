@@ -23,8 +23,8 @@ from dynamo_py.cluster.state import KEY, decode_row
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
 from dynamo_py.node.process_configs import directory_of_node, numbered, surplus_numbers
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import command
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.storage import process_lock
 from dynamo_py.storage.directory import LOCK_FILE, NodeIdentity, read_identity
 from dynamo_py.storage.engine import STORE_NAMES, Space

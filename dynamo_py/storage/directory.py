@@ -42,7 +42,7 @@ from typing import Annotated, NoReturn
 import msgspec
 
 from dynamo_py.errors import InvalidRequest, StorageError, WrongState
-from dynamo_py.observability.shell import command
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.storage.durable_files import (
     SYSTEM_FILES,
     TEMPORARY_SUFFIX,

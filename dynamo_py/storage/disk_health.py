@@ -16,8 +16,8 @@ from functools import partial
 from typing import Protocol
 
 from dynamo_py.errors import Damaged, DiskFull, StorageError, SyncFailed, without_frames
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.engine import DamagedStore, DiskSpace, Engine, RowChange, Space
 from dynamo_py.storage.pending import copied
 

@@ -14,9 +14,9 @@ from typing import Protocol
 import msgspec
 
 from dynamo_py.config import NodeConfig
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import command
 from dynamo_py.runtime.environment import Environment, SyncFile
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.storage.directory import DataDirectory
 from dynamo_py.storage.durable_files import SYSTEM_FILES, Files
 from dynamo_py.storage.engine import DamagedStore, Durability, Engine

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable
 
-from dynamo_py.observability.table_usage import TableUsage
+from dynamo_py.runtime.observability.table_usage import TableUsage
 from dynamo_py.storage.engine import FoundRecords, KeyAddress, RowChange, Space
 
 CACHE_BYTES_MAX = 32 * 1024 * 1024

@@ -28,7 +28,7 @@ from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.tcp.sockets import CONNECT_S
 from dynamo_py.node.node import Node
-from dynamo_py.observability.deferred_log import flush_log
+from dynamo_py.runtime.observability.deferred_log import flush_log
 from dynamo_py.sync import Store, connected
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
+from dynamo_py.background.ownership_transfer.compat.zone_switch import is_switch_due
+from dynamo_py.background.purging.neighbourhoods.service import needs_neighbourhoods
 from dynamo_py.cluster.changes.replica_count import is_changing
 from dynamo_py.cluster.maps.members import JOINING
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.node.node import Node
-from dynamo_py.ownership_transfer.zone_switch import is_switch_due
-from dynamo_py.purging.neighbourhoods.service import needs_neighbourhoods
 from dynamo_py.testing.machines.hosts import Host
 
 

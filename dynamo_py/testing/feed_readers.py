@@ -31,7 +31,7 @@ from dynamo_py.client.changes.reader import ChangedRecord, FeedReader, ReaderLim
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import CursorExpired, DynamoError, WrongState
-from dynamo_py.feed.sweep import Sweep
+from dynamo_py.requests.feed.sweep import Sweep
 from dynamo_py.testing.checkers.feeds import FeedView, values_at
 from dynamo_py.testing.final_state import replicas_of
 from dynamo_py.testing.history import RecordedRead

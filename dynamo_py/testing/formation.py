@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from dynamo_py import ring
+from dynamo_py.background.recovery.reporter import REPORT_S
 from dynamo_py.cluster.changes.staging import claimants
 from dynamo_py.cluster.joining.founding import table_of_founder
 from dynamo_py.cluster.maps.members import MemberMap
@@ -31,13 +32,12 @@ from dynamo_py.cluster.state import ClusterState, save
 from dynamo_py.cluster.view import Placement
 from dynamo_py.config import NodeConfig
 from dynamo_py.node.node import Node
-from dynamo_py.recovery.reporter import REPORT_S
-from dynamo_py.replica.commits import Commits
-from dynamo_py.replica.roster.masks import encode_mask, mask_of
-from dynamo_py.replica.roster.stored import roster_row
-from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.storage.replica.commits import Commits
+from dynamo_py.storage.replica.roster.masks import encode_mask, mask_of
+from dynamo_py.storage.replica.roster.stored import roster_row
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.peer.membership import MemberEntry, Table, TableEntry
 from dynamo_py.wire.peer.roster import RosterListing
 

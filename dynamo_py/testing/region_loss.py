@@ -21,8 +21,8 @@ from contextlib import suppress
 import trio
 
 from dynamo_py.causality import decode_record, merge_all
-from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError
+from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing.faults import COMMAND_RETRY_S, FaultInjector
 from dynamo_py.testing.final_state import records_of

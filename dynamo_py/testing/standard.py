@@ -27,11 +27,11 @@ from typing import TypeAlias
 
 import trio
 
-from dynamo_py.coordinator.replicas.quorum import majority
+from dynamo_py.background.recovery.reporter import REPORT_S
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.recovery.reporter import REPORT_S
+from dynamo_py.requests.coordinator.replicas.quorum import majority
+from dynamo_py.requests.strong.lock_embargo import DRIFT, TTL_S_MIN
 from dynamo_py.runtime.lifetimes import for_each, in_parallel
-from dynamo_py.strong.lock_embargo import DRIFT, TTL_S_MIN
 from dynamo_py.testing.checkers import ALWAYS, WITHIN_BOUNDS
 from dynamo_py.testing.checkers.cluster import (
     check_all_is_decided,

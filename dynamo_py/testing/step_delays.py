@@ -18,10 +18,10 @@ import trio
 
 from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.coordinator import Coordinator
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.requests.coordinator.coordinator import Coordinator
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.strong.transactions.steps import StepRunner
 from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.virtual_time import host_of
 from dynamo_py.testing.simulation import Simulation

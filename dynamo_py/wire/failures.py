@@ -14,7 +14,7 @@ import msgspec
 
 from dynamo_py import errors
 from dynamo_py.errors import DynamoError, Outcome, ProtocolError
-from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX, one_line, shortened
+from dynamo_py.runtime.observability.printable import MESSAGE_CHARACTERS_MAX, one_line, shortened
 from dynamo_py.wire.messages import Failure
 
 _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {

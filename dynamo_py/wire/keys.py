@@ -10,7 +10,7 @@ from hashlib import blake2b
 
 from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, without_frames
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 
 SEPARATOR = b"\0"
 SHORT_KEY_BYTES_MAX = 128

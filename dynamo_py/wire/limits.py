@@ -13,7 +13,7 @@ from dynamo_py.causality.data_types import DATA_TYPES, decode_change
 from dynamo_py.causality.siblings import TIMES_FIELD
 from dynamo_py.config import LARGE_VALUE_BYTES, VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.client.finding import FILTERS_MAX, Find
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Put

@@ -24,7 +24,7 @@ from dynamo_py.errors import (
     QuorumNotMet,
     WrongState,
 )
-from dynamo_py.replica.expiry import with_new_expiry
+from dynamo_py.storage.replica.expiry import with_new_expiry
 from dynamo_py.wire.keys import routing_key
 
 CLIENTS = 4

@@ -21,8 +21,8 @@ from dynamo_py.causality import (
     with_fields,
 )
 from dynamo_py.causality.data_types import TYPE_FIELD
-from dynamo_py.replica.expiry import with_inherited_stamp, with_new_expiry
-from dynamo_py.replica.trees.repair_plan import reused_dots
+from dynamo_py.storage.replica.expiry import with_inherited_stamp, with_new_expiry
+from dynamo_py.storage.replica.trees.repair_plan import reused_dots
 
 
 def written(held: Record, at_ms: int, value: bytes | None = b"v", data_type: bytes = b"") -> Record:

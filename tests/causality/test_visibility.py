@@ -29,14 +29,14 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import WrongState
-from dynamo_py.replica.data_types import (
+from dynamo_py.storage.replica.data_types import (
     TypeDraft,
     amount_of,
     joined,
     kept,
     reject_sibling_of_data_type,
 )
-from dynamo_py.replica.expiry import with_inherited_stamp, with_new_expiry
+from dynamo_py.storage.replica.expiry import with_inherited_stamp, with_new_expiry
 
 EU, US = 10, 20
 ONE = Operation(amounts={"": 1})

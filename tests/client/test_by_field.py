@@ -14,8 +14,8 @@ from dynamo_py import UNCHANGED, ConditionFailed, InvalidRequest, PermissionDeni
 from dynamo_py.causality import decode_record, field_merge
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
-from dynamo_py.http.console.objects import _plain_values, dot_text
-from dynamo_py.replica.index.fields import MERGED_VALUES_MAX
+from dynamo_py.server.http.console.objects import _plain_values, dot_text
+from dynamo_py.storage.replica.index.fields import MERGED_VALUES_MAX
 from dynamo_py.testing import Simulation
 
 pydantic = pytest.importorskip("pydantic")

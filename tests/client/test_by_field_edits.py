@@ -21,8 +21,8 @@ from dynamo_py.client.updates.by_field import edits, merges, puts
 from dynamo_py.client.values.defaults import Origin, origins_of
 from dynamo_py.client.values.models import model_codec
 from dynamo_py.config import SIBLINGS_MAX
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.riak.objects import Objects
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.riak.objects import Objects
 from dynamo_py.testing import Simulation
 from simulated_regions import eventually
 

@@ -13,7 +13,7 @@ import trio
 import dynamo_py
 from dynamo_py import DeadlineExceeded, InvalidRequest, WrongState, aio, sync
 from dynamo_py.client.backends.on_threads import ThreadRuntime
-from dynamo_py.feed.watches import PrefixWatch
+from dynamo_py.requests.feed.watches import PrefixWatch
 
 PLENTY_S = 20
 

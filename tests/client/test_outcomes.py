@@ -15,8 +15,8 @@ from dyn_cli.framework.options import Settings
 from dyn_cli.main import run as run_command
 from dynamo_py import DynamoError, Overloaded, PermissionDenied, WrongState, open_node, sync
 from dynamo_py.client.bucket import Bucket, Store
-from dynamo_py.coordinator.get import GetCoordinator
 from dynamo_py.embedded.requests import EmbeddedRequests
+from dynamo_py.requests.coordinator.get import GetCoordinator
 from dynamo_py.server.admin import fencing_requests, region_requests
 from dynamo_py.server.admin.draining import Draining
 from dynamo_py.server.clients.tasks import ClientTasks

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.store import OnCommit
 from dynamo_py.storage.engine import ALL_KEYS, Address, KeyRange, RowChange, RowPage, Space
+from dynamo_py.storage.replica.store import OnCommit
 
 
 class HeldStore:

@@ -34,16 +34,16 @@ from dynamo_py.cluster.maps.members import MEMBER, MemberMap
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.batch import CoordinatorDependencies
-from dynamo_py.coordinator.coordinator import Coordinator, RequestRouting
-from dynamo_py.coordinator.forwarding import Forwarding
-from dynamo_py.coordinator.home import HomeForwarding
-from dynamo_py.coordinator.planning import BatchPlanner
-from dynamo_py.coordinator.replicas.in_flight import InFlight
-from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, StorageError
-from dynamo_py.observability.unexpected_errors import raise_again
+from dynamo_py.requests.coordinator.batch import CoordinatorDependencies
+from dynamo_py.requests.coordinator.coordinator import Coordinator, RequestRouting
+from dynamo_py.requests.coordinator.forwarding import Forwarding
+from dynamo_py.requests.coordinator.home import HomeForwarding
+from dynamo_py.requests.coordinator.planning import BatchPlanner
+from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
+from dynamo_py.requests.coordinator.slow_requests import SlowRequests
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.runtime.observability.unexpected_errors import raise_again
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Quorum
 from dynamo_py.wire.messages import Message

@@ -12,9 +12,9 @@ import trio
 
 from builders import idle_phases
 from dynamo_py.config import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from dynamo_py.coordinator.batch import Batch
-from dynamo_py.coordinator.retries import PlacementChanged, RetryAlone
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, QuorumNotMet
+from dynamo_py.requests.coordinator.batch import Batch
+from dynamo_py.requests.coordinator.retries import PlacementChanged, RetryAlone
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.peer.replicas import (
     BATCH_BYTES_MAX,

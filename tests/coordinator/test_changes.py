@@ -10,10 +10,10 @@ import trio
 from dynamo_py.causality.data_types import Operation, encode_change
 from dynamo_py.causality.write_ids import MARKER
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator import changes
-from dynamo_py.coordinator.batch import Outcomes
-from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.requests.coordinator import changes
+from dynamo_py.requests.coordinator.batch import Outcomes
+from dynamo_py.requests.coordinator.retries import PlacementChanged
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaPut, ReplicaPuts

@@ -13,7 +13,6 @@ from dynamo_py.causality.attempts import ATTEMPTS_MAX
 from dynamo_py.causality.data_types import Operation, encode_change
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
-from dynamo_py.coordinator.forwarding import FORWARD_S
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -25,6 +24,7 @@ from dynamo_py.errors import (
     SyncFailed,
     WrongState,
 )
+from dynamo_py.requests.coordinator.forwarding import FORWARD_S
 from dynamo_py.wire.client.values import Get, Put, Quorum, Scan, Stored
 from dynamo_py.wire.levels import UNKNOWN_LEVEL
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaPut

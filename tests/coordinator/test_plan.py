@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.coordinator.replicas.quorum import (
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.requests.coordinator.replicas.quorum import (
     Needs,
     majority,
     needs_of_get,
     needs_of_put,
     retry_read_quorum,
 )
-from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.values import ALL, MAJORITY, Quorum
 
 N = st.integers(1, 16)

@@ -20,7 +20,8 @@ from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of, with_fields
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.scan import (
+from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet
+from dynamo_py.requests.coordinator.scan import (
     EMPTY_PAGES_MAX,
     LIMIT_MAX,
     PACED_ROWS_MIN,
@@ -28,7 +29,6 @@ from dynamo_py.coordinator.scan import (
     VOTE_S,
     ScanCoordinator,
 )
-from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet
 from dynamo_py.wire.client.values import ALL, Quorum, Scan
 from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
 

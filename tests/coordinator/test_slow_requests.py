@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_py.coordinator.slow_requests import KEYS_MAX, SLOW_S, SlowRequests, Timeline
+from dynamo_py.requests.coordinator.slow_requests import KEYS_MAX, SLOW_S, SlowRequests, Timeline
 
 
 def trail_of(took_s: float, *, what: str = "get") -> Timeline:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.cluster.failure_units import ReplicaMachines
-from dynamo_py.coordinator.replicas.quorum import GetTally, Needs, PutTally
+from dynamo_py.requests.coordinator.replicas.quorum import GetTally, Needs, PutTally
 
 PRIMARIES = (b"p0", b"p1", b"p2", b"p3")
 FALLBACKS = (b"f0", b"f1", b"f2")

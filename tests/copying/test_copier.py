@@ -6,9 +6,9 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 from builders import build_context
-from dynamo_py.copying.copier import PartitionCopier
-from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
-from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
+from dynamo_py.background.copying.copier import PartitionCopier
+from dynamo_py.background.repair.anti_entropy.exchange import ExchangeOutcome
+from dynamo_py.background.repair.anti_entropy.root_comparison import RootComparison
 from proposals import NO_DISPLACED, NO_LOSSES
 
 

@@ -10,14 +10,14 @@ import pytest
 import trio
 
 from builders import build_context
-from dynamo_py.copying import proposal_handover
-from dynamo_py.copying.departing_logs import DepartingLogs
-from dynamo_py.copying.former_logs import FormerLogs
-from dynamo_py.copying.log_handover import LogHandover
-from dynamo_py.copying.proposal_handover import ProposalHandover
+from dynamo_py.background.copying import proposal_handover
+from dynamo_py.background.copying.departing_logs import DepartingLogs
+from dynamo_py.background.copying.former_logs import FormerLogs
+from dynamo_py.background.copying.log_handover import LogHandover
+from dynamo_py.background.copying.proposal_handover import ProposalHandover
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.change_log.rows import Coverage
+from dynamo_py.storage.replica.change_log.log import ChangeLog
+from dynamo_py.storage.replica.change_log.rows import Coverage
 from dynamo_py.wire.peer.change_log import LogsTaken
 from home_node import make_home, node  # noqa: F401
 from planted_bugs import with_planted_bugs

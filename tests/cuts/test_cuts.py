@@ -15,11 +15,11 @@ from dynamo_py.backup.cuts import held_cut
 from dynamo_py.causality import decode_record
 from dynamo_py.client.arguments import access_of
 from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
-from dynamo_py.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE, ReplyGate
-from dynamo_py.cuts.requests import USER_CUTS_MAX
-from dynamo_py.replica import snapshots
+from dynamo_py.requests.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE, ReplyGate
+from dynamo_py.requests.cuts.requests import USER_CUTS_MAX
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.storage.replica import snapshots
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.changes import FeedPosition, ReadChanges

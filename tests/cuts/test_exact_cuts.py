@@ -12,14 +12,14 @@ import trio
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.client.snapshots.reader import CutReader
-from dynamo_py.cuts import requests, settling
-from dynamo_py.cuts.gate import BURST_S, EXACT_FACTOR, PAUSE_S_MAX, USER_SHARE
-from dynamo_py.cuts.resolution import candidate_of
 from dynamo_py.errors import InvalidRequest, Overloaded, SnapshotLost, WrongState
-from dynamo_py.replica import snapshots
+from dynamo_py.requests.cuts import requests, settling
+from dynamo_py.requests.cuts.gate import BURST_S, EXACT_FACTOR, PAUSE_S_MAX, USER_SHARE
+from dynamo_py.requests.cuts.resolution import candidate_of
+from dynamo_py.requests.strong.proposals import Proposals
+from dynamo_py.requests.strong.transactions.steps import StepRunner
 from dynamo_py.runtime.lifetimes import background, for_each
-from dynamo_py.strong.proposals import Proposals
-from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.storage.replica import snapshots
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cuts import OpenSnapshot, ReleaseCut, TakeCut
 from dynamo_py.wire.client.values import Quorum, Scan

@@ -16,8 +16,8 @@ import pytest
 from dynamo_py.causality import Dot, Record, VersionVector, encode_record
 from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.version_vector import ORDERED
-from dynamo_py.cuts.resolution import candidate_of, continues
-from dynamo_py.strong.ballots import COUNT_BITS
+from dynamo_py.requests.cuts.resolution import candidate_of, continues
+from dynamo_py.requests.strong.ballots import COUNT_BITS
 from dynamo_py.wire.peer.snapshots import UnsettledState
 
 KEYS = "xy"

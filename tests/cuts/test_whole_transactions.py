@@ -18,13 +18,13 @@ from dynamo_py.backup.chains.times import state_at
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.client.scans.whole_buckets import RecordPages
-from dynamo_py.coordinator.scan import ScanCoordinator
-from dynamo_py.cuts import coordinator, requests
 from dynamo_py.errors import DynamoError, QuorumNotMet, WrongState
-from dynamo_py.replica.tombstones.due_index import DueIndex
-from dynamo_py.strong.proposals import Proposals
-from dynamo_py.strong.transactions.steps import StepRunner
-from dynamo_py.strong.transactions.unfinished import UnfinishedKeys
+from dynamo_py.requests.coordinator.scan import ScanCoordinator
+from dynamo_py.requests.cuts import coordinator, requests
+from dynamo_py.requests.strong.proposals import Proposals
+from dynamo_py.requests.strong.transactions.steps import StepRunner
+from dynamo_py.requests.strong.transactions.unfinished import UnfinishedKeys
+from dynamo_py.storage.replica.tombstones.due_index import DueIndex
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.changes import FeedPosition, ReadChanges
 from dynamo_py.wire.client.cuts import TakeCut

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.diagnosis.findings import Finding
+from dynamo_py.server.diagnosis.findings import Finding
 from tests.diagnosis.test_shape import check_shape
 
 

@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from dynamo_py.cluster.view import NodeView
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.node.vitals.links import LinkMeter
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.situation import Situation
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.client.vitals import TLS, ExpiringCertificate, FailedContact, RejectedPeer
 from dynamo_py.wire.levels import decode_terms

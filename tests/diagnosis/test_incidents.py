@@ -14,12 +14,6 @@ from msgspec.structs import replace
 
 from dyn_cli.cluster.repair import _check
 from dynamo_py.config import SIBLINGS_MAX, SecurityConfig
-from dynamo_py.diagnosis import stopping
-from dynamo_py.diagnosis.bundle import inputs_of
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.examination import examine
-from dynamo_py.diagnosis.findings import Severity
-from dynamo_py.diagnosis.situation import STARTING_MS
 from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
@@ -32,6 +26,12 @@ from dynamo_py.errors import (
 )
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.server.admin.administration import Administration
+from dynamo_py.server.diagnosis import stopping
+from dynamo_py.server.diagnosis.bundle import inputs_of
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.examination import examine
+from dynamo_py.server.diagnosis.findings import Severity
+from dynamo_py.server.diagnosis.situation import STARTING_MS
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.scrub import Integrity, StorePart
 from dynamo_py.testing import Simulation
@@ -767,8 +767,8 @@ def test_finds_that_keep_reading_without_a_match_and_a_missing_index_name_the_bu
         assert rejected.evidence.endswith("in bucket orders; orders has no index of city")
 
     # Shorten the pages, so that a small bucket is enough.
-    monkeypatch.setattr("dynamo_py.coordinator.multi_key.find.EMPTY_PAGES_MAX", 0)
-    monkeypatch.setattr("dynamo_py.coordinator.multi_key.find.LIMIT_MAX", 4)
+    monkeypatch.setattr("dynamo_py.requests.coordinator.multi_key.find.EMPTY_PAGES_MAX", 0)
+    monkeypatch.setattr("dynamo_py.requests.coordinator.multi_key.find.LIMIT_MAX", 4)
     simulation(nodes=3, partitions=8).run(main)
 
 
@@ -815,7 +815,7 @@ def test_a_set_at_its_size_limit_is_named_with_the_limit(monkeypatch):
         assert first.culprit == "key followers/star"
         assert first.evidence.endswith("; a set has at most 100 bytes")
 
-    monkeypatch.setattr("dynamo_py.replica.data_types.STATE_BYTES_MAX", 100)
+    monkeypatch.setattr("dynamo_py.storage.replica.data_types.STATE_BYTES_MAX", 100)
     simulation(nodes=3, partitions=8).run(main)
 
 

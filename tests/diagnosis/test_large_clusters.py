@@ -8,13 +8,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dynamo_py.cluster.view import NodeView
-from dynamo_py.diagnosis.condensing import condensed_findings
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.examination import probed
-from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.summary import summarize
 from dynamo_py.node.vitals.links import PINGS_MIN, LinkMeter
 from dynamo_py.runtime.environment import PathStats
+from dynamo_py.server.diagnosis.condensing import condensed_findings
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.examination import probed
+from dynamo_py.server.diagnosis.situation import Situation
+from dynamo_py.server.diagnosis.summary import summarize
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.client.vitals import DiskVitals, LinkVitals, Vitals
 from tests.diagnosis.test_rules import member, report

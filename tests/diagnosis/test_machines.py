@@ -10,12 +10,12 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.config import SecurityConfig
-from dynamo_py.diagnosis.condensing import condensed_findings
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.summary import summarize
-from dynamo_py.security.authority import Authority
-from dynamo_py.security.private_files import write_private
+from dynamo_py.net.security.authority import Authority
+from dynamo_py.net.security.private_files import write_private
+from dynamo_py.server.diagnosis.condensing import condensed_findings
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.situation import Situation
+from dynamo_py.server.diagnosis.summary import summarize
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.cluster import Status

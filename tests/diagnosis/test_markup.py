@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_py.diagnosis import rules
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.summary import summarize
+from dynamo_py.server.diagnosis import rules
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.situation import Situation
+from dynamo_py.server.diagnosis.summary import summarize
 from dynamo_py.wire.client.activity import BucketUsage, HeldLock, KeyClient, KeyFigure, NodeActivity
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.client.vitals import DiskVitals, ExpiringCertificate, LinkVitals

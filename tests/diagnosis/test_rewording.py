@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dynamo_py.diagnosis.condensing import summed_token_waits
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.findings import Code
-from dynamo_py.diagnosis.situation import Situation
+from dynamo_py.server.diagnosis.condensing import summed_token_waits
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.findings import Code
+from dynamo_py.server.diagnosis.situation import Situation
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 from dynamo_py.wire.client.vitals import Concern, ExpiringCertificate, NodeVitals
 from dynamo_py.wire.reasons import sentences

@@ -7,10 +7,10 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.words import key_command
 from dynamo_py.node.vitals.disk import steady_fall
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.situation import Situation
+from dynamo_py.server.diagnosis.words import key_command
 from dynamo_py.wire.client.activity import (
     BucketUsage,
     ClientLoad,

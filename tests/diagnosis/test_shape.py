@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_py import diagnosis
-from dynamo_py.diagnosis.findings import FACTS_MAX, Code, Finding, Severity
-from dynamo_py.diagnosis.markup import lines
+from dynamo_py.server import diagnosis
+from dynamo_py.server.diagnosis.findings import FACTS_MAX, Code, Finding, Severity
+from dynamo_py.server.diagnosis.markup import lines
 
 SENTENCE_WORDS_MAX = 10
 FACT_WORDS_MAX = 45

@@ -7,17 +7,17 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from dynamo_py.diagnosis.bundle import inputs_of
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.distances import slower_link
-from dynamo_py.diagnosis.findings import Severity
-from dynamo_py.diagnosis.situation import Situation
 from dynamo_py.node.connection_problems import ConnectionProblems
 from dynamo_py.node.vitals.disk import CommitStalls
 from dynamo_py.node.vitals.meter import recent_pauses
-from dynamo_py.observability.histogram import Histogram
 from dynamo_py.runtime.loop.timers import LoopLag
+from dynamo_py.runtime.observability.histogram import Histogram
 from dynamo_py.server.clients.recent_problems import RecentProblems
+from dynamo_py.server.diagnosis.bundle import inputs_of
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.distances import slower_link
+from dynamo_py.server.diagnosis.findings import Severity
+from dynamo_py.server.diagnosis.situation import Situation
 from dynamo_py.wire.client.activity import ClientLoad, NodeActivity
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.client.vitals import (

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from dynamo_py.diagnosis.situation import Situation
-from dynamo_py.diagnosis.summary import Summary, Tone, starting, summarize
+from dynamo_py.server.diagnosis.situation import Situation
+from dynamo_py.server.diagnosis.summary import Summary, Tone, starting, summarize
 from dynamo_py.wire.client.cluster import (
     HintFigures,
     HintsKept,

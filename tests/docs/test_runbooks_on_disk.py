@@ -22,11 +22,11 @@ import pytest
 from certificates import new_authority, write_node
 from dyn_cli.dev.state import PORT_STEP
 from dyn_cli.main import run
-from dynamo_py.coordinator import slow_requests
 from dynamo_py.errors import DynamoError, StorageError, WrongState
-from dynamo_py.http.protocol import connection
+from dynamo_py.net.security import node_security
 from dynamo_py.net.tcp.sockets import split_address
-from dynamo_py.security import node_security
+from dynamo_py.requests.coordinator import slow_requests
+from dynamo_py.server.http.protocol import connection
 from dynamo_py.sync import EmbeddedNode, open_node
 from ports import address_for_restarts, free_ports
 

@@ -19,9 +19,9 @@ import trio
 
 import dynamo_py
 from dynamo_py.node.salvage import salvage
-from dynamo_py.strong.transactions.single_node import SingleNodeCommits
-from dynamo_py.strong.transactions.steps import StepRunner
-from dynamo_py.strong.transactions.unfinished import UnfinishedKeys
+from dynamo_py.requests.strong.transactions.single_node import SingleNodeCommits
+from dynamo_py.requests.strong.transactions.steps import StepRunner
+from dynamo_py.requests.strong.transactions.unfinished import UnfinishedKeys
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import RELEASES
 from feeds import cursor_now, read_all
@@ -117,7 +117,7 @@ LATE_RETRY = """
 import random
 from dynamo_py.causality import HybridClock, Minter
 from dynamo_py.errors import DeadlineExceeded
-from dynamo_py.replica.writes import RecordMaker, Write
+from dynamo_py.storage.replica.writes import RecordMaker, Write
 
 maker = RecordMaker(Minter(random.Random(0)), HybridClock(lambda: 2000), wall_ms=lambda: 2000)
 record, retry = None, Write(None, b"v", b"r" * 16, True, 0, begun_ms=1000)

@@ -23,11 +23,11 @@ import dynamo_py
 from dynamo_py import aio, sync
 from dynamo_py.embedded.sharing import directory
 from dynamo_py.errors import WrongState
-from dynamo_py.observability import deferred_log
-from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.application.node_threads import serving_node
+from dynamo_py.runtime.observability import deferred_log
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.process_lock import is_locked
+from dynamo_py.storage.replica.replica import Replica
 from pytest_dynamo_py.stores import MemoryNode, MemoryStore
 
 PLENTY_S = 60

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 import dynamo_py
 from dynamo_py import aio, sync
-from dynamo_py.coordinator.get import GetGroup
 from dynamo_py.embedded.inline import interpreter_lock
 from dynamo_py.embedded.inline.requests import GETS_BETWEEN_YIELDS
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest, WrongState
+from dynamo_py.requests.coordinator.get import GetGroup
 from dynamo_py.storage.inline_reads import reader
 from dynamo_py.storage.inline_reads.publisher import IndexPublisher
 from studies import inline_reads

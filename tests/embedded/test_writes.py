@@ -12,7 +12,6 @@ import pytest
 import trio
 
 from dynamo_py import Store, open_node, open_store, sync
-from dynamo_py.coordinator.get import GetCoordinator
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import (
     ConditionFailed,
@@ -21,6 +20,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     QuorumNotMet,
 )
+from dynamo_py.requests.coordinator.get import GetCoordinator
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.loop import uring
 from dynamo_py.server.clients.committed_reads import CommittedReads

@@ -9,9 +9,13 @@ import pytest
 
 from dynamo_py.client.changes.cursors import CursorCodec
 from dynamo_py.config import PARTITIONS_MAX
-from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.feed.attendance import ATTENDANCE_ENTRIES_MAX, decode_attendance, encode_attendance
-from dynamo_py.feed.sweep import LogState, Sweep, Verdict, promised_by, started, verdict_of
+from dynamo_py.requests.coordinator.replicas.quorum import majority
+from dynamo_py.requests.feed.attendance import (
+    ATTENDANCE_ENTRIES_MAX,
+    decode_attendance,
+    encode_attendance,
+)
+from dynamo_py.requests.feed.sweep import LogState, Sweep, Verdict, promised_by, started, verdict_of
 from dynamo_py.wire.bitmaps import bitmap_of
 from dynamo_py.wire.client.changes import Backlog, FeedPosition, SweepOffset
 

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 import trio
 
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.feed.sharing import EMPTY_S_MAX, PAUSE_S_MAX
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.feed.sharing import EMPTY_S_MAX, PAUSE_S_MAX
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.wire.peer.change_log import GetLogTime, ListChanges, ReadStates, WatchLog
 from simulated_feeds import simulated

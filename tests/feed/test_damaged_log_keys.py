@@ -8,9 +8,9 @@ from itertools import islice
 import pytest
 
 from damaged_stores import replace_bytes
-from dynamo_py.replica.change_log.rows import CHANGES, scan_rows
 from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.replica.change_log.rows import CHANGES, scan_rows
 
 
 @pytest.mark.parametrize("is_reversed", [False, True])

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from builders import build_context
-from dynamo_py.copying.departing_logs import DepartingLogs
-from dynamo_py.replica.change_log.clock import LogClock
-from dynamo_py.replica.change_log.rows import Coverage
+from dynamo_py.background.copying.departing_logs import DepartingLogs
+from dynamo_py.storage.replica.change_log.clock import LogClock
+from dynamo_py.storage.replica.change_log.rows import Coverage
 from dynamo_py.wire.peer.change_log import LogEntries
 
 

@@ -10,7 +10,7 @@ import trio
 
 from dynamo_py import CursorExpired, InvalidRequest, NodeUnavailable, QuorumNotMet
 from dynamo_py.client.changes.cursors import CursorCodec
-from dynamo_py.feed.listing import SORTED_ENTRIES
+from dynamo_py.requests.feed.listing import SORTED_ENTRIES
 from dynamo_py.wire.client.changes import Backlog, FeedPosition, ReadChanges, SweepOffset
 from dynamo_py.wire.frames import FRAME_BYTES_MAX
 from dynamo_py.wire.peer.replicas import ReplicaPut
@@ -92,7 +92,7 @@ async def test_entries_stay_readable_while_their_packed_row_is_being_committed(s
         return apply(*args, **options)
 
     with (
-        patch("dynamo_py.replica.change_log.entries.JOURNAL_BYTES_MAX", 0),
+        patch("dynamo_py.storage.replica.change_log.entries.JOURNAL_BYTES_MAX", 0),
         patch.object(store.engine, "apply", read_and_apply),
     ):
         await bucket.put("second", 1)

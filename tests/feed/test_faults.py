@@ -8,12 +8,12 @@ import pytest
 import trio
 
 from dynamo_py import CursorExpired, DynamoError, WrongState
+from dynamo_py.background.upkeep.log_trimming import CHECK_S
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.changes.cursors import CursorCodec
-from dynamo_py.feed.coordinator import CLOCK_LEAD_MAX
-from dynamo_py.replica.change_log.clock import PROMISE_AHEAD
+from dynamo_py.requests.feed.coordinator import CLOCK_LEAD_MAX
+from dynamo_py.storage.replica.change_log.clock import PROMISE_AHEAD
 from dynamo_py.testing.machines.clocks import EPOCH_MS
-from dynamo_py.upkeep.log_trimming import CHECK_S
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_CHANGES
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, is_expired, read_all

@@ -9,8 +9,8 @@ import trio
 
 from dynamo_py import CursorExpired, InvalidRequest, NodeUnavailable, QuorumNotMet
 from dynamo_py.client.changes.cursors import CursorCodec
-from dynamo_py.feed import coordinator
-from dynamo_py.strong.coordinator import CHOSEN_S
+from dynamo_py.requests.feed import coordinator
+from dynamo_py.requests.strong.coordinator import CHOSEN_S
 from dynamo_py.wire.client.changes import ExpireCursors, FeedPosition
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all

@@ -11,13 +11,13 @@ import pytest
 import trio
 
 from dynamo_py import CursorExpired, QuorumNotMet
-from dynamo_py.copying.departing_logs import DepartingLogs
-from dynamo_py.copying.log_handover import LogHandover
+from dynamo_py.background.copying.departing_logs import DepartingLogs
+from dynamo_py.background.copying.log_handover import LogHandover
+from dynamo_py.background.ownership_transfer.receiver import KEEP_S
+from dynamo_py.background.ownership_transfer.sender import TransferSender
+from dynamo_py.background.ownership_transfer.target_ring import TargetRing
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.ownership_transfer.receiver import KEEP_S
-from dynamo_py.ownership_transfer.sender import TransferSender
-from dynamo_py.ownership_transfer.target_ring import TargetRing
-from dynamo_py.replica.change_log.rows import is_within
+from dynamo_py.storage.replica.change_log.rows import is_within
 from dynamo_py.wire.levels import LEVEL_WITH_CHANGES
 from feeds import cursor_now, is_expired, read_all
 from simulated_feeds import fill, grow, rolling_restart, simulated, until

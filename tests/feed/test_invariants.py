@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_py.backup.cuts import held_cut
-from dynamo_py.replica.change_log.rows import Coverage
+from dynamo_py.storage.replica.change_log.rows import Coverage
 from simulated_feeds import fill, simulated
 
 

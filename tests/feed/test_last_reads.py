@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dynamo_py.client.changes.cursors import CursorCodec
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.feed.requests import LogRequests
+from dynamo_py.requests.feed.requests import LogRequests
 from dynamo_py.wire.client.changes import FeedPosition, ReadChanges
 from feeds import is_expired, read_all
 from simulated_feeds import fill, grow, roll_back_all, rolling_restart, simulated, until

@@ -7,10 +7,10 @@ import random
 
 import pytest
 
-from dynamo_py.replica.change_log.log import ChangeLog
-from dynamo_py.replica.changes import RecordChange
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.change_log.log import ChangeLog
+from dynamo_py.storage.replica.changes import RecordChange
 from dynamo_py.testing.small_bounds import small_bounds
 
 PARTITIONS = range(4)

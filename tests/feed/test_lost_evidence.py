@@ -10,8 +10,8 @@ import trio
 from dynamo_py import CursorExpired, QuorumNotMet
 from dynamo_py.causality import timestamp_at
 from dynamo_py.client.changes.reader import FeedReader, ReaderLimits
-from dynamo_py.feed.states import read_states
-from dynamo_py.feed.sweep import Sweep, started
+from dynamo_py.requests.feed.states import read_states
+from dynamo_py.requests.feed.sweep import Sweep, started
 from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition, ReadChanges
 from feeds import cursor_now, is_expired, read_all
 from simulated_feeds import fill, grow, roll_back_all, rolling_restart, simulated, until
@@ -23,7 +23,7 @@ KEYS = 24
 def witnesses(request, monkeypatch):
     """Run a test again with cursors that have no attendance, like those of release 0.4."""
     if request.param == "inferred":
-        monkeypatch.setattr("dynamo_py.feed.sweep.encode_attendance", lambda attendance: [])
+        monkeypatch.setattr("dynamo_py.requests.feed.sweep.encode_attendance", lambda _: [])
 
 
 async def mark_restored(sim):
@@ -346,7 +346,7 @@ async def cursor_after_n1_hangs(sim, cursor):
     await trio.sleep(10)
     async with sim.client("reader") as reader:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("dynamo_py.feed.coordinator.read_states", hang_and_read)
+            patch.setattr("dynamo_py.requests.feed.coordinator.read_states", hang_and_read)
             feed = reader.bucket("b").changes(cursor)
             await feed.poll(20)
     sim.resume(1)

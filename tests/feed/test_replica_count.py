@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py import CursorExpired
-from dynamo_py.copying.departing_logs import DepartingLogs
+from dynamo_py.background.copying.departing_logs import DepartingLogs
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
 from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated

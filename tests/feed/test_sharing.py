@@ -11,10 +11,10 @@ import trio
 from dynamo_py import CursorExpired
 from dynamo_py.client.changes.cursors import CursorCodec
 from dynamo_py.client.changes.reader import decode_page
-from dynamo_py.feed import sharing
-from dynamo_py.feed.coordinator import FeedCoordinator, _PageReader
-from dynamo_py.feed.sharing import READS_MAX
 from dynamo_py.net.links import link
+from dynamo_py.requests.feed import sharing
+from dynamo_py.requests.feed.coordinator import FeedCoordinator, _PageReader
+from dynamo_py.requests.feed.sharing import READS_MAX
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.server.clients.page_turns import TURNS_MAX
 from dynamo_py.wire.client.changes import ChangePage, ExpireCursors, FollowChanges, ReadChanges

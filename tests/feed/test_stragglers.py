@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from dynamo_py.client.changes.reader import FeedReader, ReaderLimits
-from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.feed.rounds import ROUND_SHARE, STRAGGLER_S, Rounds
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.feed.rounds import ROUND_SHARE, STRAGGLER_S, Rounds
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.messages import Done

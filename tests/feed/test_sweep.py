@@ -6,8 +6,8 @@ from itertools import combinations, product
 
 import pytest
 
-from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.feed.sweep import LogState, Sweep, Verdict, verdict_of
+from dynamo_py.requests.coordinator.replicas.quorum import majority
+from dynamo_py.requests.feed.sweep import LogState, Sweep, Verdict, verdict_of
 from dynamo_py.wire.client.changes import BACKLOG_TIMES_MAX, Backlog, FeedPosition
 
 NODE = bytes(16)

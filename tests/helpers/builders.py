@@ -10,23 +10,22 @@ from types import SimpleNamespace
 from typing import Any
 
 from dynamo_py.background.context import BackgroundContext
+from dynamo_py.background.repair.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_trio import TrioRuntime
 from dynamo_py.client.transport.client import StoreClient
 from dynamo_py.client.transport.connector import Connector
 from dynamo_py.cluster.joining.ports import Ports
-from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.net.links.intake import Intake
 from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import HandshakeChecks, Listener
-from dynamo_py.observability.unexpected_errors import raise_again
-from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
-from dynamo_py.replica.replica import DerivedState, Replica
+from dynamo_py.net.security.node_security import NodeSecurity
+from dynamo_py.requests.cuts.gate import ReplyGate
 from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.security.node_security import NodeSecurity
+from dynamo_py.runtime.observability.unexpected_errors import raise_again
 from dynamo_py.server.access.authentication import Authentication
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.recent_problems import RecentProblems
@@ -35,6 +34,7 @@ from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.storage.prefetch import Prefetcher
+from dynamo_py.storage.replica.replica import DerivedState, Replica
 
 NO_ERASER: Any = SimpleNamespace(
     may_erase=lambda *_: False,

@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import NameOID
 
-from dynamo_py.security.authority import Authority, Signed, new_key
-from dynamo_py.security.node_names import NODE_NAMES
-from dynamo_py.security.private_files import write_private
+from dynamo_py.net.security.authority import Authority, Signed, new_key
+from dynamo_py.net.security.node_names import NODE_NAMES
+from dynamo_py.net.security.private_files import write_private
 
 HOSTS = ("localhost", "127.0.0.1", "spiffe://test/node")
 """What the certificate of a test's nodes names; the last name makes it one of a node."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from dynamo_py.recovery.discard import Evidence
-from dynamo_py.recovery.last_replica_rules import HeldReplicas, HolderFacts
-from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.background.recovery.discard import Evidence
+from dynamo_py.background.recovery.last_replica_rules import HeldReplicas, HolderFacts
+from dynamo_py.storage.replica.trees.trees import Trees
 from indexes import empty_index
 
 

@@ -14,6 +14,9 @@ import trio
 import trio.testing
 
 from builders import build_committer, build_context, build_replica
+from dynamo_py.background.ownership_transfer.sender import TransferSender
+from dynamo_py.background.ownership_transfer.target_ring import TargetRing
+from dynamo_py.background.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import Dot, HybridClock, Minter, Record, Sibling, encode_record, vector_of
 from dynamo_py.cluster.maps.members import MEMBER, REMOVED, MemberMap
@@ -21,12 +24,9 @@ from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.state import ClusterState, founding_table
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
 from dynamo_py.errors import StorageError
-from dynamo_py.ownership_transfer.sender import TransferSender
-from dynamo_py.ownership_transfer.target_ring import TargetRing
-from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
-from dynamo_py.replica.trees.trees import Trees
-from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.trees.trees import Trees
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaAcks

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dynamo_py.replica.index.index import Index
-from dynamo_py.replica.index.index_parts import IndexParts
-from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.replica.index.index import Index
+from dynamo_py.storage.replica.index.index_parts import IndexParts
+from dynamo_py.storage.replica.store import RowStore
 
 
 def empty_index(store: RowStore) -> Index:

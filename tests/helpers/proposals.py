@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
+from dynamo_py.requests.strong.ballots import Promise
 from dynamo_py.runtime.callbacks import ignore
-from dynamo_py.strong.ballots import Promise
 
 
 async def _take_over(source: bytes, partitions: Any) -> Any:

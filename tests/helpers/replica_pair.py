@@ -15,6 +15,8 @@ import trio.testing
 
 from builders import build_committer, build_leaf_reader, build_replica, build_replica_requests
 from dynamo_py.background.context import BackgroundContext
+from dynamo_py.background.repair.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
+from dynamo_py.background.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import (
     NOTHING_SEEN,
@@ -27,19 +29,17 @@ from dynamo_py.causality import (
 from dynamo_py.cluster.maps.members import MEMBER, MemberMap
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import UP, ClusterView, NodeView, Placement
-from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.net.links.intake import Intake
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.repair.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
-from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
-from dynamo_py.replica.trees.trees import Trees
-from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.replica.writes import Write, Written
+from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
 from dynamo_py.ring import Ring
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.trees.trees import Trees
+from dynamo_py.storage.replica.voting import InSyncReplicas
+from dynamo_py.storage.replica.writes import Write, Written
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Message
@@ -173,7 +173,7 @@ class ReplicaPair:
         wait_s: float,
         on_reply: OnReply,
     ) -> None:
-        """As `dynamo_py.coordinator.replicas.peers.Peers.ask`."""
+        """As `dynamo_py.requests.coordinator.replicas.peers.Peers.ask`."""
         self.asked.append(message)
         self.on_request(message)
         error = self.error_for(message)

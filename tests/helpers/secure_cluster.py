@@ -15,9 +15,9 @@ from certificates import HOSTS, new_authority, write_node, write_pair
 from dyn_cli.security.files import SecurityFiles
 from dynamo_py.client.bucket import Store
 from dynamo_py.config import SecurityConfig
-from dynamo_py.security.authority import DAYS, Authority
-from dynamo_py.security.node_keys import REVOKED
-from dynamo_py.security.node_names import NODE_NAMES
+from dynamo_py.net.security.authority import DAYS, Authority
+from dynamo_py.net.security.node_keys import REVOKED
+from dynamo_py.net.security.node_names import NODE_NAMES
 
 CARTS = b"carts\0alice"
 

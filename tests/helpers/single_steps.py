@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dynamo_py.errors import DynamoError, StorageError
-from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.store import OnCommit
-from dynamo_py.replica.writes import Write, Written
+from dynamo_py.storage.replica.replica import Replica
+from dynamo_py.storage.replica.store import OnCommit
+from dynamo_py.storage.replica.writes import Write, Written
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import trio
 
-from dynamo_py.strong.transactions.single_node import SingleNodeCommits
-from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.requests.strong.transactions.single_node import SingleNodeCommits
+from dynamo_py.requests.strong.transactions.steps import StepRunner
 
 
 async def meet_obstacle(commits, plan, deadline):

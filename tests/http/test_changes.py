@@ -14,8 +14,8 @@ import pytest
 
 from certificates import new_authority, write_node
 from dynamo_py import PermissionDenied, sync
-from dynamo_py.http import changes
-from dynamo_py.http.serving import event_streams, server
+from dynamo_py.server.http import changes
+from dynamo_py.server.http.serving import event_streams, server
 
 PLENTY_S = 20
 OPTIONS = {"partitions": 4, "listen": "127.0.0.1:0", "http_listen": "127.0.0.1:0"}

@@ -15,11 +15,11 @@ from cryptography import x509
 import dynamo_py
 from certificates import new_authority, write_node, write_pair
 from dynamo_py import sync
+from dynamo_py.net.security import node_security
+from dynamo_py.net.security.node_keys import REVOKED
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.net.tls import connection
 from dynamo_py.net.tls.core import HANDSHAKE
-from dynamo_py.security import node_security
-from dynamo_py.security.node_keys import REVOKED
 from dynamo_py.server.access import authentication
 
 PASSWORD = "correct horse battery"

@@ -6,8 +6,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import dynamo_py
-from dynamo_py.http.metrics import exposition
-from dynamo_py.observability.histogram import BOUNDS_S
+from dynamo_py.runtime.observability.histogram import BOUNDS_S
+from dynamo_py.server.http.metrics import exposition
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ from urllib.request import urlopen
 
 import pytest
 
-from dynamo_py.http.application import RESOURCES
-from dynamo_py.http.openapi import document_of
-from dynamo_py.http.serving.descriptions import HEADERS, PATH, QUERY
-from dynamo_py.http.serving.routes import Routes
+from dynamo_py.server.http.application import RESOURCES
+from dynamo_py.server.http.openapi import document_of
+from dynamo_py.server.http.serving.descriptions import HEADERS, PATH, QUERY
+from dynamo_py.server.http.serving.routes import Routes
 from dynamo_py.sync import open_node
 
 

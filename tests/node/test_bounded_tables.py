@@ -16,9 +16,9 @@ import trio
 import dynamo_py
 from dynamo_py.client.arguments import access_of
 from dynamo_py.errors import PermissionDenied
-from dynamo_py.replica.occupancy import Occupancy
 from dynamo_py.server.access import authentication
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.occupancy import Occupancy
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.testing.small_bounds import small_bounds
@@ -30,9 +30,9 @@ SMALL_TABLES = {
     "cluster.maps.versioned_map": {"DELETED_MAX": 0},
     "client.routing.lanes": {"CLOCKED_KEYS_MAX": 2},
     "net.tls.connection": {"SEEN_MAX": 2},
-    "regions.home.recent_changes": {"KEYS_MAX": 2},
-    "replica.occupancy": {"TRACKED_BUCKETS_MAX": 2},
-    "replica.trees.replica_tree": {"SPARSE_LEAVES_MAX": 0},
+    "background.regions.home.recent_changes": {"KEYS_MAX": 2},
+    "storage.replica.occupancy": {"TRACKED_BUCKETS_MAX": 2},
+    "storage.replica.trees.replica_tree": {"SPARSE_LEAVES_MAX": 0},
     "server.access.audit": {"LOGINS_MAX": 2},
     "server.access.audit_sharing": {"LINES_MAX": 2},
     "server.access.authentication": {"CACHED_PASSWORDS_MAX": 2, "FAILURES_KEPT_MAX": 2},
@@ -202,10 +202,10 @@ def test_no_table_of_a_node_keeps_many_long_keys():
     key_bytes, keys = 20_000, 12
     two_keys = {"KEYS_BYTES_MAX": 2 * key_bytes}
     bounds = {
-        "coordinator.slow_requests": {**two_keys, "SLOW_S": 0},
+        "requests.coordinator.slow_requests": {**two_keys, "SLOW_S": 0},
         "observability.rankings": two_keys,
         "regions.home.recent_changes": two_keys,
-        "replica.change_log.entries": {"JOURNAL_BYTES_MAX": key_bytes},
+        "storage.replica.change_log.entries": {"JOURNAL_BYTES_MAX": key_bytes},
         "replica.conflicts": two_keys,
         "replica.lease_ages": two_keys,
         "storage.row_cache": {"CACHE_BYTES_MAX": 2 * key_bytes},

@@ -13,16 +13,16 @@ import trio
 import dynamo_py
 from damaged_stores import move_log_into_tables, replace_bytes
 from dynamo_py import CursorExpired, Damaged
+from dynamo_py.background.scrub.scrubber import Scrubber
+from dynamo_py.background.upkeep.index_builder import IndexBuilder
 from dynamo_py.client.scrubbing import scrub
-from dynamo_py.replica.change_log import entries
-from dynamo_py.replica.change_log.clock import LogClock
-from dynamo_py.replica.change_log.rows import CHANGES, last_in, packed_key
-from dynamo_py.replica.index.index import ENTRIES, key_of_row
-from dynamo_py.replica.index.index_parts import IndexParts
-from dynamo_py.scrub.scrubber import Scrubber
 from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.replica.change_log import entries
+from dynamo_py.storage.replica.change_log.clock import LogClock
+from dynamo_py.storage.replica.change_log.rows import CHANGES, last_in, packed_key
+from dynamo_py.storage.replica.index.index import ENTRIES, key_of_row
+from dynamo_py.storage.replica.index.index_parts import IndexParts
 from dynamo_py.sync import open_node
-from dynamo_py.upkeep.index_builder import IndexBuilder
 
 KEYS = [f"k{number:02}" for number in range(30)]
 

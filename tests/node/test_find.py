@@ -11,11 +11,11 @@ import trio
 
 from dynamo_py.causality import EMPTY, Dot, Sibling, encode_record
 from dynamo_py.client.scans.conditions import ANY, find_message
-from dynamo_py.coordinator.multi_key import find as find_coordinator
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import InvalidRequest, NodeUnavailable
-from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX
-from dynamo_py.replica.index.index_parts import COMPLETE
+from dynamo_py.requests.coordinator.multi_key import find as find_coordinator
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.storage.replica.index.index import ENTRY_RECORDS_BYTES_MAX
+from dynamo_py.storage.replica.index.index_parts import COMPLETE
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.peer.replicas import ReplicaPut

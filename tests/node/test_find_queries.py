@@ -19,10 +19,10 @@ import trio
 
 import dynamo_py
 from dynamo_py.client.values.field_types import declared_types
-from dynamo_py.coordinator.multi_key import find as coordinator
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest
-from dynamo_py.replica.index import index, search
-from dynamo_py.replica.index.entries import TERM_BYTES_MAX
+from dynamo_py.requests.coordinator.multi_key import find as coordinator
+from dynamo_py.storage.replica.index import index, search
+from dynamo_py.storage.replica.index.entries import TERM_BYTES_MAX
 
 NOON = datetime(2027, 1, 5, 12, tzinfo=UTC)
 HALF = NOON + timedelta(seconds=0.5)

@@ -13,10 +13,10 @@ import pytest
 
 import dynamo_py
 from dynamo_py.client.scans.conditions import filters_of
-from dynamo_py.coordinator.multi_key import find as coordinator
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest
-from dynamo_py.replica.index import index
+from dynamo_py.requests.coordinator.multi_key import find as coordinator
+from dynamo_py.storage.replica.index import index
 from dynamo_py.wire.client.finding import Find
 
 ELEMENTS = [1, 1.0, True, "1", "x", ["x", 1], "2027-01-05T01:00:00+01:00", {}, None, []]

@@ -14,11 +14,11 @@ from backups import back_up, restore
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality import Dot, Sibling
 from dynamo_py.client.scans.conditions import find_message
-from dynamo_py.replica.index import index, search
-from dynamo_py.replica.index.entries import entry_of, split_entry
-from dynamo_py.replica.index.fields import IndexedFields
-from dynamo_py.replica.index.index import ENTRIES, ENTRIES_MAX, marker_of
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.index import index, search
+from dynamo_py.storage.replica.index.entries import entry_of, split_entry
+from dynamo_py.storage.replica.index.fields import IndexedFields
+from dynamo_py.storage.replica.index.index import ENTRIES, ENTRIES_MAX, marker_of
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.keys import bucket_prefix, routing_key

@@ -9,7 +9,7 @@ import trio
 
 import dynamo_py
 from dynamo_py.errors import DynamoError
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.testing import Simulation
 
 ROUNDS = 10

@@ -26,7 +26,7 @@ from dynamo_py.causality import (
     with_fields,
 )
 from dynamo_py.causality.data_types import Operation, TypeState, decode_state, encode_state
-from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.requests.coordinator.coordinator import Coordinator
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import split_routing_key
 

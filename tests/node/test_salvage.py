@@ -18,11 +18,11 @@ from dyn_cli.main import run
 from dynamo_py import CursorExpired, WrongState
 from dynamo_py.cluster.state import KEY
 from dynamo_py.node.salvage import salvage
-from dynamo_py.replica.roster.stored import roster_row
-from dynamo_py.replica.trees.tree_journal import TreeJournal, is_in_last_batch
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite import SqliteTables
+from dynamo_py.storage.replica.roster.stored import roster_row
+from dynamo_py.storage.replica.trees.tree_journal import TreeJournal, is_in_last_batch
 from dynamo_py.sync import open_node
 from dynamo_py.wire.peer.roster import RosterListing
 

@@ -16,11 +16,11 @@ import dynamo_py
 from damaged_stores import lose_rows, move_log_into_tables, replace_bytes
 from dyn_cli.main import run
 from dynamo_py import CursorExpired, Damaged, WrongState
+from dynamo_py.background.scrub import scrubber
 from dynamo_py.backup.taking import BackupRun
 from dynamo_py.client.scrubbing import scrub
 from dynamo_py.cluster.state import KEY as STATE_KEY
 from dynamo_py.node.salvage import salvage
-from dynamo_py.scrub import scrubber
 from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.storage.engines.scrub import TableScrub
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES

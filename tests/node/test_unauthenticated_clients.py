@@ -22,7 +22,7 @@ from dynamo_py.wire.handshake import hello_from_client
 PLENTY_S = 30.0
 CONNECTIONS_PER_KIND = 10
 TIMEOUTS = (
-    "dynamo_py.http.protocol.connection.UNAUTHENTICATED_S",
+    "dynamo_py.server.http.protocol.connection.UNAUTHENTICATED_S",
     "dynamo_py.net.links.handshake.HANDSHAKE_S",
     "dynamo_py.net.tls.connection.HANDSHAKE_S",
 )

@@ -6,7 +6,7 @@ import pytest
 
 from certificates import HOSTS, new_authority, write_node
 from dynamo_py.config import SecurityConfig
-from dynamo_py.security import node_security
+from dynamo_py.net.security import node_security
 
 
 @pytest.mark.slow

@@ -9,10 +9,10 @@ import pytest
 import trio
 
 import dynamo_py
-from dynamo_py.coordinator.get import GetGroup
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.handshake import hello_frame
+from dynamo_py.requests.coordinator.get import GetGroup
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import encode_frame
 from dynamo_py.wire.handshake import Identity, hello_from_peer

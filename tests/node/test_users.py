@@ -13,7 +13,7 @@ from dyn_cli.security.files import SecurityFiles
 from dynamo_py.cluster.maps.access import first_admin
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import DynamoError, InvalidRequest, Locked, PermissionDenied
-from dynamo_py.security import node_security
+from dynamo_py.net.security import node_security
 from dynamo_py.server.access import authentication
 from secure_cluster import Secure
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.observability.histogram import BOUNDS_S, Histogram
+from dynamo_py.runtime.observability.histogram import BOUNDS_S, Histogram
 
 
 def test_a_duration_counts_in_the_first_step_whose_bound_it_does_not_exceed():

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from dynamo_py.observability import log as logs
-from dynamo_py.observability.repeated_lines import RepeatedLines
+from dynamo_py.runtime.observability import log as logs
+from dynamo_py.runtime.observability.repeated_lines import RepeatedLines
 
 log = logs.get_logger("dynamo_py.tests")
 

@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from dynamo_py.observability.output import PENDING_BYTES_MAX, Output
+from dynamo_py.runtime.observability.output import PENDING_BYTES_MAX, Output
 
 
 class Pipe:
@@ -113,7 +113,7 @@ def test_what_waits_for_the_reader_is_bounded(pipe):
 
 SCRIPT = """
 import os, signal, sys
-from dynamo_py.observability.output import write_in_threads
+from dynamo_py.runtime.observability.output import write_in_threads
 write_in_threads()
 print("first", "line")
 child = os.fork()
@@ -134,7 +134,7 @@ def test_a_process_and_its_fork_write_each_line_once_before_they_end():
 def test_a_file_that_is_opened_later_does_not_become_stderr(tmp_path):
     script = f"""if True:
         import os
-        from dynamo_py.observability.output import write_in_threads
+        from dynamo_py.runtime.observability.output import write_in_threads
         write_in_threads()
         open({str(tmp_path / "table")!r}, "w").write("data")
         assert os.open("/dev/null", os.O_RDONLY) > 2

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.http.protocol.exchange import HttpError
-from dynamo_py.observability.printable import printable, printable_json, printable_lines
+from dynamo_py.runtime.observability.printable import printable, printable_json, printable_lines
+from dynamo_py.server.http.protocol.exchange import HttpError
 
 ANY = st.text(st.characters() | st.sampled_from("\x1b\x9b\u202e\u2066\u2028\n\r\ud800"))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from dynamo_py.observability.repeated_lines import (
+from dynamo_py.runtime.observability.repeated_lines import (
     FACTS_MAX,
     MESSAGES_MAX,
     PAUSE_S,

@@ -12,21 +12,21 @@ import trio
 import trio.testing
 
 from builders import NO_ERASER, build_context
+from dynamo_py.background.ownership_transfer import cleanup
+from dynamo_py.background.ownership_transfer.cleanup import CHECK_S, REMOVED_ROWS, RETRY_S, Cleanup
+from dynamo_py.background.repair.anti_entropy.exchange import ExchangeOutcome
+from dynamo_py.background.repair.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.maps.regions import RegionMap
 from dynamo_py.errors import Damaged, NodeUnavailable
-from dynamo_py.ownership_transfer import cleanup
-from dynamo_py.ownership_transfer.cleanup import CHECK_S, REMOVED_ROWS, RETRY_S, Cleanup
-from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
-from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
-from dynamo_py.replica.eraser import Eraser
-from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
-from dynamo_py.replica.tombstones.due_index import DueIndex
-from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, RowPage, Space
+from dynamo_py.storage.replica.eraser import Eraser
+from dynamo_py.storage.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.storage.replica.tombstones.due_index import DueIndex
+from dynamo_py.storage.replica.trees.trees import Trees
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.wire.peer.replicas import AskHintsHeld, HintsHeld
 from planted_bugs import with_planted_bugs

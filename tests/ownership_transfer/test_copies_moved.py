@@ -7,12 +7,12 @@ import dataclasses
 import trio
 
 from builders import NO_ERASER
+from dynamo_py.background.copying.copier import PartitionCopier
+from dynamo_py.background.ownership_transfer.cleanup import Cleanup
+from dynamo_py.background.ownership_transfer.receiver import KEEP_S, TransferReceiver
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
-from dynamo_py.copying.copier import PartitionCopier
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.ownership_transfer.cleanup import Cleanup
-from dynamo_py.ownership_transfer.receiver import KEEP_S, TransferReceiver
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from feeds import NO_LOGS

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from bench.claims import ModelCluster, RingShape
-from dynamo_py.ownership_transfer.joint_moves import joint_moves, schedule_for
+from dynamo_py.background.ownership_transfer.joint_moves import joint_moves, schedule_for
 from ring import PreferenceLists, Ring, changes
 
 

@@ -9,10 +9,10 @@ import pytest
 import trio
 import trio.testing
 
+from dynamo_py.background.ownership_transfer.leave import Departure
 from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED
 from dynamo_py.cluster.state import load
 from dynamo_py.errors import NodeUnavailable, Overloaded, StorageError
-from dynamo_py.ownership_transfer.leave import Departure
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.wire.peer.membership import Table, TableEntry
 from planted_bugs import with_planted_bugs

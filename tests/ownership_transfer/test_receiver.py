@@ -9,21 +9,21 @@ import trio
 import trio.testing
 
 from builders import build_context
-from dynamo_py.background.throttle import Throttle
-from dynamo_py.copying.copier import PartitionCopier
-from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, StorageError
-from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.ownership_transfer import widths
-from dynamo_py.ownership_transfer.receiver import (
+from dynamo_py.background.copying.copier import PartitionCopier
+from dynamo_py.background.ownership_transfer import widths
+from dynamo_py.background.ownership_transfer.receiver import (
     ANSWER_WITHIN_S,
     CONFIRMATIONS_MAX,
     COPIES_MAX,
     KEEP_S,
     TransferReceiver,
 )
-from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
-from dynamo_py.repair.anti_entropy.tree_builder import TreeBuilder
-from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.background.repair.anti_entropy.exchange import ExchangeOutcome
+from dynamo_py.background.repair.anti_entropy.tree_builder import TreeBuilder
+from dynamo_py.background.throttle import Throttle
+from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, StorageError
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.storage.replica.trees.trees import Trees
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from feeds import NO_LOGS

@@ -8,10 +8,10 @@ from typing import Any, cast
 import pytest
 import trio.testing
 
+from dynamo_py.background.ownership_transfer.compat.regrouping import PAGE_ROWS, RETRY_S, Regrouping
 from dynamo_py.background.throttle import Throttle
-from dynamo_py.ownership_transfer.regrouping import PAGE_ROWS, RETRY_S, Regrouping
-from dynamo_py.replica.group_marker import GroupMarker
 from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.storage.replica.compat import GroupMarker
 from dynamo_py.wire.levels import LEVEL_WITH_SORTED
 from planted_bugs import with_planted_bugs
 from single_steps import merge_one

@@ -6,18 +6,18 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.background.repair.anti_entropy import exchange
 from dynamo_py.causality import Record, encode_record, has_fields
 from dynamo_py.causality.siblings import Sibling, with_fields
 from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.repair.anti_entropy import exchange
-from dynamo_py.replica.index.index import ENTRIES
-from dynamo_py.replica.runs import PLAIN_BYTES_MAX, RecordRun, is_plain, split_run
-from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION, all_entries_of
-from dynamo_py.replica.trees.replica_tree import ReplicaTree
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.index.index import ENTRIES
+from dynamo_py.storage.replica.runs import PLAIN_BYTES_MAX, RecordRun, is_plain, split_run
+from dynamo_py.storage.replica.tombstones.due_entries import FIRST_PARTITION, all_entries_of
+from dynamo_py.storage.replica.trees.replica_tree import ReplicaTree
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.wire.peer.anti_entropy import GetLeaves
@@ -173,7 +173,7 @@ def test_index_entries_and_due_times_move_with_their_records(run_rows, extended)
             assert node.copies._storage.has_fields == bool(extended)
             node.copies._check()
 
-    with small_bounds({"replica.runs": {"RUN_ROWS_MAX": 200}}):
+    with small_bounds({"storage.replica.runs": {"RUN_ROWS_MAX": 200}}):
         Simulation(seed=1, nodes=1, partitions=4, replicas=1).run(main)
 
 
@@ -203,7 +203,7 @@ def with_erasable_partition(test):
         assert not node.copies.replica.unchanged
         node.copies._check()
 
-    with small_bounds({"replica.eraser": {"ERASED_ROWS": 10}}):
+    with small_bounds({"storage.replica.eraser": {"ERASED_ROWS": 10}}):
         Simulation(seed=1, nodes=1, partitions=1, replicas=1).run(main)
 
 

@@ -9,9 +9,8 @@ import trio
 import trio.testing
 
 import ring
-from dynamo_py.errors import NodeUnavailable, StorageError
-from dynamo_py.ownership_transfer import widths
-from dynamo_py.ownership_transfer.sender import (
+from dynamo_py.background.ownership_transfer import widths
+from dynamo_py.background.ownership_transfer.sender import (
     BATCH_WAIT_S,
     CONFIRM_S,
     CONFIRMED_S,
@@ -21,7 +20,8 @@ from dynamo_py.ownership_transfer.sender import (
     RETRY_S,
     Obstacle,
 )
-from dynamo_py.ownership_transfer.turns import SILENT_ARBITER_S
+from dynamo_py.background.ownership_transfer.turns import SILENT_ARBITER_S
+from dynamo_py.errors import NodeUnavailable, StorageError
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.replicas import OtherPlacement, ReplicaPuts
 from dynamo_py.wire.peer.transfers import (

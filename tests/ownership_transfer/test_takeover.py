@@ -9,9 +9,9 @@ import pytest
 import trio
 import trio.testing
 
+from dynamo_py.background.ownership_transfer.takeover import UNKNOWN_OWNER_S, Takeover
+from dynamo_py.background.ownership_transfer.target_ring import ORPHANED_S, TargetRing
 from dynamo_py.cluster.maps.members import LEAVING, REMOVED
-from dynamo_py.ownership_transfer.takeover import UNKNOWN_OWNER_S, Takeover
-from dynamo_py.ownership_transfer.target_ring import ORPHANED_S, TargetRing
 from dynamo_py.wire.peer.membership import TableEntry
 
 OWNERS = [0, 1, 2, 0, 1, 2, 0, 1]

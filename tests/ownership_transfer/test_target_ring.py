@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import trio
 
+from dynamo_py.background.ownership_transfer.target_ring import GATHER_S, STALLED_S, TargetRing
 from dynamo_py.cluster.maps.members import LEAVING, REMOVED
-from dynamo_py.ownership_transfer.target_ring import GATHER_S, STALLED_S, TargetRing
 from dynamo_py.wire.peer.membership import TableEntry
 
 Q = 16

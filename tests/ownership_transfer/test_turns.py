@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.ownership_transfer.turns import NEW_ARBITER_S, TURN_S, TurnArbiter
+from dynamo_py.background.ownership_transfer.turns import NEW_ARBITER_S, TURN_S, TurnArbiter
 from dynamo_py.wire.peer.transfers import AskTransferTurn, TokensMoved
 
 

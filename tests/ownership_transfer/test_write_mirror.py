@@ -13,8 +13,8 @@ import trio.testing
 from builders import build_replica_requests
 from dynamo_py.causality import NOTHING_SEEN
 from dynamo_py.errors import NodeUnavailable, StorageError, SyncFailed
-from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.replica.writes import Write
+from dynamo_py.storage.replica.voting import InSyncReplicas
+from dynamo_py.storage.replica.writes import Write
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.replicas import (
     HandOff,

@@ -17,7 +17,7 @@ from dynamo_py.causality.attempts import (
     youngest,
 )
 from dynamo_py.causality.write_ids import MARKER
-from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX, trimmed
+from dynamo_py.storage.replica.tombstones.collection_candidates import UNNEEDED_MAX, trimmed
 
 
 def merge_of_release_03(one: Record, other: Record) -> Record:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from dynamo_py.background.purging.participants import participants
+from dynamo_py.background.purging.tombstones.safety import assert_others_have_no_records
 from dynamo_py.cluster.maps.members import MEMBER, MemberMap
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import UP, ClusterView, NodeView, Placement
-from dynamo_py.purging.participants import participants
-from dynamo_py.purging.tombstones.safety import assert_others_have_no_records
-from dynamo_py.replica.roster.masks import encode_mask, mask_of
-from dynamo_py.replica.roster.roster import RosterSnapshot
+from dynamo_py.storage.replica.roster.masks import encode_mask, mask_of
+from dynamo_py.storage.replica.roster.roster import RosterSnapshot
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
 from dynamo_py.wire.peer.roster import RosterListing
 from planted_bugs import with_planted_bugs

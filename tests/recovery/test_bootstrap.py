@@ -11,11 +11,11 @@ import trio
 from msgspec import structs
 
 from builders import build_context
-from dynamo_py.copying.copier import PARTITIONS_MAX, PartitionCopier
+from dynamo_py.background.copying.copier import PARTITIONS_MAX, PartitionCopier
+from dynamo_py.background.recovery.bootstrap import RETRY_S, Bootstrap
+from dynamo_py.background.repair.anti_entropy.root_comparison import RootComparison
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
-from dynamo_py.recovery.bootstrap import RETRY_S, Bootstrap
-from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.transfers import GetHistories, Histories, ReplicaHistory
 from feeds import NO_LOGS

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from dynamo_py import QuorumNotMet
-from dynamo_py.replica.commits import commit
-from dynamo_py.replica.store import PROPOSAL
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.commits import commit
+from dynamo_py.storage.replica.store import PROPOSAL
 from dynamo_py.testing.machines.disk import Corrupt
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from simulated_feeds import NO_REPAIR, rolling_restart

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from discards import copies_of, evidence
+from dynamo_py.background.recovery.discard import PAGE_ROWS, discard_all
+from dynamo_py.background.recovery.last_replica_rules import Kept
 from dynamo_py.errors import StorageError
-from dynamo_py.recovery.discard import PAGE_ROWS, discard_all
-from dynamo_py.recovery.last_replica_rules import Kept
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from proposals import NO_PROPOSALS
 

@@ -11,8 +11,8 @@ from itertools import product
 
 import pytest
 
-from dynamo_py.recovery import last_replica_rules as rules
-from dynamo_py.recovery.last_replica_rules import HeldReplicas
+from dynamo_py.background.recovery import last_replica_rules as rules
+from dynamo_py.background.recovery.last_replica_rules import HeldReplicas
 from rule_tables import Row, rows_of
 
 PARTITION = 7

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dynamo_py.background.recovery.progress import OwnProgress
 from dynamo_py.errors import Damaged, DiskFull, StorageError
-from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.replica.store import OnCommit
 from dynamo_py.storage.engine import ALL_KEYS, EngineStats, KeyRange, RowChange, RowPage, Space
+from dynamo_py.storage.replica.store import OnCommit
 
 Rows = dict[bytes, bytes | None]
 

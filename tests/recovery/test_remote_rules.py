@@ -9,9 +9,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dynamo_py.background.recovery import remote_rules as rules
+from dynamo_py.background.recovery.sponsors import SponsorsAnswer
 from dynamo_py.cluster.failure_units import FailureUnits
-from dynamo_py.recovery import remote_rules as rules
-from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.wire.peer.tombstones import Watermark
 from rule_tables import Row, rows_of
 

@@ -12,21 +12,25 @@ from msgspec import structs
 
 from discards import copies_of
 from dynamo_py.background.peer_calls import ANSWER_S
+from dynamo_py.background.recovery.discard import discard_all
+from dynamo_py.background.recovery.member_answers import RETRY_S
+from dynamo_py.background.recovery.progress import OwnProgress
+from dynamo_py.background.recovery.reporter import REPORT_S, REPORTS_PER_S_MAX
+from dynamo_py.background.recovery.rollback_detection import (
+    DirectoryState,
+    RecoveryActions,
+    RollbackDetection,
+)
+from dynamo_py.background.recovery.rollback_inquiry import SHORT_WAIT_S
 from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.view import DOWN, UP, NodeView
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
-from dynamo_py.recovery.discard import discard_all
-from dynamo_py.recovery.member_answers import RETRY_S
-from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.recovery.reporter import REPORT_S, REPORTS_PER_S_MAX
-from dynamo_py.recovery.rollback_detection import DirectoryState, RecoveryActions, RollbackDetection
-from dynamo_py.recovery.rollback_inquiry import SHORT_WAIT_S
-from dynamo_py.replica.commits import commit
-from dynamo_py.replica.tombstones.watermarks import Watermarks
-from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.commits import commit
+from dynamo_py.storage.replica.tombstones.watermarks import Watermarks
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table

@@ -10,9 +10,9 @@ from itertools import product
 
 import pytest
 
+from dynamo_py.background.recovery import rollback_rules as rules
+from dynamo_py.background.recovery.sponsors import SponsorsAnswer
 from dynamo_py.cluster.failure_units import FailureUnits
-from dynamo_py.recovery import rollback_rules as rules
-from dynamo_py.recovery.sponsors import SponsorsAnswer
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress
 from dynamo_py.wire.peer.tombstones import AskWatermark
 from rule_tables import Row, rows_of

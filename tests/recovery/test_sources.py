@@ -6,7 +6,7 @@ from itertools import combinations, product
 
 import pytest
 
-from dynamo_py.recovery import sources as rules
+from dynamo_py.background.recovery import sources as rules
 
 # This node is "a". A result is "=" for no change, "-" for in sync, and has "!" if it is depleted.
 TABLE = """

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from dynamo_py import gossip
+from dynamo_py.background.recovery import stored_reports
+from dynamo_py.background.recovery.stored_reports import StoredReports
 from dynamo_py.cluster.maps.members import MemberMap
-from dynamo_py.recovery import stored_reports
-from dynamo_py.recovery.stored_reports import StoredReports
-from dynamo_py.replica.commits import commit
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.commits import commit
 
 
 def report(progress, version=1):

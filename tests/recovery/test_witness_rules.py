@@ -11,12 +11,12 @@ from typing import Any, NamedTuple, cast
 
 import pytest
 
+from dynamo_py.background.copying.displaced import DisplacedPrimaries
+from dynamo_py.background.copying.history import PlacementHistory
+from dynamo_py.background.recovery import witness_rules as rules
 from dynamo_py.cluster.changes.majorities import is_replacement
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
-from dynamo_py.copying.displaced import DisplacedPrimaries
-from dynamo_py.copying.history import PlacementHistory
-from dynamo_py.recovery import witness_rules as rules
 from dynamo_py.ring import Ring
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.transfers import PastPlacement, ReplicaHistory

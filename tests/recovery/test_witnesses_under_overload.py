@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from dynamo_py.copying.history import HistoryInquiry
-from dynamo_py.recovery.witnesses import WitnessedBootstrap
+from dynamo_py.background.copying.history import HistoryInquiry
+from dynamo_py.background.recovery.witnesses import WitnessedBootstrap
 
 
 @pytest.mark.parametrize(

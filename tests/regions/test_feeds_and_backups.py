@@ -8,14 +8,14 @@ import trio
 from backups import add_increment, back_up, restore
 from dyn_cli.files.exporting import Exporter
 from dynamo_py import CursorExpired, NodeUnavailable
+from dynamo_py.background.regions.catch_up import CatchUp
 from dynamo_py.backup import taking
 from dynamo_py.backup.cuts import held_cut
 from dynamo_py.backup.format import BackupError, BucketSettings, RegionLag, SavedSettings, Scope
 from dynamo_py.backup.regions import WAIT_S_MAX, wait_for_regions
 from dynamo_py.backup.restore.settings import Selection, apply_settings
-from dynamo_py.http.changes import feed_response
-from dynamo_py.http.protocol.exchange import HttpRequest
-from dynamo_py.regions.catch_up import CatchUp
+from dynamo_py.server.http.changes import feed_response
+from dynamo_py.server.http.protocol.exchange import HttpRequest
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_REGIONS
 from feeds import cursor_now, read_all
 from simulated_regions import caught_up, contents, eventually, in_regions, run_at_level

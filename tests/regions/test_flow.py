@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from dynamo_py.regions.backlog import CATCH_UP_S_MAX, RegionBacklog
-from dynamo_py.regions.window import SendWindow
+from dynamo_py.background.regions.backlog import CATCH_UP_S_MAX, RegionBacklog
+from dynamo_py.background.regions.window import SendWindow
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -7,8 +7,8 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py import NodeUnavailable, WrongState
+from dynamo_py.background.regions.pulls import Pulls
 from dynamo_py.cluster.joining import founding
-from dynamo_py.regions.pulls import Pulls
 from simulated_regions import caught_up, contents, eventually, in_regions, lag_s, states
 
 VALUES = {f"k{at}": [b"%d" % at] for at in range(40)}

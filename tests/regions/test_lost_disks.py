@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.tombstones.watermarks import Watermarks
 from simulated_regions import caught_up, contents, eventually, in_regions, records_in, states
 
 pytestmark = pytest.mark.slow

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
-from dynamo_py.regions.missed_writes import EARLIER_S
-from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
-from dynamo_py.replica.change_log.entries import EntryStore, LogPage
+from dynamo_py.background.regions.missed_writes import EARLIER_S
+from dynamo_py.background.repair.anti_entropy.leaf_reader import LeafReader
+from dynamo_py.storage.replica.change_log.entries import EntryStore, LogPage
 from simulated_regions import caught_up, contents, eventually, in_regions, records_in
 
 pytestmark = pytest.mark.slow

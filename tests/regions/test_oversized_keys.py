@@ -23,7 +23,7 @@ def small_frames():
     bounds = {
         "wire.frames": frames,
         "net.links.handshake": frames,
-        "replica.conflicts": {"OVERSIZED_BYTES": 3 * SIBLINGS_BYTES},
+        "storage.replica.conflicts": {"OVERSIZED_BYTES": 3 * SIBLINGS_BYTES},
     }
     with small_bounds(bounds):
         yield

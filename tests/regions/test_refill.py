@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from dynamo_py import DynamoError
+from dynamo_py.background.recovery.refill import refilling
 from dynamo_py.cluster.changes.replica_count import is_changing
-from dynamo_py.recovery.refill import refilling
 from dynamo_py.storage.engine import Space
 from simulated_regions import caught_up, eventually, in_regions, records_in
 

@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from backups import back_up, restore
 from dyn_cli.data.buckets import _check_exists
 from dynamo_py import DELETE, PermissionDenied, QuorumNotMet, SomeFailed
+from dynamo_py.background.regions.catch_up import CatchUp
+from dynamo_py.background.regions.confirming import Confirmations
+from dynamo_py.background.regions.service import RegionService
 from dynamo_py.backup.format import Scope
 from dynamo_py.client.arguments import access_of
-from dynamo_py.http.expiry import ExpiryRoutes
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.riak.objects import Objects
-from dynamo_py.regions.catch_up import CatchUp
-from dynamo_py.regions.confirming import Confirmations
-from dynamo_py.regions.service import RegionService
+from dynamo_py.server.http.expiry import ExpiryRoutes
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.riak.objects import Objects
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.client.backups import SAME, RestoreMany, SavedKey, SavedValue

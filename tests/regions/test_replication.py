@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from dynamo_py import QuorumNotMet
-from dynamo_py.regions import streaming
-from dynamo_py.regions.catch_up import CatchUp
-from dynamo_py.regions.relay import Relay
-from dynamo_py.regions.window import WINDOW_BYTES_FIRST
+from dynamo_py.background.regions import streaming
+from dynamo_py.background.regions.catch_up import CatchUp
+from dynamo_py.background.regions.relay import Relay
+from dynamo_py.background.regions.window import WINDOW_BYTES_FIRST
 from dynamo_py.testing.machines.network import Pipe
 from simulated_regions import caught_up, contents, eventually, in_regions, lag_s, records_in
 

@@ -19,8 +19,8 @@ import dynamo_py
 from certificates import new_authority, write_node
 from dynamo_py.causality import decode_record
 from dynamo_py.config import SecurityConfig
-from dynamo_py.replica.index.index import ENTRIES, marker_of
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.index.index import ENTRIES, marker_of
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.keys import routing_key
 

@@ -44,6 +44,7 @@ import trio
 import dynamo_py
 from backups import add_increment, restore
 from dynamo_py import sync
+from dynamo_py.background.recovery.stored_reports import StoredReports
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.chains.checking import check_chain
 from dynamo_py.backup.places import Folder
@@ -59,21 +60,20 @@ from dynamo_py.cluster.joining.address_book import AddressBook
 from dynamo_py.config import NodeConfig
 from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.embedded.running import running_node
-from dynamo_py.feed.attendance import decode_attendance
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.node import Node
 from dynamo_py.node.vitals.last_backup import LastBackup
-from dynamo_py.recovery.stored_reports import StoredReports
-from dynamo_py.replica.change_log.rows import load_coverage
-from dynamo_py.replica.index.index_parts import COMPLETE
-from dynamo_py.replica.roster.gate import PartitionGate
-from dynamo_py.replica.roster.stored import StoredRoster
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.requests.feed.attendance import decode_attendance
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.disk_health import last_data_batch
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.node_storage import open_storage
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.storage.replica.change_log.rows import load_coverage
+from dynamo_py.storage.replica.index.index_parts import COMPLETE
+from dynamo_py.storage.replica.roster.gate import PartitionGate
+from dynamo_py.storage.replica.roster.stored import StoredRoster
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.client.values import Get, Quorum
 from dynamo_py.wire.keys import routing_key
 from feeds import read_all

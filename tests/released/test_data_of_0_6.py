@@ -29,20 +29,20 @@ import trio
 
 import dynamo_py
 from backups import restore
+from dynamo_py.background.copying.stored_histories import StoredHistories
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality.intents import CommitMark, Intent, stored_entries
 from dynamo_py.cluster import state
 from dynamo_py.cluster.joining.old_removals import OldRemovals
 from dynamo_py.config import NodeConfig
-from dynamo_py.copying.stored_histories import StoredHistories
 from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.embedded.running import running_node
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.node import Node
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.node_storage import open_storage
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.keys import routing_key
 from feeds import read_all
 from ports import free_ports

@@ -10,7 +10,6 @@ import pytest
 from builders import build_replica, idle_prefetcher
 from dynamo_py.causality import HybridClock, Minter
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.store import OnCommit
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     Address,
@@ -22,6 +21,7 @@ from dynamo_py.storage.engine import (
     RowPage,
     Space,
 )
+from dynamo_py.storage.replica.store import OnCommit
 
 
 class FakeStore:

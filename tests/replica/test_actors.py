@@ -8,7 +8,12 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_py.causality import Minter
-from dynamo_py.replica.actors import REMEMBERED_MAX, SMALL_ENTRIES_MAX, LatestChange, TypeActors
+from dynamo_py.storage.replica.actors import (
+    REMEMBERED_MAX,
+    SMALL_ENTRIES_MAX,
+    LatestChange,
+    TypeActors,
+)
 
 KEY, LARGE = b"b\0k", SMALL_ENTRIES_MAX + 1
 

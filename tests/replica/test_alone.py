@@ -17,8 +17,8 @@ from dynamo_py.causality import (
     encode_context,
 )
 from dynamo_py.causality.data_types import PARTS_MAX, Operation, encode_change, merged_state
-from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
-from dynamo_py.replica.writes import Write
+from dynamo_py.storage.replica.tombstones.collection_candidates import UNNEEDED_MAX
+from dynamo_py.storage.replica.writes import Write
 from single_steps import write_one
 
 KEY = b"bucket\0key"

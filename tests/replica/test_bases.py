@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.causality import NOTHING_SEEN, decode_record
-from dynamo_py.replica import replica as replica_module
-from dynamo_py.replica.writes import Write, Written
+from dynamo_py.storage.replica import replica as replica_module
+from dynamo_py.storage.replica.writes import Write, Written
 from single_steps import merge_one, write_one
 
 P = 3

@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import pytest
 
-from dynamo_py.replica import bucket_sizes
-from dynamo_py.replica.bucket_sizes import BUCKETS_MAX, PERIOD_S, PERIODS_MAX, BucketMeter
-from dynamo_py.replica.changes import RecordChange
 from dynamo_py.storage.engine import RowPage
+from dynamo_py.storage.replica import bucket_sizes
+from dynamo_py.storage.replica.bucket_sizes import BUCKETS_MAX, PERIOD_S, PERIODS_MAX, BucketMeter
+from dynamo_py.storage.replica.changes import RecordChange
 
 HELD = range(4)
 

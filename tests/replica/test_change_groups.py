@@ -13,8 +13,8 @@ from dynamo_py.causality.data_types import Operation, TypeState, decode_state, e
 from dynamo_py.causality.excerpts import excerpt_for, with_excerpt
 from dynamo_py.causality.write_ids import MARKER
 from dynamo_py.errors import ConditionFailed, InvalidRequest, WrongState
-from dynamo_py.replica import data_types, recent_states
-from dynamo_py.replica.writes import ChangeGroup, Write
+from dynamo_py.storage.replica import data_types, recent_states
+from dynamo_py.storage.replica.writes import ChangeGroup, Write
 from single_steps import write_one
 
 NAMES = ["a", "b", "c", "a\0x", "a\0y", "a\0x\0z", "b\0x"]

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import DiskFull, StorageError
-from dynamo_py.replica.commits import Commits
+from dynamo_py.storage.replica.commits import Commits
 
 
 async def test_wait_returns_after_the_last_commit(nursery, autojump_clock):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo_py.causality import Dot, Record, Sibling
 from dynamo_py.causality.siblings import with_fields
-from dynamo_py.replica.conflicts import KEYS_MAX, Conflicts
+from dynamo_py.storage.replica.conflicts import KEYS_MAX, Conflicts
 
 
 def record_of(*values: bytes | None, **fields: bytes) -> Record:

@@ -9,10 +9,10 @@ import pytest
 from dynamo_py.causality import NOTHING_SEEN, decode_record, merge_all
 from dynamo_py.causality.data_types import END, TYPE_FIELD, Operation, encode_change, encode_state
 from dynamo_py.errors import InvalidRequest, WrongState
-from dynamo_py.replica import data_types
-from dynamo_py.replica.data_types import amount_of, merged_state
-from dynamo_py.replica.writes import Write
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica import data_types
+from dynamo_py.storage.replica.data_types import amount_of, merged_state
+from dynamo_py.storage.replica.writes import Write
 from dynamo_py.wire.client.values import Fetched
 from dynamo_py.wire.codec import encode_body
 from single_steps import merge_one, write_one

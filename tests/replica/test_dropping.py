@@ -6,10 +6,10 @@ import pytest
 
 from dynamo_py.causality import NOTHING_SEEN, Context, Record, decode_record
 from dynamo_py.errors import DiskFull
-from dynamo_py.replica.changes import RecordChange
-from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.replica.writes import Write, Written
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.changes import RecordChange
+from dynamo_py.storage.replica.trees.hash_tree import digest_of
+from dynamo_py.storage.replica.writes import Write, Written
 from planted_bugs import with_planted_bugs
 from single_steps import merge_one, write_one
 

@@ -12,9 +12,16 @@ from hypothesis import strategies as st
 
 from dynamo_py.causality import EMPTY, Dot, Record, Sibling, decode_record, encode_record, vector_of
 from dynamo_py.errors import Damaged, Overloaded, ProtocolError, StorageError
-from dynamo_py.replica import hints
-from dynamo_py.replica.hints import AGE_STEP_MS, Hint, HintBacklog, Hints, decode_hint, encode_hint
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica import hints
+from dynamo_py.storage.replica.hints import (
+    AGE_STEP_MS,
+    Hint,
+    HintBacklog,
+    Hints,
+    decode_hint,
+    encode_hint,
+)
 from planted_bugs import with_planted_bugs
 
 HINT = Hint((b"a" * 16, b"b" * 16), encode_record(EMPTY), 12)

@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_py.causality import EMPTY, Dot, Sibling, encode_record
 from dynamo_py.causality.version_vector import ORDERED
-from dynamo_py.replica.lease_ages import LeaseAges
+from dynamo_py.storage.replica.lease_ages import LeaseAges
 from dynamo_py.wire.locks import Claim, encode_claim
 
 
@@ -20,7 +20,7 @@ def record_of(number: int) -> bytes:
 
 @pytest.mark.parametrize("timed_max", [2, 5])
 def test_an_age_is_exact_while_the_table_has_space_and_never_too_high(timed_max, monkeypatch):
-    monkeypatch.setattr("dynamo_py.replica.lease_ages.TIMED_LOCKS_MAX", timed_max)
+    monkeypatch.setattr("dynamo_py.storage.replica.lease_ages.TIMED_LOCKS_MAX", timed_max)
     generator, now_s = random.Random(1), 0
     copies: dict[bytes, bytes | None] = {}
     written_s: dict[bytes, int] = {}
@@ -44,7 +44,7 @@ def test_an_age_is_exact_while_the_table_has_space_and_never_too_high(timed_max,
 
 
 def test_long_keys_beyond_the_limit_are_not_listed_but_change_no_age(monkeypatch):
-    monkeypatch.setattr("dynamo_py.replica.lease_ages.KEYS_BYTES_MAX", 2000)
+    monkeypatch.setattr("dynamo_py.storage.replica.lease_ages.KEYS_BYTES_MAX", 2000)
     long_keys, now_s = [b"%d" % number * 1000 for number in range(4)], 0
     copies: dict[bytes, bytes | None] = {}
     ages = LeaseAges(lambda: now_s, lambda partition, key: copies[key])

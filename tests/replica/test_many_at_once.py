@@ -15,9 +15,9 @@ from dynamo_py.causality.codec import encode_record
 from dynamo_py.causality.siblings import EMPTY, Context, Record, Sibling
 from dynamo_py.causality.version_vector import Dot, vector_of
 from dynamo_py.errors import Damaged
-from dynamo_py.replica.replica import LOOKED_UP_TOGETHER
-from dynamo_py.replica.writes import Write
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.replica import LOOKED_UP_TOGETHER
+from dynamo_py.storage.replica.writes import Write
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from single_steps import write_one
 

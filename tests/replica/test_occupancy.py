@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from dynamo_py.replica import occupancy
+from dynamo_py.storage.replica import occupancy
 from dynamo_py.wire.bitmaps import bitmap_of
 
 

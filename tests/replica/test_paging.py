@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.causality import NOTHING_SEEN, decode_record
-from dynamo_py.replica.paging import BARE_FROM_BYTES, ROWS_MAX, page_reader
-from dynamo_py.replica.writes import Write
 from dynamo_py.storage.engine import RowPage, Space
+from dynamo_py.storage.replica.paging import BARE_FROM_BYTES, ROWS_MAX, page_reader
+from dynamo_py.storage.replica.writes import Write
 from dynamo_py.wire.peer.replicas import GetPage
 from single_steps import write_one
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_py.causality.data_types import Operation, TypeState
-from dynamo_py.replica.recent_states import KEPT_BYTES_MAX, RecentStates
+from dynamo_py.storage.replica.recent_states import KEPT_BYTES_MAX, RecentStates
 
 
 def large_set(name: bytes, size_bytes: int) -> TypeState:

@@ -7,7 +7,7 @@ import pytest
 from dynamo_py.causality import NOTHING_SEEN, decode_record
 from dynamo_py.causality.attempts import ATTEMPTS_MAX
 from dynamo_py.errors import DeadlineExceeded
-from dynamo_py.replica.writes import Write, Written
+from dynamo_py.storage.replica.writes import Write, Written
 from single_steps import write_one
 
 P = 3

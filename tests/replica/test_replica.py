@@ -24,8 +24,8 @@ from dynamo_py.errors import (
     StorageError,
     TooManySiblings,
 )
-from dynamo_py.replica.writes import Write, Written
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.writes import Write, Written
 from single_steps import merge_one, write_one
 
 P = 3

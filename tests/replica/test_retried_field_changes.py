@@ -7,7 +7,7 @@ import random
 from dynamo_py.causality import EMPTY, HybridClock, Minter, encode_context
 from dynamo_py.causality.field_changes import baseline_of, change_of, digests_of, split_context
 from dynamo_py.causality.field_merge import merged_by_field
-from dynamo_py.replica.writes import RecordMaker, Write
+from dynamo_py.storage.replica.writes import RecordMaker, Write
 
 
 def put_on_new_node(now_ms, form, value, write_id, first_attempt_ms=0):

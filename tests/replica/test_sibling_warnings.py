@@ -6,7 +6,11 @@ import logging
 
 import pytest
 
-from dynamo_py.replica.conflicts import WARNED_KEYS_MAX, WARNING_INTERVAL_MS, SiblingWarnings
+from dynamo_py.storage.replica.conflicts import (
+    WARNED_KEYS_MAX,
+    WARNING_INTERVAL_MS,
+    SiblingWarnings,
+)
 
 
 class Log:

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from dynamo_py.errors import Damaged, StorageError
-from dynamo_py.replica.state_rows import load_state
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.state_rows import load_state
 
 
 def load(store, **given):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dynamo_py.errors import DiskFull, StorageError
-from dynamo_py.replica.voting import InSyncReplicas, status_row
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.voting import InSyncReplicas, status_row
 
 A, B = b"a" * 16, b"b" * 16
 

@@ -23,10 +23,10 @@ from dynamo_py.causality import (
 )
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import ProtocolError
-from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.runtime.large_values import Segments, find_large
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import CommitLog
+from dynamo_py.storage.replica.trees.hash_tree import digest_of
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.codec import WITH_VALUE, decode_body, encode_body, encode_request
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, LARGE_ITEMS, FrameDecoder, encode_frame

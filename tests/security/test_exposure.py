@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from dynamo_py.config import SecurityConfig, config_from_mapping
-from dynamo_py.security.exposure import exposure, hosts_of_cluster, init_command, remedy
+from dynamo_py.net.security.exposure import exposure, hosts_of_cluster, init_command, remedy
 
 
 def hosts(learned=(), **settings):

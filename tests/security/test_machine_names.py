@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_py.security.machine_names import machine_names
+from dynamo_py.net.security.machine_names import machine_names
 
 
 def test_a_machine_has_the_names_beside_its_own_and_its_domains(tmp_path):

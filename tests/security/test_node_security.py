@@ -18,15 +18,15 @@ from builders import build_node_security
 from certificates import HOSTS, new_authority, signed_authority, write_node
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, WrongState
+from dynamo_py.net.security.authority import Authority
+from dynamo_py.net.security.node_keys import REVOKED
+from dynamo_py.net.security.node_names import NODE_NAMES, fingerprint
+from dynamo_py.net.security.node_security import LOOK_S
 from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.net.tcp.sockets import Endpoint
 from dynamo_py.runtime.environment import Certificate, Connection, Environment
 from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import clock_and_random
-from dynamo_py.security.authority import Authority
-from dynamo_py.security.node_keys import REVOKED
-from dynamo_py.security.node_names import NODE_NAMES, fingerprint
-from dynamo_py.security.node_security import LOOK_S
 from dynamo_py.wire.handshake import PEER
 
 DAY_S = 86_400

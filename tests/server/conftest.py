@@ -11,19 +11,19 @@ import trio
 import trio.testing
 
 from builders import build_activity_meter, build_gate, idle_prefetcher
-from dynamo_py.coordinator.batch import OnOutcomes
-from dynamo_py.coordinator.replicas.in_flight import InFlight
-from dynamo_py.feed.sharing import SharedSweeps
-from dynamo_py.feed.watches import WaitingReaders
-from dynamo_py.observability.unexpected_errors import raise_again
-from dynamo_py.replica.lease_ages import LeaseAges
+from dynamo_py.requests.coordinator.batch import OnOutcomes
+from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
+from dynamo_py.requests.feed.sharing import SharedSweeps
+from dynamo_py.requests.feed.watches import WaitingReaders
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.runtime.observability.unexpected_errors import raise_again
 from dynamo_py.server.clients.change_readers import ChangeReaders
 from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.server.clients.jobs import ServingNode
 from dynamo_py.server.clients.lock_requests import LockRequests
 from dynamo_py.server.clients.tasks import TaskHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
+from dynamo_py.storage.replica.lease_ages import LeaseAges
 from dynamo_py.wire.client.values import Copy, Fetched, Get, Put, Scan, Stored
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.failures import to_error

@@ -9,13 +9,13 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import (
     DeadlineExceeded,
     NodeUnavailable,
     ProtocolError,
     QuorumNotMet,
 )
+from dynamo_py.requests.coordinator.retries import PlacementChanged
 from dynamo_py.server.clients.batches import BATCH_MAX, SMALL_BATCH_MAX
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored

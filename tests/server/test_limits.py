@@ -20,11 +20,11 @@ from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.written_queries import written_range, written_where
 from dynamo_py.cluster.maps.access import SCOPE_BYTES_MAX
 from dynamo_py.cluster.maps.buckets import HTTP_PROPERTIES_BYTES_MAX
-from dynamo_py.http.console.data_types import Step
-from dynamo_py.http.protocol.exchange import HttpError
-from dynamo_py.http.riak import bucket_types, properties
-from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX, excerpt
-from dynamo_py.replica.data_types import STATE_BYTES_MAX
+from dynamo_py.runtime.observability.printable import MESSAGE_CHARACTERS_MAX, excerpt
+from dynamo_py.server.http.console.data_types import Step
+from dynamo_py.server.http.protocol.exchange import HttpError
+from dynamo_py.server.http.riak import bucket_types, properties
+from dynamo_py.storage.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire import limits
 from dynamo_py.wire.client import transactions
 from dynamo_py.wire.client.buckets import SetBucket

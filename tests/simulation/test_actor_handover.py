@@ -9,14 +9,14 @@ import pytest
 import trio
 
 from dynamo_py import InvalidRequest, Overloaded
+from dynamo_py.background.upkeep.actor_handover import AGE_MS_MAX
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import merged_state
 from dynamo_py.client.bucket import Store
 from dynamo_py.embedded import EmbeddedRequests
-from dynamo_py.replica import data_types
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica import data_types
 from dynamo_py.testing import Simulation
-from dynamo_py.upkeep.actor_handover import AGE_MS_MAX
 from dynamo_py.wire.levels import LEVEL
 from tests.simulation.test_inherited_watermarks import is_serving, until
 

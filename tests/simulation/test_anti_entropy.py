@@ -8,14 +8,14 @@ import pytest
 import trio
 
 from dyn_cli.cluster.in_sync import InSync
+from dynamo_py.background.repair.anti_entropy import tree_builder
 from dynamo_py.errors import DiskFull
 from dynamo_py.node.node import Node
-from dynamo_py.repair.anti_entropy import tree_builder
-from dynamo_py.replica.changes import RecordChange
-from dynamo_py.replica.commits import commit
-from dynamo_py.replica.index.index import ENTRIES
 from dynamo_py.storage.disk_health import PROBE_REMOVAL
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.changes import RecordChange
+from dynamo_py.storage.replica.commits import commit
+from dynamo_py.storage.replica.index.index import ENTRIES
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.small_bounds import SAVED_TREES, small_bounds

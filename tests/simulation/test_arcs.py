@@ -11,7 +11,7 @@ from backups import add_increment, back_up, survey
 from dynamo_py.backup.cuts import held_cut
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
-from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.requests.coordinator.replicas.peers import Peers
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import ALL, Quorum, Scan
 from dynamo_py.wire.codec import encode_body

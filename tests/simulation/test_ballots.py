@@ -12,14 +12,14 @@ import trio
 
 from dynamo_py import Store
 from dynamo_py.causality import decode_context
-from dynamo_py.coordinator.retries import OtherCoordinator
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, DynamoError
+from dynamo_py.requests.coordinator.retries import OtherCoordinator
+from dynamo_py.requests.strong.ballots import ballot_of
+from dynamo_py.requests.strong.coordinator import SETTLE_S
+from dynamo_py.requests.strong.rivals import PROBE_S, YIELD_S
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.strong.ballots import ballot_of
-from dynamo_py.strong.coordinator import SETTLE_S
-from dynamo_py.strong.rivals import PROBE_S, YIELD_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.scenarios import testbed
 from dynamo_py.testing.scenarios.members import replace_all_nodes

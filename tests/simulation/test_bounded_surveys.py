@@ -8,10 +8,10 @@ import pytest
 import trio
 from msgspec import structs
 
+from dynamo_py.background.purging.neighbourhoods.sharing import RosterSharing
 from dynamo_py.causality.codec import number_of
-from dynamo_py.purging.neighbourhoods.sharing import RosterSharing
-from dynamo_py.replica.commits import Commits
-from dynamo_py.strong.transactions.switch import GOSSIP_S, allow_transactions
+from dynamo_py.requests.strong.transactions.compat import GOSSIP_S, allow_transactions
+from dynamo_py.storage.replica.commits import Commits
 from dynamo_py.testing import Simulation, formation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.levels import UNKNOWN_LEVEL
@@ -143,5 +143,5 @@ def test_a_crash_after_a_withdrawal_brings_no_chosen_proposal_back(monkeypatch):
         assert not sim.nodes[k].proposals.undecided()
 
     # The periodic deletion waits behind the gets of other proposals, which may all time out.
-    monkeypatch.setattr("dynamo_py.strong.coordinator.SETTLE_S", 1000)
+    monkeypatch.setattr("dynamo_py.requests.strong.coordinator.SETTLE_S", 1000)
     Simulation(nodes=13, partitions=16, is_formed=True).run(main)

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import DiskFull, DynamoError
-from dynamo_py.strong.coordinator import SETTLE_S
+from dynamo_py.requests.strong.coordinator import SETTLE_S
 from dynamo_py.testing import Simulation
 
 pytestmark = pytest.mark.slow

@@ -10,11 +10,11 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from dynamo_py.cuts.requests import SnapshotRequests
-from dynamo_py.replica import occupancy
-from dynamo_py.replica.replica import Replica
+from dynamo_py.requests.cuts.requests import SnapshotRequests
 from dynamo_py.server.admin.key_counting import KeyCounting
 from dynamo_py.server.peers import share_counting
+from dynamo_py.storage.replica import occupancy
+from dynamo_py.storage.replica.replica import Replica
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.keys import routing_key

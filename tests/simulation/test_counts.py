@@ -9,9 +9,13 @@ import trio
 
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.tallies import TALLIED_ROWS_MAX, agreed_tallies, tally_of
-from dynamo_py.replica.paging import ROWS_MAX
+from dynamo_py.requests.coordinator.replicas.tallies import (
+    TALLIED_ROWS_MAX,
+    agreed_tallies,
+    tally_of,
+)
 from dynamo_py.storage.engine import RowPage
+from dynamo_py.storage.replica.paging import ROWS_MAX
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import ALL, Quorum, Scan
 from dynamo_py.wire.levels import LEVEL_WITH_TALLIES

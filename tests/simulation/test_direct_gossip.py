@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.background.purging.neighbourhoods import tally
+from dynamo_py.background.purging.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.cluster import membership
 from dynamo_py.cluster.maps import versioned_map
-from dynamo_py.purging.neighbourhoods import tally
-from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.testing import Simulation, formation
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties, IndexChange, SetBucket

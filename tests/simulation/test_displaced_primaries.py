@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 
-from dynamo_py.copying.history import HistoryInquiry
+from dynamo_py.background.copying.history import HistoryInquiry
+from dynamo_py.background.ownership_transfer.sender import TransferSender
+from dynamo_py.background.recovery.witnesses import WitnessedBootstrap
 from dynamo_py.errors import DynamoError
-from dynamo_py.ownership_transfer.sender import TransferSender
-from dynamo_py.recovery.witnesses import WitnessedBootstrap
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key

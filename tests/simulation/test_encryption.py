@@ -15,9 +15,9 @@ from dynamo_py.client.arguments import OPEN
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Handshake, shake_hands
+from dynamo_py.net.security.authority import Authority
 from dynamo_py.net.tls.connection import TlsTransport
 from dynamo_py.net.tls.core import TlsSession, connecting_context
-from dynamo_py.security.authority import Authority
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.encryption import NODE_NAME, admins_access, directory
 from dynamo_py.testing.simulation import CLIENT_PORT, PEER_PORT

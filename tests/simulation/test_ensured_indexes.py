@@ -11,8 +11,8 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest, ProtocolError
-from dynamo_py.replica.commits import commit
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.commits import commit
 from dynamo_py.testing import Simulation
 from simulated_regions import caught_up, in_regions, run_at_level
 

@@ -18,8 +18,8 @@ from dynamo_py.client.routing.attempts import as_attempt
 from dynamo_py.client.updates.expiry import expiry_change
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, InvalidRequest, ProtocolError, WrongState
-from dynamo_py.replica.expiry import FAR_FUTURE, with_new_expiry
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.storage.replica.expiry import FAR_FUTURE, with_new_expiry
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.final_state import hints_of
 from dynamo_py.wire.client.backups import saved_value

@@ -11,7 +11,7 @@ from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.client.arguments import access_of
 from dynamo_py.errors import InvalidRequest, ProtocolError, QuorumNotMet, WrongState
-from dynamo_py.strong.ballots import COUNT_BITS, ballot_of
+from dynamo_py.requests.strong.ballots import COUNT_BITS, ballot_of
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG

@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.background.purging.neighbourhoods.admissions import WITHDRAW_S
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.purging.neighbourhoods.admissions import WITHDRAW_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.peer.replicas import ReplicaPut

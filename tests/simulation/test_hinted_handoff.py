@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import trio
 
+from dynamo_py.background.repair.anti_entropy.scheduler import ExchangeScheduler
 from dynamo_py.client.bucket import Store
 from dynamo_py.errors import QuorumNotMet, StorageError
-from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.client.cluster import HintFigures

@@ -9,7 +9,7 @@ import pytest
 from dynamo_py.client.bucket import Store
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ProtocolError, WrongState
-from dynamo_py.replica.index import fields, index_parts
+from dynamo_py.storage.replica.index import fields, index_parts
 from dynamo_py.testing import Simulation
 
 NOON = datetime(2027, 1, 5, 12, tzinfo=UTC)

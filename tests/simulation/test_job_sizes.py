@@ -9,10 +9,10 @@ from unittest.mock import Mock, patch
 import pytest
 import trio
 
+from dynamo_py.background.scrub.scrubber import CHECK_S
 from dynamo_py.errors import DiskFull, DynamoError
-from dynamo_py.replica.index.index_parts import HURRY_S
-from dynamo_py.scrub.scrubber import CHECK_S
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.index.index_parts import HURRY_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.wire.keys import routing_key
@@ -36,7 +36,7 @@ def scanned(monkeypatch) -> Counter[int]:
         return page
 
     monkeypatch.setattr(SimulatedEngine, "scan", counted)
-    monkeypatch.setattr("dynamo_py.replica.trees.saved_trees.SAVED_KEYS_MIN", 1)
+    monkeypatch.setattr("dynamo_py.storage.replica.trees.saved_trees.SAVED_KEYS_MIN", 1)
     return counts
 
 
@@ -189,7 +189,7 @@ def test_an_index_is_built_at_full_speed_only_while_a_find_waits():
 
 
 def test_scrubs_of_an_unrepairable_row_back_off_until_a_write_replaces_it(monkeypatch):
-    monkeypatch.setattr("dynamo_py.scrub.scrubber.CHECK_S", check_s := CHECK_S / 60)
+    monkeypatch.setattr("dynamo_py.background.scrub.scrubber.CHECK_S", check_s := CHECK_S / 60)
 
     async def test(sim, bucket, node):
         host, scrubber, key = sim.host(1), node.background.scrubber, routing_key("b", KEYS[0])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.background.ownership_transfer.sender import TransferSender
 from dynamo_py.errors import Damaged
-from dynamo_py.ownership_transfer.sender import TransferSender
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key

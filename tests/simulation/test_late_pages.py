@@ -8,9 +8,9 @@ from contextlib import nullcontext
 import pytest
 
 from dynamo_py.client.bucket import Store
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import QuorumNotMet
+from dynamo_py.requests.coordinator.replicas.peers import Peers
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.peer.replicas import GetArc, GetPage

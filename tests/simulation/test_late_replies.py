@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 import trio
 
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DeadlineExceeded
 from dynamo_py.net.links.links import Links
+from dynamo_py.requests.coordinator.replicas.peers import Peers
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.spikes.measurement import slowed
 from dynamo_py.wire.peer.membership import GetNodeFacts, Table

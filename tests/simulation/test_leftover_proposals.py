@@ -9,10 +9,10 @@ import trio
 
 from dynamo_py.cluster.changes.replica_count import is_handing_over
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.replica.commits import commit
+from dynamo_py.requests.strong.coordinator import SETTLE_S
+from dynamo_py.requests.strong.survey import ANSWER_S
 from dynamo_py.storage.engine import Space
-from dynamo_py.strong.coordinator import SETTLE_S
-from dynamo_py.strong.survey import ANSWER_S
+from dynamo_py.storage.replica.commits import commit
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.keys import routing_key
@@ -27,7 +27,7 @@ PARTITIONS = 8
 @pytest.fixture
 def _without_seals(monkeypatch):
     """Make gets rely on surveys alone, as they do during an upgrade."""
-    monkeypatch.setattr("dynamo_py.strong.terms.LEVEL_WITH_SEALS", LEVEL + 1)
+    monkeypatch.setattr("dynamo_py.requests.strong.terms.LEVEL_WITH_SEALS", LEVEL + 1)
 
 
 def partition_of(sim, key):

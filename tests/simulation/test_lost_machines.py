@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from dyn_cli.cluster.repair import _check
-from dynamo_py.diagnosis.diagnose import diagnose
-from dynamo_py.diagnosis.examination import examine
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.server.diagnosis.diagnose import diagnose
+from dynamo_py.server.diagnosis.examination import examine
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.members import REMOVE, ChangeMachine
 from dynamo_py.wire.levels import LEVEL, RELEASES

@@ -9,16 +9,16 @@ import pytest
 import trio
 
 from dynamo_py import DynamoError, NodeUnavailable, QuorumNotMet
+from dynamo_py.background.recovery import rollback_rules
+from dynamo_py.background.regions import relay
+from dynamo_py.background.regions.home.fencing import ReplicaFencing
+from dynamo_py.background.regions.lifecycle import RegionLifecycle
+from dynamo_py.background.regions.pulls import Pulls
+from dynamo_py.background.regions.service import RegionService
 from dynamo_py.background.roll_call import RollCall
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.recovery import rollback_rules
-from dynamo_py.regions import relay
-from dynamo_py.regions.home.fencing import ReplicaFencing
-from dynamo_py.regions.lifecycle import RegionLifecycle
-from dynamo_py.regions.pulls import Pulls
-from dynamo_py.regions.service import RegionService
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.server.admin import fencing_requests
-from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.client.fencing import RaiseTokens
 from dynamo_py.wire.client.values import Put, Quorum
 from simulated_regions import contents, eventually, in_regions, lag_s, primaries_of, states

@@ -9,10 +9,10 @@ import trio
 from msgspec.structs import replace
 
 from dyn_cli.cluster.transfers import pending_changes
+from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.background.ownership_transfer.sender import TransferSender
+from dynamo_py.background.ownership_transfer.target_ring import EXPECT_S, GATHER_S
 from dynamo_py.cluster.changes.planning import ClaimRules
-from dynamo_py.ownership_transfer.receiver import TransferReceiver
-from dynamo_py.ownership_transfer.sender import TransferSender
-from dynamo_py.ownership_transfer.target_ring import EXPECT_S, GATHER_S
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.engine import SimulatedEngine

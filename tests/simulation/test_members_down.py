@@ -9,9 +9,9 @@ import trio
 
 from dyn_cli.cluster.repair import _check
 from dynamo_py.cluster.joining.joining import admit
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import CursorExpired, QuorumNotMet, WrongState
 from dynamo_py.gossip import GossipConfig
+from dynamo_py.requests.coordinator.replicas.peers import Peers
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.levels import LEVEL

@@ -15,8 +15,8 @@ from dyn_cli.files.saved import saved_key
 from dynamo_py import ConditionFailed, QuorumNotMet, WrongState
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality.field_changes import split_context
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.riak.objects import Objects
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.riak.objects import Objects
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.codec import decode_body, encode_body

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from dynamo_py.background.peer_calls import ask
+from dynamo_py.background.regions.home.takeover import HomeTakeover
 from dynamo_py.errors import DynamoError
-from dynamo_py.regions.home.takeover import HomeTakeover
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing import Simulation

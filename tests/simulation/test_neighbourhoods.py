@@ -10,9 +10,9 @@ import trio
 
 from bench.fleet.meters import TrafficMeter, WorkClock
 from dynamo_py.background.peer_calls import ask
+from dynamo_py.background.purging.neighbourhoods import admissions
+from dynamo_py.background.purging.neighbourhoods.removals import PAUSE_S
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
-from dynamo_py.purging.neighbourhoods import admissions
-from dynamo_py.purging.neighbourhoods.removals import PAUSE_S
 from dynamo_py.server.admin.member_requests import ALONE_AFTER_S
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation, formation

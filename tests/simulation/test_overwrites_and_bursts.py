@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record, timestamp_at
-from dynamo_py.coordinator.get import GetCoordinator
+from dynamo_py.requests.coordinator.get import GetCoordinator
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.testing import Simulation

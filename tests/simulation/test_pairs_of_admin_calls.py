@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, PermissionDenied, WrongState
-from dynamo_py.http.riak.properties import kept_in
 from dynamo_py.server.access import authentication
+from dynamo_py.server.http.riak.properties import kept_in
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.spikes.http_client import HttpClient
 from dynamo_py.testing.spikes.measurement import HTTP_PORT, run_with_http

@@ -8,10 +8,10 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from dynamo_py.background.ownership_transfer import joint_moves, receiver
+from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.background.repair.anti_entropy.root_sums import answer_root_sums
 from dynamo_py.errors import InvalidRequest, WrongState
-from dynamo_py.ownership_transfer import joint_moves, receiver
-from dynamo_py.ownership_transfer.receiver import TransferReceiver
-from dynamo_py.repair.anti_entropy.root_sums import answer_root_sums
 from dynamo_py.server.clients import tasks
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.testing import Simulation

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dynamo_py.gossip import GossipConfig
 from dynamo_py.net.links.outgoing_links import OutgoingLinks
-from dynamo_py.strong.ballots import tag_of
+from dynamo_py.requests.strong.ballots import tag_of
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.object_graph import reachable
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_OPTIONAL_MEMBERS
@@ -42,7 +42,7 @@ def short_memory(monkeypatch):
     config = partial(GossipConfig, forget_after_s=FORGET_S)
     monkeypatch.setattr("dynamo_py.gossip.GossipConfig", config)
     monkeypatch.setattr("gossip.swim.FORGET_INTERVAL_S", 1)
-    monkeypatch.setattr("dynamo_py.copying.history.KEEP_S", FORGET_S)
+    monkeypatch.setattr("dynamo_py.background.copying.history.KEEP_S", FORGET_S)
     monkeypatch.setattr("dynamo_py.client.transport.session.RING_AGE_S_MAX", FORGET_S)
 
 

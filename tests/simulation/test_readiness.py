@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dynamo_py.http.health import Health
 from dynamo_py.node.readiness import GONE_S
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.server.http.health import Health
 from dynamo_py.testing import Simulation
 from simulated_regions import eventually
 

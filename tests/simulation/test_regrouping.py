@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from dynamo_py.replica.group_marker import GroupMarker
+from dynamo_py.storage.replica.compat import GroupMarker
 from dynamo_py.testing.final_state import replicas_of
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.keys import routing_key

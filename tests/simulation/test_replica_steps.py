@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from dynamo_py.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.monitors.durability import DurabilityMonitor

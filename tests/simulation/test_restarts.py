@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.causality import decode_record
-from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
+from dynamo_py.storage.replica.tombstones.collection_candidates import UNNEEDED_MAX
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 

@@ -16,8 +16,8 @@ from dynamo_py.client.routing.attempts import as_attempt
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, DynamoError, WriteExpired
 from dynamo_py.net.links.transit_delay import TransitDelay
+from dynamo_py.requests.strong.receipts import FEW_RECEIPTS
 from dynamo_py.runtime.lifetimes import in_parallel
-from dynamo_py.strong.receipts import FEW_RECEIPTS
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.scenarios import testbed
 from dynamo_py.testing.scenarios.members import replace_all_nodes
@@ -294,7 +294,7 @@ def test_a_retried_addition_is_refused_after_its_receipt_was_collected() -> None
 def test_a_retried_addition_is_refused_after_a_busy_key_has_evicted_its_receipt(
     monkeypatch,
 ) -> None:
-    monkeypatch.setattr("dynamo_py.strong.receipts.RECEIPTS_MAX", FEW_RECEIPTS)
+    monkeypatch.setattr("dynamo_py.requests.strong.receipts.RECEIPTS_MAX", FEW_RECEIPTS)
 
     async def main(sim: Simulation) -> None:
         counter = sim.store.bucket(SHOP).counter("orders")

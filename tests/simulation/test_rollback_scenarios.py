@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.background.purging.neighbourhoods import tally
+from dynamo_py.background.purging.neighbourhoods.sponsors import RosterSponsors
+from dynamo_py.background.recovery import remote_check
 from dynamo_py.cluster import membership
-from dynamo_py.purging.neighbourhoods import tally
-from dynamo_py.purging.neighbourhoods.sponsors import RosterSponsors
-from dynamo_py.recovery import remote_check
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation, formation
 

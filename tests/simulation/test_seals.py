@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from dynamo_py import ConditionFailed
+from dynamo_py.background.repair.anti_entropy.scheduler import ExchangeScheduler
 from dynamo_py.errors import QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.repair.anti_entropy.scheduler import ExchangeScheduler
-from dynamo_py.strong.coordinator import SETTLE_S, StrongCoordinator
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.requests.strong.coordinator import SETTLE_S, StrongCoordinator
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cuts import TakeCut
 from dynamo_py.wire.client.values import MAJORITY, Get, Quorum, Scan
@@ -213,8 +213,8 @@ def test_a_downgraded_coordinator_cannot_choose_its_void_proposal(monkeypatch):
         def ask_promise(*fields, knows_seals):
             return AskPromise(*fields, knows_seals=old not in fields)
 
-        monkeypatch.setattr("dynamo_py.strong.terms.AskPromise", ask_promise)
-        monkeypatch.setattr("dynamo_py.strong.terms.LEVEL_WITH_SEALS", LEVEL + 1)
+        monkeypatch.setattr("dynamo_py.requests.strong.terms.AskPromise", ask_promise)
+        monkeypatch.setattr("dynamo_py.requests.strong.terms.LEVEL_WITH_SEALS", LEVEL + 1)
         monkeypatch.setattr(Proposals, "adopt_seal", lambda self, at, seal, done: done(None))
         sim.restart(first)
         await trio.sleep(6)

@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.purging.neighbourhoods.removals import PAUSE_S
+from dynamo_py.background.purging.neighbourhoods.removals import PAUSE_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.convergence import have_settled_rosters
 from dynamo_py.testing.simulation import seed_of

@@ -11,9 +11,9 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.client.routing import pacing
-from dynamo_py.coordinator.planning import is_first_primary_up
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.admission import TASK_WEIGHT, WINDOW_AT_REST
+from dynamo_py.requests.coordinator.planning import is_first_primary_up
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.server.clients.tasks import ClientTasks
 from dynamo_py.testing import Simulation

@@ -16,14 +16,14 @@ from dynamo_py.causality import decode_record
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.routing.attempts import as_attempt
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
-from dynamo_py.coordinator.consensus import StrongRequest
-from dynamo_py.coordinator.retries import BallotNeeded
 from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet, SiblingsFound
 from dynamo_py.node.node import Node
+from dynamo_py.requests.coordinator.consensus import StrongRequest
+from dynamo_py.requests.coordinator.retries import BallotNeeded
+from dynamo_py.requests.strong.coordinator import SETTLE_S
+from dynamo_py.requests.strong.receipts import FEW_RECEIPTS
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.storage.engine import Space
-from dynamo_py.strong.coordinator import SETTLE_S
-from dynamo_py.strong.receipts import FEW_RECEIPTS
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.backups import RestoreMany, SavedKey, SavedValue
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties

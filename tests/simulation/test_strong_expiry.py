@@ -9,12 +9,12 @@ import pytest
 import trio
 
 from backups import add_increment, back_up, restoration, restore
+from dynamo_py.background.regions.relay import Relay
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.places import Folder
-from dynamo_py.coordinator.strong_expiry import decide_expiries
 from dynamo_py.errors import ConditionFailed, NodeUnavailable
-from dynamo_py.regions.relay import Relay
+from dynamo_py.requests.coordinator.strong_expiry import decide_expiries
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from feeds import read_all
@@ -191,7 +191,10 @@ def test_a_new_write_does_not_revive_the_expired_value_in_a_page(listed, monkeyp
                 sold.append(await seats.put(KEY, "sold", if_absent=True))
             return await decide_expiries(*args, **options)
 
-        for module in ("dynamo_py.coordinator.scan", "dynamo_py.feed.coordinator"):
+        for module in (
+            "dynamo_py.requests.coordinator.scan",
+            "dynamo_py.requests.feed.coordinator",
+        ):
             monkeypatch.setattr(f"{module}.decide_expiries", sell_and_decide)
         if listed == "backup":
             await back_up(place := Folder(tmp_path / "backup"), sim.store)

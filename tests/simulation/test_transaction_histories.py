@@ -7,8 +7,8 @@ from functools import partial
 
 import trio
 
-from dynamo_py.strong.transactions.steps import StepRunner
-from dynamo_py.strong.transactions.sweeper import PATIENCE_S
+from dynamo_py.requests.strong.transactions.steps import StepRunner
+from dynamo_py.requests.strong.transactions.sweeper import PATIENCE_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.checkers.serializability import ListCall, check_serializable
 from dynamo_py.testing.history import Outcome

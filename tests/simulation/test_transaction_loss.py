@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING
-from dynamo_py.strong.transactions import steps
+from dynamo_py.requests.strong.transactions import steps
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 

@@ -7,7 +7,7 @@ import trio
 
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.levels import RELEASES
-from dynamo_py.wire.reasons import released, sentences
+from dynamo_py.wire.reasons import compat, sentences
 from dynamo_py.wire.reasons.kinds import Kind
 
 
@@ -21,7 +21,7 @@ async def check_that_a_leave_waits_for_n4(sim):
         while True:
             await trio.sleep(1)
             status = await sim.store.admin.status()
-            blocked = [n for n in released.waits_of(status) if n.kind == Kind.TOKENS_BLOCKED]
+            blocked = [n for n in compat.waits_of(status) if n.kind == Kind.TOKENS_BLOCKED]
             if any(each.node == "n1" and each.awaited.names == ("n4",) for each in blocked):
                 break
     (transfer,) = (job for job in status.nodes[0].jobs if job.kind == "transfer")

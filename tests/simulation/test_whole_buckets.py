@@ -15,8 +15,8 @@ from dynamo_py.client.scans.arcs import advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk
 from dynamo_py.client.scans.whole_buckets import BucketSize, RecordPages
 from dynamo_py.errors import QuorumNotMet, SomeFailed
-from dynamo_py.replica import snapshots
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.storage.replica import snapshots
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import routing_key

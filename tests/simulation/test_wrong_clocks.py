@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dynamo_py.causality import decode_record
+from dynamo_py.requests.strong.register import Limits
 from dynamo_py.storage.engine import Space
-from dynamo_py.strong.register import Limits
 from dynamo_py.testing.faults import RESERVE_BYTES
 from dynamo_py.testing.machines.clocks import EPOCH_MS
 from dynamo_py.testing.simulation import Simulation

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 import trio
 
+from dynamo_py.background.ownership_transfer.compat import zone_switch
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.routing import router as routing
 from dynamo_py.errors import DynamoError
-from dynamo_py.ownership_transfer import zone_switch
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_ZONE_SPREAD

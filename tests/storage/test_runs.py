@@ -12,12 +12,12 @@ import trio
 
 from builders import build_committer
 from dynamo_py.errors import DiskFull
-from dynamo_py.replica.commits import Commits
-from dynamo_py.replica.trees.replica_tree import DISCARDED
-from dynamo_py.replica.trees.tree_journal import HEAD, TREES, TreeJournal
 from dynamo_py.storage.engine import ALL_KEYS, STORE_NAMES, Erasure, KeyRange, RowChange, Space
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.scrub import WHOLE, Integrity, StorePart
+from dynamo_py.storage.replica.commits import Commits
+from dynamo_py.storage.replica.trees.replica_tree import DISCARDED
+from dynamo_py.storage.replica.trees.tree_journal import HEAD, TREES, TreeJournal
 from killed_stores import copy_as_killed
 
 KEYS = [b"b\0%03d" % number for number in range(400)]

@@ -23,11 +23,11 @@ from dynamo_py.causality import HybridClock, decode_record
 from dynamo_py.causality.codec import number_of
 from dynamo_py.cluster.changes import majorities
 from dynamo_py.cluster.failure_units import ReplicaMachines
-from dynamo_py.replica.writes import Write
-from dynamo_py.strong.acceptor import Acceptor, AcceptorUpdate
-from dynamo_py.strong.ballots import Promise, Proposal
-from dynamo_py.strong.proposer import PlannedStep, Proposer, Votes
-from dynamo_py.strong.register import Limits, StrongRegister
+from dynamo_py.requests.strong.acceptor import Acceptor, AcceptorUpdate
+from dynamo_py.requests.strong.ballots import Promise, Proposal
+from dynamo_py.requests.strong.proposer import PlannedStep, Proposer, Votes
+from dynamo_py.requests.strong.register import Limits, StrongRegister
+from dynamo_py.storage.replica.writes import Write
 
 KEY = b"key"
 NODES = A, B, C, D, E = b"A", b"B", b"C", b"D", b"E"

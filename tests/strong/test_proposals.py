@@ -21,11 +21,11 @@ from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.intents import Intent, encode_entries
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.errors import Damaged, DiskFull, StorageError
+from dynamo_py.requests.strong.ballots import COUNT_BITS, Promise
+from dynamo_py.requests.strong.proposals import Proposals
+from dynamo_py.requests.strong.requests import AcceptorRequests
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.memory import MemoryEngine
-from dynamo_py.strong.ballots import COUNT_BITS, Promise
-from dynamo_py.strong.proposals import Proposals
-from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.peer.ballots import AskPromise
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from planted_bugs import with_planted_bugs

@@ -35,15 +35,15 @@ from dynamo_py.errors import (
     is_settled,
     with_final_outcome,
 )
-from dynamo_py.replica.data_types import amount_of
-from dynamo_py.replica.tombstones.collection_candidates import is_gone_at, trimmed
-from dynamo_py.replica.writes import Write
-from dynamo_py.strong import receipts
-from dynamo_py.strong.ballots import Promise
-from dynamo_py.strong.floor import AHEAD_TICKS, RetryFloor
-from dynamo_py.strong.proposer import Proposer
-from dynamo_py.strong.receipts import Receipts, floor_after_collection
-from dynamo_py.strong.register import AGE_ERROR_MS, Applied, Limits, StrongRegister
+from dynamo_py.requests.strong import receipts
+from dynamo_py.requests.strong.ballots import Promise
+from dynamo_py.requests.strong.floor import AHEAD_TICKS, RetryFloor
+from dynamo_py.requests.strong.proposer import Proposer
+from dynamo_py.requests.strong.receipts import Receipts, floor_after_collection
+from dynamo_py.requests.strong.register import AGE_ERROR_MS, Applied, Limits, StrongRegister
+from dynamo_py.storage.replica.data_types import amount_of
+from dynamo_py.storage.replica.tombstones.collection_candidates import is_gone_at, trimmed
+from dynamo_py.storage.replica.writes import Write
 
 NOW_MS = 1_700_000_000_000
 DAY_MS = 86_400_000

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_py.strong import survey
+from dynamo_py.requests.strong import survey
 from dynamo_py.wire.peer.ballots import Promised
 from dynamo_py.wire.region_entries import HomeState, HomeTerm
 

@@ -27,7 +27,7 @@ from browser import needs_chromium, open_page
 from certificates import HOSTS, new_authority, write_node, write_pair
 from dynamo_py import sync
 from dynamo_py.config import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from dynamo_py.security.authority import Authority
+from dynamo_py.net.security.authority import Authority
 
 pytestmark = pytest.mark.system(programs=["ip", "nginx", "setpriv"])
 

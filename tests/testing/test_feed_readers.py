@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import decode_record, encode_record
 from dynamo_py.client.changes.reader import FeedReader
-from dynamo_py.feed import sharing
-from dynamo_py.replica.change_log.log import ChangeLog
+from dynamo_py.requests.feed import sharing
+from dynamo_py.storage.replica.change_log.log import ChangeLog
 from dynamo_py.testing import feed_readers
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.standard import run_standard

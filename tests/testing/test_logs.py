@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.testing.logs import LOGGERS, show_logs, silence_logs
 
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dynamo_py import InvalidRequest
-from dynamo_py.regions.everywhere import MajorityWrite
+from dynamo_py.background.regions.everywhere import MajorityWrite
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.checkers.registers import (
     check_reads_see_acknowledged_writes,

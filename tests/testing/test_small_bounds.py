@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.coordinator import put
-from dynamo_py.repair.anti_entropy import tree_comparison
+from dynamo_py.background.repair.anti_entropy import tree_comparison
+from dynamo_py.requests.coordinator import put
 from dynamo_py.storage import pending
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.small_bounds import small_bounds

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.replica.replica import Replica
+from dynamo_py.storage.replica.replica import Replica
 from dynamo_py.testing import standard
 from dynamo_py.testing.faults import KINDS, FaultInjector, FaultKind
 from dynamo_py.testing.final_state import ownership_of

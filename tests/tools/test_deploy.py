@@ -14,8 +14,8 @@ from click.testing import CliRunner
 from dyn_cli.main import cli
 from dyn_cli.node.run import run
 from dyn_cli.node.settings import config_of
-from dynamo_py.security.certificates import hosts_of, is_named, read_certificates
-from dynamo_py.security.node_security import WARNED_DAYS
+from dynamo_py.net.security.certificates import hosts_of, is_named, read_certificates
+from dynamo_py.net.security.node_security import WARNED_DAYS
 from manifests import (
     DEPLOY,
     MANIFEST,

@@ -13,7 +13,7 @@ import yaml
 
 import dynamo_py
 from certificates import new_authority, write_node
-from dynamo_py.http.metric_texts import METRIC_TEXTS
+from dynamo_py.server.http.metric_texts import METRIC_TEXTS
 
 ROOT = Path(__file__).parents[2]
 DASHBOARD = json.loads((ROOT / "tools/deploy/grafana-dashboard.json").read_text())

@@ -20,9 +20,9 @@ from dynamo_py.causality.data_types import (
     encode_state,
 )
 from dynamo_py.config import SETTINGS, config_from_mapping
-from dynamo_py.config.values import parsed
 from dynamo_py.errors import InvalidRequest, ProtocolError
 from dynamo_py.net.links.handshake import FirstMessage, hello_frame
+from dynamo_py.runtime.setting_values import parsed
 from dynamo_py.wire.handshake import CLIENT, PEER, Identity, answer, hello_from_peer
 from dynamo_py.wire.levels import decode_terms, encode_terms
 from dynamo_py.wire.messages import Hello

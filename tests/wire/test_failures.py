@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from dynamo_py import errors
 from dynamo_py.carts.codec import BrokenCart
-from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import (
     DynamoError,
     InvalidRequest,
@@ -19,6 +18,7 @@ from dynamo_py.errors import (
     ProtocolError,
     StorageError,
 )
+from dynamo_py.requests.coordinator.retries import PlacementChanged
 from dynamo_py.storage.engine import DamagedStore
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.failures import OF_CLIENTS, to_error, to_message

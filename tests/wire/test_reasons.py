@@ -24,7 +24,7 @@ from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.failures import to_error, to_message
 from dynamo_py.wire.levels import RELEASES
 from dynamo_py.wire.peer.membership import NodeFacts
-from dynamo_py.wire.reasons import released, sentences
+from dynamo_py.wire.reasons import compat, sentences
 from dynamo_py.wire.reasons.kinds import Cause, PairProblem
 
 N1 = NodeStatus("n1", "", "", "", 1, "member", "up", 8, 0, 0, 0)
@@ -100,23 +100,23 @@ def data_of(reasons):
 
 @pytest.mark.parametrize("line", WAITS)
 def test_a_released_line_about_waiting_gives_its_reason(line):
-    found = released.waits_of(replace(STATUS, waiting_for=[line]))
+    found = compat.waits_of(replace(STATUS, waiting_for=[line]))
     assert data_of(found) == data_of([WAITS[line]])
     assert sentences.wait_line(found[0]) == line
 
 
 @pytest.mark.parametrize("text", WARNINGS)
 def test_a_released_warning_gives_its_reason_in_a_status_and_in_the_facts_of_a_node(text):
-    found = released.warnings_of(replace(STATUS, warnings=[f"n1: {text}"]))
+    found = compat.warnings_of(replace(STATUS, warnings=[f"n1: {text}"]))
     assert data_of(found) == data_of([of_n1(WARNINGS[text])])
     assert sentences.warning_line(found[0]) == f"n1: {text}"
-    own = released.own_warnings_of(replace(FACTS, warnings=[text]))
+    own = compat.own_warnings_of(replace(FACTS, warnings=[text]))
     assert data_of(own) == data_of([WARNINGS[text]])
 
 
 def test_a_released_warning_about_the_cluster_names_no_member():
     line = "the 3 replicas of each key are on 1 machine: add nodes on others"
-    assert released.warnings_of(replace(STATUS, warnings=[line])) == [sentences.other(line)]
+    assert compat.warnings_of(replace(STATUS, warnings=[line])) == [sentences.other(line)]
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_a_released_warning_about_the_cluster_names_no_member():
     [("n3 is down", ["n3"]), (START_OR_REMOVE, ["n3"]), (IN_TURNS, []), ("n2: n3 is down", [])],
 )
 def test_a_released_obstacle_names_the_member_that_is_down(obstacle, down):
-    found = released.blocked_tokens_of(replace(FACTS, giving=[(2, obstacle)]))
+    found = compat.blocked_tokens_of(replace(FACTS, giving=[(2, obstacle)]))
     assert found == [sentences.tokens_blocked(2, obstacle, down)]
 
 
@@ -133,13 +133,13 @@ def test_released_warnings_about_security_are_split_before_their_advice():
         "whoever reaches this node at port 7700, 7701 can read and write everything",
         "once all clients and nodes use TLS, run dyn-cli config set NODE security.mode=required",
     )
-    assert released.exposure_of(NodeVitals("n1", 0, exposure=": ".join(exposed))) == exposed
-    assert released.exposure_of(NodeVitals("n1", 0)) is None
+    assert compat.exposure_of(NodeVitals("n1", 0, exposure=": ".join(exposed))) == exposed
+    assert compat.exposure_of(NodeVitals("n1", 0)) is None
     expiring = Concern(
         "the certificate of a: b in node.crt expires in 5 days, on 2027-01-05",
         "renew it (dyn-cli security renew DIR)",
     )
-    assert released.expiry_of(ExpiringCertificate("", "", 0, ": ".join(expiring))) == expiring
+    assert compat.expiry_of(ExpiringCertificate("", "", 0, ": ".join(expiring))) == expiring
 
 
 @pytest.mark.parametrize(
@@ -153,12 +153,12 @@ def test_released_warnings_about_security_are_split_before_their_advice():
     ],
 )
 def test_a_released_problem_of_two_replicas_gives_its_kind(problem, kind):
-    assert released.problem_kind_of(PairSync(1, "n1", "n2", 0, 5, problem)) == kind
+    assert compat.problem_kind_of(PairSync(1, "n1", "n2", 0, 5, problem)) == kind
 
 
 def test_the_released_lines_about_changed_members_give_their_reasons():
     done = ["staged: n2 leaves", "not staged any more: n3 leaves", "n4 joins"]
-    assert released.changes_of(Changed(done, [])) == [
+    assert compat.changes_of(Changed(done, [])) == [
         sentences.just_staged("n2 leaves"),
         sentences.unstaged("n3 leaves"),
         sentences.other("n4 joins"),
@@ -179,7 +179,7 @@ ERRORS = {
 
 
 def causes_of(error):
-    return [cause for cause in Cause if released.has_cause(error, cause)]
+    return [cause for cause in Cause if compat.has_cause(error, cause)]
 
 
 @pytest.mark.parametrize(("message", "cause"), ERRORS.items())
@@ -197,22 +197,22 @@ def test_a_released_error_names_the_message_that_a_node_lacks():
     error = ProtocolError(
         "the other side is of release 0.3, which has no ReadChanges: upgrade it first"
     )
-    assert released.is_unknown_message(error, ReadChanges)
-    assert not released.is_unknown_message(error, FollowChanges)
+    assert compat.is_unknown_message(error, ReadChanges)
+    assert not compat.is_unknown_message(error, FollowChanges)
 
 
 def test_a_reworded_error_still_names_the_message_that_a_node_lacks():
     with pytest.raises(ProtocolError) as raised:
         encode_body(GetVitals(), RELEASES.index("0.4"))
     error = to_error(replace(to_message(raised.value), message="too old"))
-    assert released.is_unknown_message(error, GetVitals)
-    assert not released.is_unknown_message(error, RecordBackup)
+    assert compat.is_unknown_message(error, GetVitals)
+    assert not compat.is_unknown_message(error, RecordBackup)
 
 
 @pytest.mark.parametrize(("w", "is_lacking"), [(-3, True), (7, False)])
 def test_releases_before_0_4_reject_everywhere_as_a_number(w, is_lacking):
     error = InvalidRequest(f"w={w}: it can be 1 to 3, the replicas in force")
-    assert released.lacks_everywhere(error) is is_lacking
+    assert compat.lacks_everywhere(error) is is_lacking
 
 
 def test_the_tools_of_release_0_5_still_recognize_todays_sentences():

@@ -22,15 +22,15 @@ from hypothesis import strategies as st
 
 from dyn_cli.node.settings import config_of
 from dynamo_py.config import SETTINGS
-from dynamo_py.config.values import parsed, written
 from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError
-from dynamo_py.http.protocol.exchange import HttpError
-from dynamo_py.http.protocol.identification import path_of
-from dynamo_py.http.protocol.parser import RequestParser, Stage
-from dynamo_py.http.serving.logins import credential_in
 from dynamo_py.net.links.handshake import FirstMessage, hello_frame
+from dynamo_py.net.security.authority import Authority
 from dynamo_py.net.tls.core import HANDSHAKE, TlsSession, accepting_context, connecting_context
-from dynamo_py.security.authority import Authority
+from dynamo_py.runtime.setting_values import parsed, written
+from dynamo_py.server.http.protocol.exchange import HttpError
+from dynamo_py.server.http.protocol.identification import path_of
+from dynamo_py.server.http.protocol.parser import RequestParser, Stage
+from dynamo_py.server.http.serving.logins import credential_in
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_frame
 from dynamo_py.wire.handshake import (

@@ -30,7 +30,7 @@ import trio
 
 import dynamo_py
 from bench import cli
-from dynamo_py.repair.anti_entropy.tree_builder import SAVE_S
+from dynamo_py.background.repair.anti_entropy.tree_builder import SAVE_S
 from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.small_bounds import small_bounds
@@ -154,7 +154,7 @@ async def _paths(simulation: Simulation) -> dict[str, CallPath]:
 def paths() -> dict[str, CallPath]:
     """Run each operation in the simulator, and return its path."""
     # Save even the smallest Merkle trees, so that writes take the same path as in a large store.
-    with small_bounds({"replica.trees.saved_trees": {"SAVED_KEYS_MIN": 0}}):
+    with small_bounds({"storage.replica.trees.saved_trees": {"SAVED_KEYS_MIN": 0}}):
         return Simulation(nodes=3).run(_paths)
 
 

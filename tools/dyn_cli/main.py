@@ -140,7 +140,7 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
     """Print an error to stderr or, with ``--json``, to stdout. A closed pipe prints nothing."""
     status = status_of(error)
     if os.environ.get("DYN_DEBUG"):
-        from dynamo_py.observability.printable import printable_lines
+        from dynamo_py.runtime.observability.printable import printable_lines
 
         click.echo(printable_lines("".join(traceback.format_exception(error))), err=True)
     # stdout may be unusable, so it gets no JSON, and must not be flushed at exit.
@@ -202,8 +202,8 @@ def _no_node_text(error: BaseException) -> str:
     if status_of(error) is not ExitStatus.NO_NODE_ANSWERED:
         return ""
     from dynamo_py.errors import NodeUnavailable
+    from dynamo_py.wire.reasons.compat import has_cause
     from dynamo_py.wire.reasons.kinds import Cause
-    from dynamo_py.wire.reasons.released import has_cause
     from dynamo_py.wire.reasons.sentences import NO_ANSWER
 
     if not isinstance(error, NodeUnavailable) or not has_cause(error, Cause.NO_NODE_ANSWERED):

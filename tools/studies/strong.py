@@ -32,8 +32,8 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.results import Fetched
 from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WriteExpired
-from dynamo_py.observability.tracing import Recorder, set_recorder
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.observability.tracing import Recorder, set_recorder
 from dynamo_py.testing.workloads.locks import Locks
 from dynamo_py.testing.workloads.strong import StrongRegisters
 from dynamo_py.testing.workloads.workload import Client, Workload

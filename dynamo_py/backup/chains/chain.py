@@ -27,7 +27,7 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import FileFault, read_manifest
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability.shell import quoted
 
 INCREMENT = re.compile(r"increment-(\d{6})")
 DONE = re.compile(rf"{INCREMENT.pattern}\.done")

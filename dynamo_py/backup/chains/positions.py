@@ -15,7 +15,7 @@ from dynamo_py.client.timeouts import Patience
 from dynamo_py.errors import CursorExpired, Damaged, DynamoError, ProtocolError, WrongState
 from dynamo_py.wire.client.changes import Backlog, ChangePage, FeedPosition, ReadChanges
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.reasons.released import is_unknown_message
+from dynamo_py.wire.reasons.compat import is_unknown_message
 
 POSITION_S_MAX = 3.0
 """Maximum time to wait for a position. Without one, the next increment copies all keys."""

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from dynamo_py.backup.chains.chain import Chain, ChainLink
 from dynamo_py.backup.chains.discovery import FoundBackup
 from dynamo_py.backup.format import BackupError
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability.shell import quoted
 
 LISTED_TIMES_MAX = 20
 """Maximum number of times in an error message."""

@@ -10,7 +10,7 @@ from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import PermissionDenied, ProtocolError
 from dynamo_py.wire.client.changes import ExpireCursors
-from dynamo_py.wire.reasons.released import is_unknown_message
+from dynamo_py.wire.reasons.compat import is_unknown_message
 
 
 async def expire_cursors(

@@ -5,7 +5,7 @@
    table, without changing anything.
 3. `Restoration.write` sends the keys that differ. Because clients may have written in the meantime,
    the nodes decide again for each key whether to restore it (see
-   `dynamo_py.coordinator.multi_key.restoring`).
+   `dynamo_py.requests.coordinator.multi_key.restoring`).
 4. `Restoration.verify` compares again. Only this comparison determines whether the restore
    succeeded.
 

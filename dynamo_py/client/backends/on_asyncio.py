@@ -26,9 +26,9 @@ from dynamo_py.client.transport.interfaces import ClientLinks
 from dynamo_py.client.transport.session import REFRESH_DOWN_S, REFRESH_S, ClientSession
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import ClockAndRandom, LookUp
+from dynamo_py.runtime.observability.tracing import recorder
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.messages import Message
 

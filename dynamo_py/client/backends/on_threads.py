@@ -40,9 +40,9 @@ from dynamo_py.client.transport.interfaces import ClientLinks
 from dynamo_py.client.transport.session import REFRESH_DOWN_S, REFRESH_S, ClientSession
 from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.application.exiting import close_with
 from dynamo_py.runtime.environment import ClockAndRandom
+from dynamo_py.runtime.observability.tracing import recorder
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.reasons.sentences import no_answer_within
 

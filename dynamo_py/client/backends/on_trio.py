@@ -17,9 +17,9 @@ from dynamo_py.client.transport.session import REFRESH_DOWN_S, REFRESH_S, Client
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import LinkOwner, OnReply
 from dynamo_py.net.links.links import Links
-from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Environment
+from dynamo_py.runtime.observability.tracing import recorder
 from dynamo_py.runtime.outside_trio import wrong_loop
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cluster import GetRing

@@ -16,8 +16,8 @@ from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, no_timeout
 from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.keys import SEPARATOR, text_or_bytes

@@ -15,7 +15,7 @@ from functools import lru_cache
 import msgspec
 
 from dynamo_py.errors import UNREADABLE, InvalidRequest
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.client.changes import Backlog, FeedPosition
 from dynamo_py.wire.limits import cursor_text
 from dynamo_py.wire.reasons.advice import cursor_expired

@@ -8,8 +8,9 @@ Replicas store a write at slightly different times, so two sweeps can report the
 that catches up after a restart even reports every key that it has missed. The reader therefore
 remembers a fingerprint of the states that it has returned recently.
 
-A reader that has caught up shares its sweeps with other readers (`dynamo_py.feed.sharing`). It
-reads by itself while the cluster has a problem, or if its node runs release 0.4.
+A reader that has caught up shares its sweeps with other readers
+(`dynamo_py.requests.feed.sharing`). It reads by itself while the cluster has a problem, or if its
+node runs release 0.4.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from dynamo_py.wire.client.changes import (
 )
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.messages import Message, Request
-from dynamo_py.wire.reasons.released import is_unknown_message
+from dynamo_py.wire.reasons.compat import is_unknown_message
 
 SWEEP_S = 0.05
 """Average time between the starts of two sweeps while keys keep changing. A sweep has a fixed

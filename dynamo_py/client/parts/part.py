@@ -29,8 +29,8 @@ from dynamo_py.client.scans.scanned import Found, key_of
 from dynamo_py.client.timeouts import Omitted
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import InvalidRequest, UnreadableValue
-from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.application.exiting import close_with
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.limits import PARTS_MAX

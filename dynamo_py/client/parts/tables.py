@@ -29,8 +29,8 @@ from dynamo_py.client.parts.columns import (
 )
 from dynamo_py.client.values.shapes import TypeShape, root_field, shape_of
 from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.keys import key_bytes
 
 log = get_logger("dynamo_py.client.parts.tables")

@@ -22,8 +22,8 @@ from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE, Patience
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
 from dynamo_py.wire.messages import Done
+from dynamo_py.wire.reasons.compat import has_cause
 from dynamo_py.wire.reasons.kinds import Cause
-from dynamo_py.wire.reasons.released import has_cause
 
 ASSUMED_BYTES_PER_S = 64 * 1024
 """The lowest speed that is assumed at first, because small writes understate a link's speed."""

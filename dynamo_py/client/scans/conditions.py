@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from dynamo_py.client.values.field_types import declared_types
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.client.finding import Condition, FieldFilter, Find
 from dynamo_py.wire.limits import check_filter_count, check_filter_path, check_text
 from dynamo_py.wire.reasons.advice import advised

@@ -15,7 +15,7 @@ from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.resolved_matches import ResolvedMatches
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest, ProtocolError, QuorumNotMet
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Get, Quorum
 from dynamo_py.wire.limits import cursor_text

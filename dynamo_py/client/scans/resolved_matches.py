@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import Sibling
 from dynamo_py.client.scans.scanned import Found
-from dynamo_py.replica.index.fields import indexed_fields
-from dynamo_py.replica.index.filters import FilteredSearch
+from dynamo_py.storage.replica.index.fields import indexed_fields
+from dynamo_py.storage.replica.index.filters import FilteredSearch
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.terms import HEADER_INDEX

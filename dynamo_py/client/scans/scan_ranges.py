@@ -17,9 +17,9 @@ import msgspec
 
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX
-from dynamo_py.observability.shell import command, quoted
 from dynamo_py.ring import is_sorted
+from dynamo_py.runtime.observability.printable import MESSAGE_CHARACTERS_MAX
+from dynamo_py.runtime.observability.shell import command, quoted
 from dynamo_py.wire.keys import SEPARATOR, key_bytes, text_or_bytes
 from dynamo_py.wire.limits import check_bound, cursor_text
 from dynamo_py.wire.reasons.advice import advised

@@ -14,8 +14,8 @@ from dynamo_py.client.problems.reports import OnFailure
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.observability.printable import excerpt
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.value_types import V_co
 from dynamo_py.wire.keys import text_or_bytes
 

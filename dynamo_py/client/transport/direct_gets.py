@@ -35,7 +35,7 @@ class DirectGets:
         """Return the replicas that ``get`` can read directly, or none if it needs a coordinator.
 
         If no other gets are in flight, a direct read is much faster (see
-        `dynamo_py.coordinator.copies`).
+        `dynamo_py.requests.coordinator.copies`).
         """
         # A get that names its own quorum, or the ``only`` node to read, needs a coordinator.
         if partition is None or get.quorum != _DEFAULT or get.only is not None:

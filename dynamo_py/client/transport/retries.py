@@ -42,8 +42,8 @@ from dynamo_py.runtime.token_bucket import TokenBucket
 from dynamo_py.wire.client.values import AskRoom, Get, Put
 from dynamo_py.wire.key_requests import BULK
 from dynamo_py.wire.messages import DECLARED, Message
+from dynamo_py.wire.reasons.compat import has_cause, is_unknown_message, lacks_everywhere
 from dynamo_py.wire.reasons.kinds import Cause
-from dynamo_py.wire.reasons.released import has_cause, is_unknown_message, lacks_everywhere
 
 COMMIT_FACTOR = 1.5
 """A commit or a snapshot gets this multiple of that time, because it takes several rounds."""

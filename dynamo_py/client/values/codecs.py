@@ -21,7 +21,7 @@ from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.client.values.stored_forms import Form, keep_mark
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import InvalidRequest, UnreadableValue
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.value_types import V
 
 KeepUnknown = Callable[[bytes, Sequence[bytes]], bytes]

@@ -44,7 +44,7 @@ from dynamo_py.client.values.shapes import (
     shape_of,
 )
 from dynamo_py.client.values.stored_forms import Form, kinds_with_forms, marked_form
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 
 log = get_logger("dynamo_py.client.values.converters")
 

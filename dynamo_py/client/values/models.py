@@ -35,7 +35,7 @@ from dynamo_py.client.values.shapes import shape_of
 from dynamo_py.client.values.stored_forms import Form, merged_form, with_mark
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.printable import excerpt
 
 MODELS_CACHED_MAX = 512
 """Maximum number of models whose codecs are cached. Building a codec can take milliseconds, and

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 
 from dynamo_py.client.values.shapes import TypeShape, is_from_pydantic, is_plain_class
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 
 log = get_logger("dynamo_py.client.values.stored_forms")
 

@@ -29,8 +29,8 @@ from dynamo_py.client.values.exact_numbers import parse_exactly
 from dynamo_py.client.values.origins import Move, part_at
 from dynamo_py.client.values.replacements import replacements, texts_of
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.printable import excerpt
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.printable import excerpt
 
 log = get_logger("dynamo_py.client.values.unknown_fields")
 

@@ -13,7 +13,7 @@ from itertools import cycle
 from dynamo_py.cluster.changes.staging import StateRequest, machine_of, stage
 from dynamo_py.cluster.maps.members import JOINING, MEMBER, REMOVED, MemberMap
 from dynamo_py.errors import WrongState
-from dynamo_py.observability.shell import command
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.wire.machine_names import MachineName, find_machine
 from dynamo_py.wire.peer.membership import MemberEntry
 

@@ -12,7 +12,7 @@ so several changes can happen concurrently, or on both sides of a network split.
 
 A replica bootstraps from all nodes that are primaries before or after the change. This gives it
 their writes, and also proves that none of them still accepts requests under the old placement.
-If one of them fails, majorities can prove the same (`dynamo_py.recovery.witness_rules`).
+If one of them fails, majorities can prove the same (`dynamo_py.background.recovery.witness_rules`).
 
 A step down of N is coordinated, and so keeps the remaining primaries in sync (replica_count.py).
 """

@@ -21,9 +21,9 @@ from dynamo_py.cluster.joining.ports import LOOPBACK, Ports
 from dynamo_py.cluster.joining.seeds import WAIT_S, Seeds, nodes_at
 from dynamo_py.config import WILDCARDS, NodeConfig, has_host_name
 from dynamo_py.errors import NodeUnavailable
+from dynamo_py.net.security.machine_names import machine_names
+from dynamo_py.net.security.node_security import NodeSecurity
 from dynamo_py.net.tcp.sockets import numeric_address
-from dynamo_py.security.machine_names import machine_names
-from dynamo_py.security.node_security import NodeSecurity
 
 LOOK_UP_S = 5.0
 """Minimum interval between DNS lookups of the certificate's names."""

@@ -19,7 +19,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.on_demand import limits_of_node
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 
 LOOK_UP_S = 5.0
 """Interval between DNS lookups while members are missing."""

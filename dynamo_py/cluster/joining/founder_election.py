@@ -33,8 +33,8 @@ from dynamo_py.cluster.state import save_row
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.store import RowStore
 from dynamo_py.wire.codec import decode_body
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.peer.membership import ElectFounder, FounderVote

@@ -34,12 +34,12 @@ from dynamo_py.cluster.state import ClusterState, founding_table, load, save, sa
 from dynamo_py.config import ZONE_CHARACTERS_MAX, NodeConfig
 from dynamo_py.errors import Damaged, InvalidRequest, NodeUnavailable, StorageError, WrongState
 from dynamo_py.net.links.links import Links
-from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.store import RowStore
-from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Sisters
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.storage.replica.store import RowStore
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Table
 
 _SEEDS = b"seeds"

@@ -22,7 +22,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.links.links import OTHER_NODE, Links
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.node_storage import NodeStorage, directory_of
 from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.handshake import PEER, Identity, hello_from_peer

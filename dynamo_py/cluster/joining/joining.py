@@ -10,7 +10,7 @@
 - A removed node that uses its old id is rejected permanently.
 
 If a lost data directory turns up again, it is treated as an outdated version of that node's
-directory, like a restored backup (see `dynamo_py.recovery`).
+directory, like a restored backup (see `dynamo_py.background.recovery`).
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ from dynamo_py.errors import (
 )
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import quoted
-from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.runtime.environment import LookUp
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import quoted
+from dynamo_py.runtime.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import removed_error
@@ -55,8 +55,8 @@ from dynamo_py.wire.levels import (
 )
 from dynamo_py.wire.messages import Message, Welcome
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Readmission, Table
+from dynamo_py.wire.reasons.compat import has_cause
 from dynamo_py.wire.reasons.kinds import Cause
-from dynamo_py.wire.reasons.released import has_cause
 
 ANSWER_S = 10.0
 """Timeout for a seed's reply to a join request."""

@@ -16,10 +16,10 @@ import msgspec
 from dynamo_py import gossip
 from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.errors import DynamoError
-from dynamo_py.replica.state_rows import load_state
-from dynamo_py.replica.store import RowStore
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.state_rows import load_state
+from dynamo_py.storage.replica.store import RowStore
 
 _KEY = b"removals-1"
 _decoder = msgspec.msgpack.Decoder(dict[bytes, int])

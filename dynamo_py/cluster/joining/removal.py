@@ -28,7 +28,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, NodeRemoved, WrongState
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.links import Links
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.peer.membership import Table

@@ -28,10 +28,10 @@ from dynamo_py.cluster.state import save_row
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import command, quoted
-from dynamo_py.replica.store import RowStore
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import command, quoted
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.store import RowStore
 from dynamo_py.wire.levels import Terms, decode_terms
 from dynamo_py.wire.messages import Hello
 from dynamo_py.wire.reasons.advice import advised

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from dynamo_py.cluster.maps.regions import RegionMap
 from dynamo_py.errors import NodeUnavailable, with_cause
-from dynamo_py.observability.shell import command
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.wire.peer.membership import Join
 from dynamo_py.wire.reasons.kinds import Cause
 

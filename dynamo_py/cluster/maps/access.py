@@ -24,7 +24,7 @@ import msgspec
 from dynamo_py.cluster.maps.versioned_map import Limit, VersionedMap
 from dynamo_py.config import NAME_CHARACTERS_MAX
 from dynamo_py.errors import InvalidRequest, WrongState, with_cause
-from dynamo_py.observability.shell import command
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.reasons.kinds import Cause
 from dynamo_py.wire.rights import (

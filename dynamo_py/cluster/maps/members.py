@@ -3,11 +3,11 @@
 Operators can change the map on any node (see `dynamo_py.cluster.changes.staging`), and nodes merge
 their maps member by member. The map does not record whether a member is up. It does record which
 rule the cluster uses to place replicas in zones (see
-`dynamo_py.ownership_transfer.zone_switch`), and whether the cluster has used
-transactions (see `dynamo_py.strong.transactions.switch`) or neighbourhoods.
+`dynamo_py.background.ownership_transfer.compat.zone_switch`), and whether the cluster has used
+transactions (see `dynamo_py.requests.strong.transactions.compat`) or neighbourhoods.
 
 With neighbourhoods, the *roster* lists the partitions of which each member may have records (see
-`dynamo_py.replica.roster`).
+`dynamo_py.storage.replica.roster`).
 """
 
 from __future__ import annotations

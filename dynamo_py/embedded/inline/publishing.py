@@ -11,8 +11,8 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.embedded.inline.interpreter_lock import serving
 from dynamo_py.embedded.inline.sources import DirectorySource, MemorySource, RecordSource
 from dynamo_py.node.node import Node
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.loop.event_loop import event_loop
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engine import Engine
 from dynamo_py.storage.engines.logged import LoggedEngine

@@ -55,7 +55,7 @@ class IncomingLinks:
         """Record that the peer has echoed a challenge on ``link``.
 
         A *challenge* is a number that a peer must repeat before this node accepts its records again
-        (see `dynamo_py.purging.neighbourhoods.fresh_links`).
+        (see `dynamo_py.background.purging.neighbourhoods.fresh_links`).
         """
         if link in self._nodes:
             self._echoes[link] = number

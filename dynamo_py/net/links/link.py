@@ -74,10 +74,10 @@ from dynamo_py.errors import (
 from dynamo_py.net import admission
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.transit_delay import SHORT_MS, moment_ms
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.large_values import Segments
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.runtime.process_limits import explanation, refusal_of
 from dynamo_py.wire.codec import decode_body, encode_body, encode_request
 from dynamo_py.wire.failures import to_error, to_message
@@ -93,8 +93,8 @@ from dynamo_py.wire.frames import (
 )
 from dynamo_py.wire.key_requests import is_repeatable
 from dynamo_py.wire.messages import DECLARED, Done, Failure, Message
+from dynamo_py.wire.reasons.compat import has_cause
 from dynamo_py.wire.reasons.kinds import Cause
-from dynamo_py.wire.reasons.released import has_cause
 
 FLUSH_BYTES = 4 * 1024
 """Once this many bytes are queued, they are sent without waiting for the end of the event loop's

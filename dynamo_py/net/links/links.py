@@ -28,8 +28,8 @@ from dynamo_py.net.links.on_demand import FAILURE_S, Queued
 from dynamo_py.net.links.outgoing_links import Cancel, Event, OutgoingLinks
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.sockets import numeric_address, unresolved
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Connection, Environment
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.messages import Hello, Message, Welcome
 from dynamo_py.wire.reasons.kinds import Cause
 

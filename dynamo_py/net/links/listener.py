@@ -28,9 +28,9 @@ from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.link import LinkOwner
 from dynamo_py.net.links.trio_link import Handle, Link
 from dynamo_py.net.tcp.sockets import HandshakeRefused
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Connection, Listening
 from dynamo_py.runtime.loop.event_loop import event_loop
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 from dynamo_py.wire.handshake import CLIENT, Caller, Identity, Login, removed_error
 from dynamo_py.wire.messages import Hello

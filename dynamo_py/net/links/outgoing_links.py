@@ -35,10 +35,10 @@ from dynamo_py.net.links.link import (
     OnReply,
 )
 from dynamo_py.net.links.on_demand import DemandLimits, DialQueue, Queued
-from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import LookUp
 from dynamo_py.runtime.loop.phases import LAG_S
+from dynamo_py.runtime.observability.unexpected_errors import refusal
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.reasons.sentences import no_answer_within
 

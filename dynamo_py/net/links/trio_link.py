@@ -9,9 +9,9 @@ import trio
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.link import SEND_CHUNK_BYTES, LinkCore, LinkOwner, out_of_memory
-from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.runtime.observability.unexpected_errors import refusal
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import Login
 

@@ -37,7 +37,6 @@ from dynamo_py.net.tcp.sockets import (
     unacknowledged_bytes,
     waiting_connections,
 )
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.application.node_threads import for_node, this_thread
 from dynamo_py.runtime.environment import (
     BACKLOG_MAX,
@@ -52,6 +51,7 @@ from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
 from dynamo_py.runtime.loop.read_threads import ReadThreads
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.runtime.loop.uring import syncing_by_uring
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.process_limits import explanation, has_spare_descriptors
 from dynamo_py.wire.reasons.sentences import no_answer_within
 

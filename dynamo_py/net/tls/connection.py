@@ -19,9 +19,9 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError, with_c
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.net.tls.core import HANDSHAKE, REFUSAL, TlsSession
 from dynamo_py.net.tls.waiting_room import WaitingRoom
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Offload, PathStats, Transport
 from dynamo_py.runtime.loop.event_loop import event_loop
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.handshake import HANDSHAKE_S
 from dynamo_py.wire.reasons.kinds import Cause

@@ -25,7 +25,7 @@ from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, Proto
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.net.tls import exit as process_exit
 from dynamo_py.net.tls.security_files import CERTIFICATE, read_objects
-from dynamo_py.observability.shell import command_line
+from dynamo_py.runtime.observability.shell import command_line
 from dynamo_py.wire.reasons.kinds import Cause
 
 HANDSHAKE = 0x16

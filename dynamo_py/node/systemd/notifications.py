@@ -12,8 +12,8 @@ import socket
 from collections.abc import Mapping
 from contextlib import suppress
 
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.printable import printable
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.printable import printable
 
 STARTING_INTERVAL_S = 0.1
 """Interval between reports until the service is ready."""

@@ -1,1 +1,1 @@
-"""Measures one node's disk, links and progress, for `dynamo_py.diagnosis` and the metrics."""
+"""Measures one node's disk, links and progress, for `doctor` and the metrics."""

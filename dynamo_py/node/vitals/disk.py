@@ -14,8 +14,8 @@ from typing import NamedTuple
 import trio
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.observability.histogram import BOUNDS_S, Histogram
 from dynamo_py.runtime.loop.timers import LoopLag
+from dynamo_py.runtime.observability.histogram import BOUNDS_S, Histogram
 from dynamo_py.storage.committer import RECENT_COMMITS, Committer
 from dynamo_py.storage.disk_health import HUNG_S, PROBE_REMOVAL
 from dynamo_py.storage.engine import DiskSpace

@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.replica.store import RowStore
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.store import RowStore
 
 _KEY = b"last backup"
 

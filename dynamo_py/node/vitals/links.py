@@ -15,12 +15,12 @@ from operator import attrgetter, itemgetter
 import trio
 
 from dynamo_py.cluster.view import ClusterView, NodeView
-from dynamo_py.diagnosis.condensing import is_large
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.dialing import DialFailure
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import PathStats
+from dynamo_py.server.diagnosis.condensing import is_large
 from dynamo_py.wire.client.vitals import FailedContact, LinkVitals, RejectedPeer
 from dynamo_py.wire.handshake import wrong_node
 from dynamo_py.wire.peer.membership import AskProgress

@@ -10,7 +10,6 @@ import trio
 
 from dynamo_py.cluster.maps.members import LEAVING
 from dynamo_py.config import NodeConfig, value_of
-from dynamo_py.diagnosis.rules.settings import COMPARED_SETTINGS
 from dynamo_py.node.background import Background
 from dynamo_py.node.parts import LocalParts, MemberParts
 from dynamo_py.node.vitals.client_hosts import ClientHostMeter
@@ -22,6 +21,7 @@ from dynamo_py.node.vitals.machine import MachineMeter
 from dynamo_py.node.vitals.outages import OutageMeter
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.loop.timers import LoopLag
+from dynamo_py.server.diagnosis.rules.settings import COMPARED_SETTINGS
 from dynamo_py.wire.client.vitals import (
     RECENT_S,
     SLOW_S,

@@ -22,8 +22,8 @@ from typing import NamedTuple
 
 import trio
 
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.runtime.observability.unexpected_errors import OnUnexpected, raise_again
 
 TICK_S = 0.01
 """Maximum time by which a timer fires late, provided that the event loop is not overloaded."""

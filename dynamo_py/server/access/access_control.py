@@ -35,12 +35,12 @@ from dynamo_py.errors import (
 )
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.security.private_files import write_private
 from dynamo_py.net.tls.security_files import is_present, read_text
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import quoted
 from dynamo_py.runtime.environment import Certificate, Connection, Environment
 from dynamo_py.runtime.loop.real_clock import new_token
-from dynamo_py.security.private_files import write_private
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import quoted
 from dynamo_py.server.access import authorization
 from dynamo_py.server.access.audit import AuditLog
 from dynamo_py.server.access.authentication import OWNER, Authentication
@@ -402,7 +402,7 @@ def writing_own_token(directory: Path) -> Iterator[Path]:
 def read_first_admin(config: NodeConfig) -> str:
     """Return the admin's name from ``dyn-cli security init``, or "" if it was not used."""
     # Imported here because it is slow to load, and nodes without certificates do not need it.
-    from dynamo_py.security.node_keys import files_in
+    from dynamo_py.net.security.node_keys import files_in
 
     file = files_in(Path(config.security.directory or "")) / FIRST_ADMIN
     if not is_present(file):

@@ -11,7 +11,7 @@ retried.
 
 Only a cluster admin can generate enough lines to push older entries out of the log. For all other
 clients, repeated events are counted and written once (see
-`dynamo_py.observability.repeated_lines`). Long strings are truncated.
+`dynamo_py.runtime.observability.repeated_lines`). Long strings are truncated.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ import msgspec
 import trio
 
 from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.printable import printable_json
-from dynamo_py.observability.repeated_lines import RepeatedLines
 from dynamo_py.runtime.environment import Clock, Offload
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.printable import printable_json
+from dynamo_py.runtime.observability.repeated_lines import RepeatedLines
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.backups import AccessOutcome, RestoreAccess, RestoreUsers
 from dynamo_py.wire.client.buckets import SetBucket

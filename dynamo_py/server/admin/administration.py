@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import InvalidRequest, PermissionDenied, WrongState
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.coordinator.slow_requests import SlowRequests
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.admin.all_members import ask_members, report_of_all, stats_of_all

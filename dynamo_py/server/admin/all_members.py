@@ -12,8 +12,8 @@ from typing import TypeVar, cast
 
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.runtime.fan_out import fan_out
 from dynamo_py.wire.messages import DECLARED, Message, Request
 from dynamo_py.wire.peer.membership import GetNodeFacts, NodeFacts

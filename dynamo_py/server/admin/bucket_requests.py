@@ -16,8 +16,8 @@ from dynamo_py.cluster.changes.replica_count import check_releases, highest_quor
 from dynamo_py.cluster.maps.index_history import public_entry
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import BY_FIELD
-from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.observability.log import get_logger
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.admin.change_order import InTurn
 from dynamo_py.server.dispatch import ClientHandlers

@@ -33,8 +33,8 @@ from dynamo_py.errors import DeadlineExceeded, DynamoError, Overloaded
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.loop.timers import Timer, Timers
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.server.dispatch import FrameHandlers
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.levels import LEVEL_WITH_ORDERED_CHANGES

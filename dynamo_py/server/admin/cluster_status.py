@@ -11,15 +11,15 @@ from dynamo_py.cluster.changes.staging import staged_waits
 from dynamo_py.cluster.maps.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.replica.roster.masks import decode_mask
-from dynamo_py.replica.roster.roster import PLACEHOLDER
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.ring import NEIGHBOURS_MIN
 from dynamo_py.server.admin.all_members import stats_of_all
 from dynamo_py.server.admin.lost_majorities import lost_majorities
+from dynamo_py.storage.replica.roster.masks import decode_mask
+from dynamo_py.storage.replica.roster.roster import PLACEHOLDER
 from dynamo_py.wire.client.cluster import NodeStatus, Reason, Status
 from dynamo_py.wire.peer.membership import NodeFacts
-from dynamo_py.wire.reasons import released, sentences
+from dynamo_py.wire.reasons import compat, sentences
 
 UNKNOWN = -1
 """Stands in the status for each figure of a member that has sent no stats."""
@@ -157,7 +157,7 @@ def _warnings(view: ClusterView, stats: Stats) -> list[Reason]:
     """Return the warnings about the whole cluster, followed by each member's own warnings."""
     warnings = [sentences.other(text) for text in view.placement_warnings()]
     for found in filter(None, stats.values()):
-        warnings += [each._replace(node=found.name) for each in released.own_warnings_of(found)]
+        warnings += [each._replace(node=found.name) for each in compat.own_warnings_of(found)]
     return warnings
 
 
@@ -211,7 +211,7 @@ def _node_waits(
     yield from map(sentences.other, _health_waits(view, seen, found, ahead_ms))
     if found is not None and seen.state in ("up", DRAINED):
         # The reasons why the node cannot hand tokens over. Older releases send only text.
-        yield from released.blocked_tokens_of(found)
+        yield from compat.blocked_tokens_of(found)
     yield from map(sentences.other, _membership_waits(view, seen, found))
 
 

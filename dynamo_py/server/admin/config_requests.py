@@ -25,7 +25,6 @@ from dynamo_py.config import (
     variable_of,
     with_values,
 )
-from dynamo_py.config.values import parsed, written
 from dynamo_py.errors import (
     InvalidRequest,
     NodeUnavailable,
@@ -34,8 +33,9 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.net.links.links import Links
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import quoted
+from dynamo_py.runtime.setting_values import parsed, written
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig, SettingInForce
 

@@ -19,9 +19,9 @@ import trio
 from dynamo_py.cluster.changes.machines import members_on
 from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.cluster.view import DOWN, ClusterView, NodeView
-from dynamo_py.diagnosis.examination import probed
-from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.server.diagnosis.examination import probed
+from dynamo_py.server.diagnosis.stopping import PROBE_S, unfit_nodes
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.client.cluster import HintFigures
 from dynamo_py.wire.client.members import CheckDrain, Drained, HintsLeft

@@ -8,11 +8,11 @@ from dynamo_py.background.peer_calls import ask
 from dynamo_py.causality import Record, decode_record
 from dynamo_py.causality.intents import Intent, entries_in
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
-from dynamo_py.observability.printable import printable
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.ring import position_of
 from dynamo_py.runtime.fan_out import fan_out
+from dynamo_py.runtime.observability.printable import printable
 from dynamo_py.server.admin.all_members import ANSWER_S
 from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT
 from dynamo_py.wire.client.buckets import is_strong

@@ -23,9 +23,6 @@ from typing import NamedTuple
 from dynamo_py.background.peer_calls import send
 from dynamo_py.background.roll_call import RollCall
 from dynamo_py.cluster.view import ClusterView, Placement
-from dynamo_py.coordinator.home import home_unavailable
-from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import (
     Damaged,
     DynamoError,
@@ -35,10 +32,13 @@ from dynamo_py.errors import (
     after_earlier_step,
     only_replica_damaged,
 )
+from dynamo_py.requests.coordinator.home import home_unavailable
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
+from dynamo_py.requests.coordinator.replicas.quorum import majority
+from dynamo_py.requests.strong.ballots import COUNT_BITS, ballot_of
+from dynamo_py.requests.strong.requests import NO_COORDINATOR
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.dispatch import ClientHandlers
-from dynamo_py.strong.ballots import COUNT_BITS, ballot_of
-from dynamo_py.strong.requests import NO_COORDINATOR
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, members_of
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens, TokenBound
 from dynamo_py.wire.levels import LEVEL_WITH_ARCS, LEVEL_WITH_STRONG

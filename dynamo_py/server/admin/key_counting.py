@@ -13,8 +13,8 @@ import msgspec
 
 from dynamo_py.background.peer_calls import ask, send, wait_reply
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.requests.coordinator.replicas.peers import Peers
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, lowest_of
 from dynamo_py.wire.client.buckets import BucketKeys, CountKeys, KeyCounts
 from dynamo_py.wire.levels import LEVEL_WITH_ARCS

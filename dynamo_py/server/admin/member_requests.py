@@ -2,7 +2,7 @@
 
 Before a change, the node asks all members for their status, and rejects the change if it could lose
 data (see `dynamo_py.cluster.changes.staging`). After a change is committed, the nodes transfer
-tokens automatically (see `dynamo_py.ownership_transfer`).
+tokens automatically (see `dynamo_py.background.ownership_transfer`).
 
 All checks apply to the region of the changed member, whichever node receives the request. Requests
 to change a region's number of replicas are handled here too, because each kind of change limits the
@@ -31,14 +31,14 @@ from dynamo_py.cluster.changes.staging import MemberStatus, StateRequest
 from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.diagnosis.words import listed
 from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, after_earlier_step
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import command
+from dynamo_py.requests.coordinator.replicas.peers import Peers
 from dynamo_py.runtime.environment import Offload
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.admin.removal_risks import replicas_at_risk
+from dynamo_py.server.diagnosis.words import listed
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.cluster import Reason

@@ -8,13 +8,13 @@ from itertools import permutations
 
 import trio
 
+from dynamo_py.background.regions.delivery import why_undelivered
 from dynamo_py.cluster.changes.replica_count import lowest_count
 from dynamo_py.cluster.maps.regions import FILLING
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.observability.shell import command
-from dynamo_py.regions.delivery import why_undelivered
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
+from dynamo_py.requests.coordinator.replicas.quorum import majority
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.wire.client.regions import GetRegions, OtherRegion, Region, RegionLags, Regions
 from dynamo_py.wire.peer.membership import Join

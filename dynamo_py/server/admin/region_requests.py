@@ -1,4 +1,6 @@
-"""Handles the requests that add and remove regions. `dynamo_py.regions.lifecycle` finishes them.
+"""Handles the requests that add and remove regions.
+
+`dynamo_py.background.regions.lifecycle` finishes these changes.
 
 The *home* is the region that decides strong buckets and locks. ``regions.deciding`` is the current
 home, and ``regions.next_home`` is the home after any pending move. Each change returns lines for
@@ -13,6 +15,7 @@ from functools import partial
 
 import trio
 
+from dynamo_py.background.regions.home.majorities import why_no_majorities
 from dynamo_py.cluster.changes.loss import HALF_APPLIED_WARNING
 from dynamo_py.cluster.changes.planning import ClaimRules
 from dynamo_py.cluster.joining.joining import member_entry
@@ -21,19 +24,18 @@ from dynamo_py.cluster.maps.regions import ACTIVE, FILLING, LEAVING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import REPLICAS_MAX
-from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, InvalidRequest, WrongState, with_cause
 from dynamo_py.net.links.links import Links
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import command
-from dynamo_py.regions.home.majorities import why_no_majorities
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
+from dynamo_py.requests.strong.lock_embargo import TTL_S_MIN
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.admin.region_list import list_other_regions, list_regions, waiting_nodes
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.server.peers.replica_requests import not_serving_yet
-from dynamo_py.strong.lock_embargo import TTL_S_MIN
 from dynamo_py.wire.client.members import Changed
 from dynamo_py.wire.client.regions import (
     AddRegion,

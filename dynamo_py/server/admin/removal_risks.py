@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 
+from dynamo_py.background.copying.history import ASKED_NODES_MAX, ASKED_PARTITIONS_MAX
 from dynamo_py.cluster.view import ClusterView, Placement
-from dynamo_py.coordinator.replicas.peers import PeerAsking
-from dynamo_py.coordinator.replicas.quorum import majority
-from dynamo_py.copying.history import ASKED_NODES_MAX, ASKED_PARTITIONS_MAX
+from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
+from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.wire.levels import LEVEL_WITH_HISTORIES

@@ -10,7 +10,7 @@ import trio
 from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER, AccessMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet, WrongState
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.admin.change_order import InTurn
 from dynamo_py.server.admin.restored_users import RestoredUsers, Source

@@ -19,11 +19,11 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from dynamo_py.coordinator.page_work import PageWork
-from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import ConditionFailed, DynamoError
-from dynamo_py.observability.rankings import RankedKeys
+from dynamo_py.requests.coordinator.page_work import PageWork
+from dynamo_py.requests.coordinator.slow_requests import SlowRequests
 from dynamo_py.ring import group_of, is_sorted
+from dynamo_py.runtime.observability.rankings import RankedKeys
 from dynamo_py.server.clients.client_loads import (
     Client,
     ClientLoads,

@@ -6,7 +6,7 @@
     answer    reply to each group of requests that the coordinator has finished
 
 A request leaves its batch and continues in a task if it has to wait for something first (see
-`dynamo_py.coordinator.planning`), or if the coordinator has to retry it.
+`dynamo_py.requests.coordinator.planning`), or if the coordinator has to retry it.
 
 A *job* is one request with its deadline and its way to reply. The jobs of a batch share a *ticket*,
 which registers them as in flight, so that a purge of tombstones can wait for them. A record is
@@ -21,10 +21,10 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import DynamoError
-from dynamo_py.observability.unexpected_errors import refusal
+from dynamo_py.requests.coordinator.retries import Retry
 from dynamo_py.runtime.loop.timers import Timer
+from dynamo_py.runtime.observability.unexpected_errors import refusal
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode, SharedTicket
 from dynamo_py.server.clients.replies import ClientReplies
 from dynamo_py.server.clients.tasks import ClientTasks, too_late

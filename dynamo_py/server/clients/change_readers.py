@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dynamo_py.feed.sharing import SharedSweeps
-from dynamo_py.feed.watches import WaitingReaders
+from dynamo_py.requests.feed.sharing import SharedSweeps
+from dynamo_py.requests.feed.watches import WaitingReaders
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

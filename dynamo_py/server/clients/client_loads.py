@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from dynamo_py.config import BUCKET_BYTES_MAX
-from dynamo_py.observability.rankings import RankedKeys, drop_lower_half
+from dynamo_py.runtime.observability.rankings import RankedKeys, drop_lower_half
 from dynamo_py.wire.client.activity import ClientLoad, KeyClient
 from dynamo_py.wire.keys import SEPARATOR, short_key
 

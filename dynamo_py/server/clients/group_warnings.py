@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dynamo_py.diagnosis.rules.clients import HOT_GROUP_PER_S, HOT_GROUP_SHARE
-from dynamo_py.diagnosis.rules.data import GROUP_ADVICE, LARGE_GROUP_KEYS
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.server.diagnosis.rules.clients import HOT_GROUP_PER_S, HOT_GROUP_SHARE
+from dynamo_py.server.diagnosis.rules.data import GROUP_ADVICE, LARGE_GROUP_KEYS
 from dynamo_py.wire.keys import SEPARATOR, short_key
 
 WARNED_MAX = 1000

@@ -9,16 +9,16 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from dynamo_py.coordinator.coordinator import Coordinator
-from dynamo_py.coordinator.replicas.in_flight import InFlight
-from dynamo_py.cuts.gate import ReplyGate
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.admission import RequestWindow
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.requests.coordinator.coordinator import Coordinator
+from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
+from dynamo_py.requests.cuts.gate import ReplyGate
 from dynamo_py.runtime.environment import Phases
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.runtime.observability.unexpected_errors import OnUnexpected
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.clients.client_loads import Client, client_at
 from dynamo_py.server.clients.committed_reads import CommittedReads

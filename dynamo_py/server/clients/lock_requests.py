@@ -18,8 +18,8 @@ from itertools import chain
 
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.server.clients.lock_queues import LockQueues
+from dynamo_py.storage.replica.lease_ages import LeaseAges
 from dynamo_py.wire.client.activity import HeldLock
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.locks import Claim, decode_claim

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 
 import trio
 
-from dynamo_py.coordinator.planning import may_coordinate
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net import admission
 from dynamo_py.net.admission import MORE_THAN_SERVED, RequestWindow, SenderBacklog
+from dynamo_py.requests.coordinator.planning import may_coordinate
 from dynamo_py.runtime.fair_queue import URGENT, FairQueue
 from dynamo_py.server.clients.jobs import ClientJob, OpenJobs, ServingNode
 from dynamo_py.server.clients.replies import ClientReplies

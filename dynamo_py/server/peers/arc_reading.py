@@ -21,17 +21,17 @@ from msgspec.structs import replace
 
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.raw_records import covers_strong_keys
-from dynamo_py.coordinator.replicas.tallies import TALLIED_ROWS_MAX, tally_of
-from dynamo_py.cuts.requests import SnapshotRequests
 from dynamo_py.errors import Damaged, InvalidRequest
-from dynamo_py.replica.paging import ROWS_MAX, bare_rows, keys_of, limit_of
-from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.requests.coordinator.raw_records import covers_strong_keys
+from dynamo_py.requests.coordinator.replicas.tallies import TALLIED_ROWS_MAX, tally_of
+from dynamo_py.requests.cuts.requests import SnapshotRequests
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.server.peers.share_counting import ShareCounter
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, RowPage, Space, with_prefix
 from dynamo_py.storage.prefetch import PageRead
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.storage.replica.paging import ROWS_MAX, bare_rows, keys_of, limit_of
+from dynamo_py.storage.replica.replica import Replica
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, lowest_of, members_of
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.replicas import ArcPages, CountShare, GetArc, GetPage, Page, ShareCounts

@@ -16,12 +16,12 @@ from functools import partial
 
 from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
-from dynamo_py.replica.change_log.entries import EntryStore
+from dynamo_py.runtime.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.server.dispatch import NodeHandler
 from dynamo_py.server.peers.read_needs import ReadNeeds, RequestOrder, needs_of
 from dynamo_py.storage.engine import KeyAddress
 from dynamo_py.storage.prefetch import ATTEMPTS_MAX, ColdRead, LoadWaiter, PageRead, Prefetcher
+from dynamo_py.storage.replica.change_log.entries import EntryStore
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.peer.replicas import GetArc

@@ -10,15 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dynamo_py.background.repair.anti_entropy.leaf_reader import LeafReader
+from dynamo_py.background.repair.anti_entropy.root_sums import answer_root_sums
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import Damaged, InvalidRequest
-from dynamo_py.repair.anti_entropy.leaf_reader import LeafReader
-from dynamo_py.repair.anti_entropy.root_sums import answer_root_sums
-from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.trees.hash_tree import FANOUT, LEAF_LEVEL
-from dynamo_py.replica.trees.range_digests import RANGES_MAX
-from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.server.dispatch import NodeHandlers
+from dynamo_py.storage.replica.replica import Replica
+from dynamo_py.storage.replica.trees.hash_tree import FANOUT, LEAF_LEVEL
+from dynamo_py.storage.replica.trees.range_digests import RANGES_MAX
+from dynamo_py.storage.replica.trees.trees import Trees
 from dynamo_py.wire.peer.anti_entropy import (
     GetRangeSums,
     GetRecords,

@@ -12,12 +12,12 @@ from itertools import islice
 from typing import NamedTuple
 
 from dynamo_py.config import PARTITIONS_MAX
-from dynamo_py.feed.listing import LISTED_PARTITIONS_MAX, SCANNED_ROWS
-from dynamo_py.replica.change_log.entries import EntryStore
-from dynamo_py.replica.paging import COUNTED_ROWS, keys_of, limit_of
+from dynamo_py.requests.feed.listing import LISTED_PARTITIONS_MAX, SCANNED_ROWS
 from dynamo_py.server.peers.exchange_requests import RECORDS_MAX
 from dynamo_py.storage.engine import ALL_KEYS, KeyAddress, Space, with_prefix
 from dynamo_py.storage.prefetch import PageRead
+from dynamo_py.storage.replica.change_log.entries import EntryStore
+from dynamo_py.storage.replica.paging import COUNTED_ROWS, keys_of, limit_of
 from dynamo_py.wire.bitmaps import bitmap_of, members_of
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.changes import PAGE_KEYS_MAX

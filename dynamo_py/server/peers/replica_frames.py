@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from dynamo_py.cuts.gate import ReplyGate
+from dynamo_py.background.purging.neighbourhoods.fresh_links import if_fresh
 from dynamo_py.errors import Damaged, DynamoError, Overloaded
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.purging.neighbourhoods.fresh_links import if_fresh
-from dynamo_py.replica.roster.gate import PartitionGate
+from dynamo_py.requests.cuts.gate import ReplyGate
 from dynamo_py.server.dispatch import (
     FrameHandlers,
     NodeHandler,
@@ -23,6 +22,7 @@ from dynamo_py.server.dispatch import (
 )
 from dynamo_py.server.peers.deferred_requests import DeferredRequests
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
+from dynamo_py.storage.replica.roster.gate import PartitionGate
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import process_name

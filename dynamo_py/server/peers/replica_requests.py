@@ -24,8 +24,6 @@ import msgspec
 from dynamo_py.causality.bare_records import bare_record
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView, Placement
-from dynamo_py.coordinator.raw_records import covers_strong_keys
-from dynamo_py.cuts.requests import SnapshotRequests
 from dynamo_py.errors import (
     Damaged,
     DynamoError,
@@ -36,18 +34,20 @@ from dynamo_py.errors import (
     only_replica_damaged,
 )
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.index.entries import key_of_entry
-from dynamo_py.replica.index.index import ENTRY_RECORDS_BYTES_MAX, Index, part_id_of
-from dynamo_py.replica.paging import count_keys, keys_of, page_reader
-from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.requests.coordinator.raw_records import covers_strong_keys
+from dynamo_py.requests.cuts.requests import SnapshotRequests
+from dynamo_py.requests.strong.ballots import Proposal
+from dynamo_py.requests.strong.requests import AcceptorRequests
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
 from dynamo_py.server.peers.arc_reading import ArcReader
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.storage.engine import DamagedStore, KeyRange, with_prefix
-from dynamo_py.strong.ballots import Proposal
-from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.storage.replica.index.entries import key_of_entry
+from dynamo_py.storage.replica.index.index import ENTRY_RECORDS_BYTES_MAX, Index, part_id_of
+from dynamo_py.storage.replica.paging import count_keys, keys_of, page_reader
+from dynamo_py.storage.replica.replica import Replica
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.bitmaps import bitmap_of
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.messages import Done, Message

@@ -16,7 +16,8 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from dynamo_py.errors import Damaged
-from dynamo_py.replica.paging import (
+from dynamo_py.storage.engine import ALL_KEYS, DamagedStore, KeyRange, RowPage, with_prefix
+from dynamo_py.storage.replica.paging import (
     AFTER_BUCKET,
     COUNTED_ROWS,
     ROWS_PER_SEEK,
@@ -24,8 +25,7 @@ from dynamo_py.replica.paging import (
     count_keys,
     live_bytes,
 )
-from dynamo_py.replica.replica import Replica
-from dynamo_py.storage.engine import ALL_KEYS, DamagedStore, KeyRange, RowPage, with_prefix
+from dynamo_py.storage.replica.replica import Replica
 from dynamo_py.wire.bitmaps import bitmap_of, lowest_of, members_of
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.keys import SEPARATOR

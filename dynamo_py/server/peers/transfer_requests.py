@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dynamo_py.ownership_transfer.receiver import TransferReceiver
-from dynamo_py.replica.trees.trees import Trees
+from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.server.dispatch import NodeHandlers
+from dynamo_py.storage.replica.trees.trees import Trees
 from dynamo_py.wire.client.cluster import GetTransfers, Transfers
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, GetSizes, PartitionSize, Sizes
 

@@ -45,9 +45,9 @@ import msgspec
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed
-from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.shell import command
 from dynamo_py.runtime.large_values import encode_in_segments
+from dynamo_py.runtime.observability.log import get_logger
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.runtime.process_limits import explanation, msgpack_encode
 from dynamo_py.storage.durable_files import rewrite, sync_data, sync_directory, sync_file
 from dynamo_py.storage.engine import DamagedStore, RowChange, Space

@@ -34,9 +34,9 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from dynamo_py.errors import StorageError
-from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import SyncFile
+from dynamo_py.runtime.observability.table_usage import TableUsage
 from dynamo_py.storage.durable_files import sync_data
 from dynamo_py.storage.engine import (
     ALL_KEYS,

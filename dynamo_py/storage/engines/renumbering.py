@@ -14,7 +14,7 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.sqlite import ROWS_AFTER, SqliteTables, is_intact_row
 from dynamo_py.storage.engines.sqlite_file import TABLES

@@ -40,9 +40,9 @@ from zlib import crc32
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, StorageError
-from dynamo_py.observability.printable import excerpt
-from dynamo_py.observability.table_usage import TableUsage
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.observability.printable import excerpt
+from dynamo_py.runtime.observability.table_usage import TableUsage
 from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import (
     ALL_KEYS,

@@ -7,7 +7,7 @@ import ctypes
 from collections.abc import Callable
 from functools import cache
 
-from dynamo_py.observability.table_usage import TableUsage
+from dynamo_py.runtime.observability.table_usage import TableUsage
 from dynamo_py.storage.engines import sqlite_file
 
 _STATUS_PAGECACHE_OVERFLOW = 2

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
-from dynamo_py.observability.table_usage import TableUsage
+from dynamo_py.runtime.observability.table_usage import TableUsage
 from dynamo_py.storage.engine import (
     Address,
     EngineStats,

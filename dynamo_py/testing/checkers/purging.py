@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 from dynamo_py.causality import decode_outline
 from dynamo_py.node.node import Node
-from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION, entries_of
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.tombstones.due_entries import FIRST_PARTITION, entries_of
 
 ROWS_MAX = 1000
 

@@ -17,9 +17,9 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from dynamo_py.client.arguments import ClientSecurity, access_of
-from dynamo_py.security.authority import AUTHORITY_DAYS, Authority
-from dynamo_py.security.node_names import NODE_NAMES
-from dynamo_py.security.private_files import write_private
+from dynamo_py.net.security.authority import AUTHORITY_DAYS, Authority
+from dynamo_py.net.security.node_names import NODE_NAMES
+from dynamo_py.net.security.private_files import write_private
 
 ADMIN = "admin"
 NODE_NAME = "spiffe://simulation/node"

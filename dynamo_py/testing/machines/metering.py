@@ -14,9 +14,9 @@ from typing import Any
 
 from dynamo_py.causality import codec, data_types
 from dynamo_py.causality.siblings import Record
-from dynamo_py.coordinator.coordinator import Coordinator
-from dynamo_py.http.serving.server import HttpServer
-from dynamo_py.http.serving.shedding import Shedding
+from dynamo_py.requests.coordinator.coordinator import Coordinator
+from dynamo_py.server.http.serving.server import HttpServer
+from dynamo_py.server.http.serving.shedding import Shedding
 from dynamo_py.storage.engine import RowPage
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.testing.machines.processor import Processor

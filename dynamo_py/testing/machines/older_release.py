@@ -19,12 +19,12 @@ from dynamo_py.cluster.state import ClusterState
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import ProtocolError
 from dynamo_py.node.node import Node
-from dynamo_py.replica.change_log.rows import CHANGES
-from dynamo_py.replica.index.index import ENTRIES
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.large_values import Segments
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.storage.replica.change_log.rows import CHANGES
+from dynamo_py.storage.replica.index.index import ENTRIES
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_frame

@@ -27,11 +27,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from dynamo_py.causality import decode_record
-from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.node.node import Node
-from dynamo_py.replica.hints import decode_hint
+from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.ring import partition_of, position_of
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.hints import decode_hint
 from dynamo_py.testing.large_clusters import SMALL_NODES_MAX
 from dynamo_py.testing.machines.disk import Corrupt
 from dynamo_py.testing.machines.hosts import Host

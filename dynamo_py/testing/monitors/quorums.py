@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 
 from dynamo_py.cluster.maps.regions import ACTIVE, LEAVING, REMOVED
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.node.node import Node
+from dynamo_py.requests.coordinator.replicas.quorum import majority
 
 
 def replicas_in(view: ClusterView) -> int:

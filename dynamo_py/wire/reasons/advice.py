@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from dynamo_py.errors import CursorExpired, DynamoError, WrongState, stated_cause, with_cause
-from dynamo_py.observability.printable import one_line
+from dynamo_py.runtime.observability.printable import one_line
 from dynamo_py.wire.reasons.kinds import Cause
 
 D = TypeVar("D", bound=DynamoError)

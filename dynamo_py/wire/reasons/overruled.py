@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.shell import command
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.wire.reasons.advice import advised
 
 

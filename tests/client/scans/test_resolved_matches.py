@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from dynamo_py.client.scans import finding, resolved_matches
-from dynamo_py.coordinator import scan
+from dynamo_py.requests.coordinator import scan
 from dynamo_py.sync import open_node
 
 LAST = "last_write_wins"

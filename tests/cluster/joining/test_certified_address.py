@@ -13,8 +13,8 @@ from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.seeds import Seeds
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable
+from dynamo_py.net.security.certificates import is_named
 from dynamo_py.node.process_configs import configs_of
-from dynamo_py.security.certificates import is_named
 
 DNS = {
     "localhost": ["127.0.0.1"],

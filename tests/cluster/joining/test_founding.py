@@ -29,9 +29,9 @@ from dynamo_py.errors import (
     StorageError,
     WrongState,
 )
-from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import NO_SISTERS, as_given
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Readmission

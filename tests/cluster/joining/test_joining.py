@@ -23,8 +23,8 @@ from dynamo_py.errors import (
     ProtocolError,
     WrongState,
 )
-from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.runtime.environment import as_given
+from dynamo_py.runtime.observability.unexpected_errors import raise_again
 from dynamo_py.wire.levels import UNKNOWN_LEVEL
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Readmission

@@ -12,7 +12,7 @@ from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
 from dynamo_py.cluster.maps.index_history import history_of
 from dynamo_py.cluster.maps.versioned_map import DELETED_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
-from dynamo_py.http.riak.properties import change_of, kept_in
+from dynamo_py.server.http.riak.properties import change_of, kept_in
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties, IndexChange, SetBucket
 
 

@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from dynamo_py.coordinator.multi_key.bulk_overwrite import BulkOverwrite
 from dynamo_py.errors import DynamoError, InvalidRequest, Overloaded, StorageError
+from dynamo_py.requests.coordinator.multi_key.bulk_overwrite import BulkOverwrite
 from dynamo_py.wire.client.values import VALUES_MAX, NewValue, OverwriteMany, StoredMany
 from dynamo_py.wire.failures import to_error
 from dynamo_py.wire.peer.replicas import OtherPlacement, ReplicaPut

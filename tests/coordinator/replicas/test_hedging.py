@@ -7,16 +7,16 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.coordinator.replicas.hedging import (
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.net.links import latencies
+from dynamo_py.net.links.latencies import PROBE_S
+from dynamo_py.requests.coordinator.replicas.hedging import (
     HEDGE_S_MIN,
     HEDGES_SAVED_MAX,
     READS_PER_HEDGE,
     HedgeBudget,
     Hedging,
 )
-from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.links import latencies
-from dynamo_py.net.links.latencies import PROBE_S
 from dynamo_py.runtime.loop.timers import TICK_S
 from dynamo_py.wire.client.values import ALL
 from dynamo_py.wire.peer.replicas import ReplicaGet

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.coordinator.replicas import in_flight as module
-from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import (
     DeadlineExceeded,
     NodeUnavailable,
     Overloaded,
     StorageError,
 )
+from dynamo_py.requests.coordinator.replicas import in_flight as module
+from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
 from dynamo_py.wire.messages import Done
 
 A, B = b"a" * 16, b"b" * 16

@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo_py.cluster.maps.regions import first_region
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.replica.roster.gate import PartitionGate
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.storage.replica.roster.gate import PartitionGate
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import Table, TableEntry
 from dynamo_py.wire.peer.replicas import (

@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_py.causality import Dot, Sibling
 from dynamo_py.causality.hlc import timestamp_at
-from dynamo_py.http.console.records import sibling_document
+from dynamo_py.server.http.console.records import sibling_document
 from dynamo_py.wire.client.buckets import NO_PROPERTIES
 from dynamo_py.wire.locks import LOCK_PREFIX, LOCKS, Claim, encode_claim
 from tests.http.console.conftest import ODD

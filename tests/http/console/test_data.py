@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from dynamo_py.causality import decode_record
-from dynamo_py.http.console import browsing
-from dynamo_py.http.console.objects import ObjectPage, verdict
+from dynamo_py.server.http.console import browsing
+from dynamo_py.server.http.console.objects import ObjectPage, verdict
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.cluster import Explanation, Holding
 from dynamo_py.wire.keys import routing_key

@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
-from dynamo_py.diagnosis.summary import summarize
-from dynamo_py.http.console import history
-from dynamo_py.http.console.cluster import for_cluster_at, headline, remedies
-from dynamo_py.http.console.history import ChartHistory, rates
+from dynamo_py.server.diagnosis.summary import summarize
+from dynamo_py.server.http.console import history
+from dynamo_py.server.http.console.cluster import for_cluster_at, headline, remedies
+from dynamo_py.server.http.console.history import ChartHistory, rates
 from dynamo_py.wire.client.activity import Activity, ErrorCount, NodeActivity
 from tests.diagnosis.test_machines import DOWN, UNEQUAL, members, situation
 from tests.diagnosis.test_summary import five, node

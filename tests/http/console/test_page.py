@@ -16,7 +16,7 @@ from playwright.sync_api import Page, expect
 
 from browser import needs_chromium, open_page
 from dynamo_py import InvalidRequest
-from dynamo_py.http.console.cluster import node_json
+from dynamo_py.server.http.console.cluster import node_json
 from dynamo_py.sync import open_node
 from dynamo_py.wire.client.vitals import DiskVitals, MachineVitals
 from dynamo_py.wire.locks import LOCKS, Claim, encode_claim

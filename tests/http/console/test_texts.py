@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from dynamo_py import InvalidRequest
-from dynamo_py.http.console.texts import encoded, for_editor, merged, value_text
+from dynamo_py.server.http.console.texts import encoded, for_editor, merged, value_text
 
 
 def edited(data: bytes, old: str, new: str, codec: str = "", content_type: str = "") -> bytes:

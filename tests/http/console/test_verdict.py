@@ -6,9 +6,9 @@ import pytest
 
 from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, MemberMap
 from dynamo_py.cluster.maps.regions import RegionMap
-from dynamo_py.diagnosis.findings import Code, Finding, Severity
-from dynamo_py.diagnosis.summary import Summary, Tone, summarize
-from dynamo_py.http.console.verdict import obstacles, reason_to_wait, with_advice_to_wait
+from dynamo_py.server.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.server.diagnosis.summary import Summary, Tone, summarize
+from dynamo_py.server.http.console.verdict import obstacles, reason_to_wait, with_advice_to_wait
 from dynamo_py.wire.peer.membership import MemberEntry
 from dynamo_py.wire.reasons import sentences
 from tests.diagnosis.test_machines import DOWN, members, situation

@@ -9,7 +9,9 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.http.protocol.connection import (
+from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.server.clients.upload_quota import UploadQuota
+from dynamo_py.server.http.protocol.connection import (
     HEAD_S,
     IDLE_S,
     LINGER_S,
@@ -22,9 +24,7 @@ from dynamo_py.http.protocol.connection import (
     HttpConnection,
     Paused,
 )
-from dynamo_py.http.protocol.exchange import HttpResponse
-from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.server.clients.upload_quota import UploadQuota
+from dynamo_py.server.http.protocol.exchange import HttpResponse
 
 GET = b"GET /%d HTTP/1.1\r\nHost: h\r\n\r\n"
 

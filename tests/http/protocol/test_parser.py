@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.http.protocol.exchange import HttpError
-from dynamo_py.http.protocol.parser import HEADER_BYTES_MAX, TARGET_BYTES_MAX, RequestParser
+from dynamo_py.server.http.protocol.exchange import HttpError
+from dynamo_py.server.http.protocol.parser import HEADER_BYTES_MAX, TARGET_BYTES_MAX, RequestParser
 
 HOST = b"Host: h\r\n"
 STREAMS = (

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from dynamo_py.http.protocol.exchange import FORM_BYTES_MAX
-from dynamo_py.http.riak import properties
+from dynamo_py.server.http.protocol.exchange import FORM_BYTES_MAX
+from dynamo_py.server.http.riak import properties
 from dynamo_py.wire.limits import CHANGE_BYTES_MAX
 
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_py.errors import DeadlineExceeded
-from dynamo_py.http.protocol.exchange import HttpRequest
-from dynamo_py.http.riak.lists import Lists
+from dynamo_py.server.http.protocol.exchange import HttpRequest
+from dynamo_py.server.http.riak.lists import Lists
 
 
 def test_the_resources_are_listed_for_clients(ask):

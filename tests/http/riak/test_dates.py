@@ -8,8 +8,8 @@ import pytest
 
 from dynamo_py.causality import EMPTY, Dot, Sibling, encode_record, timestamp_at
 from dynamo_py.causality.version_vector import ORDERED
-from dynamo_py.http.riak.dates import delay_s, following_s
-from dynamo_py.http.riak.found import found_in
+from dynamo_py.server.http.riak.dates import delay_s, following_s
+from dynamo_py.server.http.riak.found import found_in
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
 

@@ -9,8 +9,8 @@ from email import message_from_bytes
 import pytest
 
 from dynamo_py.node.node import Node
-from dynamo_py.replica.index.entries import TERM_BYTES_MAX
-from dynamo_py.replica.index.index import ENTRIES_MAX
+from dynamo_py.storage.replica.index.entries import TERM_BYTES_MAX
+from dynamo_py.storage.replica.index.index import ENTRIES_MAX
 
 PATH = "/buckets/people/index"
 AGES = {"al": 9, "bo": 40, "cy": -3, "di": 40, "ed": 100}

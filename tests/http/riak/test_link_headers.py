@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.riak.written import fields_of
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.riak.written import fields_of
 
 
 def test_a_malformed_link_with_many_empty_parameters_is_refused_without_backtracking():

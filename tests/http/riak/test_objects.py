@@ -14,11 +14,11 @@ import pytest
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, timestamp_at, vector_of
 from dynamo_py.client.routing.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
-from dynamo_py.http.protocol.exchange import HttpRequest
-from dynamo_py.http.riak.conditions import refusal
-from dynamo_py.http.riak.found import found_in
-from dynamo_py.http.serving.failures import response_to
-from dynamo_py.http.serving.resource import Resource
+from dynamo_py.server.http.protocol.exchange import HttpRequest
+from dynamo_py.server.http.riak.conditions import refusal
+from dynamo_py.server.http.riak.found import found_in
+from dynamo_py.server.http.serving.failures import response_to
+from dynamo_py.server.http.serving.resource import Resource
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
 

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from dynamo_py.causality.data_types import AMOUNT_MAX, TypeState
-from dynamo_py.http.protocol.exchange import HttpError
-from dynamo_py.http.riak.operations import change_in, document_of
+from dynamo_py.server.http.protocol.exchange import HttpError
+from dynamo_py.server.http.riak.operations import change_in, document_of
 
 MAP = {
     "update": {

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dynamo_py.http import scans
+from dynamo_py.server.http import scans
 
 ORDERS = "/buckets/sorted%2Forders/keys"
 

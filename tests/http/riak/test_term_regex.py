@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.http.protocol.exchange import HttpError
-from dynamo_py.http.riak.term_regex import TermRegex
+from dynamo_py.server.http.protocol.exchange import HttpError
+from dynamo_py.server.http.riak.term_regex import TermRegex
 
 CHARACTERS = st.sampled_from(["a", "b", ".", "[ab]", "[^a]", r"\.", r"\w", "-"])
 PARTS = st.tuples(CHARACTERS, st.sampled_from(["", "", "*", "+", "?", "*?"])).map("".join)

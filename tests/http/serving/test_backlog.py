@@ -7,8 +7,8 @@ from collections import deque
 import pytest
 import trio
 
-from dynamo_py.http.serving.backlog import AcceptBacklog
 from dynamo_py.runtime.environment import BACKLOG_MAX
+from dynamo_py.server.http.serving.backlog import AcceptBacklog
 
 
 class Port:

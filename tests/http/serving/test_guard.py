@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.serving.guard import Guard
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.serving.guard import Guard
 
 HERE, ELSEWHERE = "127.0.0.1:5", "10.1.2.3:5"
 PAGE = {"host": "127.0.0.1:7702", "origin": "http://127.0.0.1:7702"}

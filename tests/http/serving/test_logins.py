@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_py.errors import PermissionDenied
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.serving.logins import Logins
 from dynamo_py.runtime.environment import Certificate
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.serving.logins import Logins
 from dynamo_py.wire.handshake import Login
 
 BASIC = f"Basic {b64encode(b'al:secret').decode()}"

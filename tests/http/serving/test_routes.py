@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.http.protocol.exchange import HttpError, HttpResponse
-from dynamo_py.http.serving.routes import Routes
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpResponse
+from dynamo_py.server.http.serving.routes import Routes
 
 
 async def keys(request):

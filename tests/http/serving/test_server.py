@@ -11,14 +11,19 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import Overloaded
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse, text_response
-from dynamo_py.http.protocol.responses import is_compressible
-from dynamo_py.http.serving.failures import problem_of, slow_transfer_of
-from dynamo_py.http.serving.routes import Routes
-from dynamo_py.http.serving.server import SWEEP_BATCH_SIZE, SWEEP_S, HttpServer
 from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
 from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import RealClock
+from dynamo_py.server.http.protocol.exchange import (
+    HttpError,
+    HttpRequest,
+    HttpResponse,
+    text_response,
+)
+from dynamo_py.server.http.protocol.responses import is_compressible
+from dynamo_py.server.http.serving.failures import problem_of, slow_transfer_of
+from dynamo_py.server.http.serving.routes import Routes
+from dynamo_py.server.http.serving.server import SWEEP_BATCH_SIZE, SWEEP_S, HttpServer
 
 REQUEST = b"GET /%b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
 LARGE = b"a" * 100_000

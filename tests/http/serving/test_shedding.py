@@ -9,9 +9,15 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from dynamo_py.http.protocol.exchange import HttpRequest
-from dynamo_py.http.serving.shedding import CHECK_S, RUNNING_MIN, SLOW_S, WAIT_S_MAX, Shedding
 from dynamo_py.runtime.loop.phases import PhaseQueues
+from dynamo_py.server.http.protocol.exchange import HttpRequest
+from dynamo_py.server.http.serving.shedding import (
+    CHECK_S,
+    RUNNING_MIN,
+    SLOW_S,
+    WAIT_S_MAX,
+    Shedding,
+)
 from dynamo_py.testing.spikes.measurement import HTTP_PORT, run_with_http
 
 

@@ -8,8 +8,8 @@ from importlib.resources import files
 
 import pytest
 
-from dynamo_py.http.protocol.exchange import HttpRequest
-from dynamo_py.http.serving.sub_path import public_path
+from dynamo_py.server.http.protocol.exchange import HttpRequest
+from dynamo_py.server.http.serving.sub_path import public_path
 from tests.http.riak.conftest import ask, node  # noqa: F401
 
 # ruff: noqa: F811
@@ -53,7 +53,7 @@ def test_every_generated_path_has_the_sub_path(ask, prefix):
 
 def test_the_console_has_no_url_that_starts_at_the_root(ask):
     rooted = re.compile(r"""["'`(]/console/|(href|src)(=|: )["'`]/|location\.origin""")
-    static = files("dynamo_py.http.console").joinpath("static")
+    static = files("dynamo_py.server.http.console").joinpath("static")
     assert [file.name for file in static.iterdir() if rooted.search(file.read_text("utf-8"))] == []
     moved, _ = ask("GET", "/console/index.html")
     assert (moved.status, moved.headers["Location"]) == (301, "../")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.http.transactions.document import DOCUMENT_BYTES_MAX, parse_document
+from dynamo_py.server.http.transactions.document import DOCUMENT_BYTES_MAX, parse_document
 
 
 def document(fields):

@@ -13,10 +13,10 @@ import pytest
 from certificates import HOSTS, new_authority, signed_authority, write_node, write_pair
 from dyn_cli.security.files import SecurityFiles
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError
+from dynamo_py.net.security.authority import Authority
+from dynamo_py.net.security.certificates import fits_a_host, read_presented
+from dynamo_py.net.security.node_keys import files_in, read_keys
 from dynamo_py.net.tls.core import NoTls, TlsSession, accepting_context, connecting_context
-from dynamo_py.security.authority import Authority
-from dynamo_py.security.certificates import fits_a_host, read_presented
-from dynamo_py.security.node_keys import files_in, read_keys
 
 
 @pytest.fixture(scope="module")

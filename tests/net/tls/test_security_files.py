@@ -22,13 +22,17 @@ from dynamo_py.client.arguments import credential_in
 from dynamo_py.client.tls import ClientTls
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.net.security.authority import new_key
+from dynamo_py.net.security.certificates import (
+    read_certificates,
+    read_presented,
+    read_revocation_lists,
+)
+from dynamo_py.net.security.node_keys import REVOKED, read_keys
+from dynamo_py.net.security.node_names import NODE_NAMES
+from dynamo_py.net.security.node_security import LOOK_S
+from dynamo_py.net.security.private_files import write_private
 from dynamo_py.net.tls.core import connecting_context
-from dynamo_py.security.authority import new_key
-from dynamo_py.security.certificates import read_certificates, read_presented, read_revocation_lists
-from dynamo_py.security.node_keys import REVOKED, read_keys
-from dynamo_py.security.node_names import NODE_NAMES
-from dynamo_py.security.node_security import LOOK_S
-from dynamo_py.security.private_files import write_private
 
 AUTHORITIES = new_authority("one"), new_authority("two")
 USERS = [x509.load_pem_x509_certificate(each.sign_user("al").certificate) for each in AUTHORITIES]

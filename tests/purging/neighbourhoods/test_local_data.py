@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from builders import build_committer
-from dynamo_py.purging.neighbourhoods.local_data import LocalData
+from dynamo_py.background.purging.neighbourhoods.local_data import LocalData
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.storage.overlay import SKIPPED_ROWS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.purging.neighbourhoods import removal_rules as rules
+from dynamo_py.background.purging.neighbourhoods import removal_rules as rules
 
 # This node is "b", and the members are b, c and d, unless the row names them. `X=cd` means that c
 # and d have confirmed the removal of X. An `empty` node has withdrawn from everything, and an

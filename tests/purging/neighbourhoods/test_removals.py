@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import trio
 
+from dynamo_py.background.purging.neighbourhoods.removals import PAUSE_S, RemovalSettlement
 from dynamo_py.cluster.maps.members import MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.view import ClusterView, NodeView
-from dynamo_py.purging.neighbourhoods.removals import PAUSE_S, RemovalSettlement
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.peer.membership import MemberEntry
 from planted_bugs import with_planted_bugs

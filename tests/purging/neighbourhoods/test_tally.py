@@ -15,7 +15,7 @@ import random
 
 import pytest
 
-from dynamo_py.purging.neighbourhoods import tally
+from dynamo_py.background.purging.neighbourhoods import tally
 
 # The result says whether the node may enter, and how many silent nodes it waits for. "all" means
 # that it has to ask every member. A second word has the members' machines. This node is on "m".

@@ -10,16 +10,16 @@ import pytest
 import trio
 
 from builders import build_committer
+from dynamo_py.background.purging.neighbourhoods.admissions import WITHDRAW_S, PartitionAdmissions
+from dynamo_py.background.purging.neighbourhoods.local_data import LocalData
+from dynamo_py.background.recovery.progress import OwnProgress
 from dynamo_py.cluster.maps.members import MEMBER, MemberMap
-from dynamo_py.purging.neighbourhoods.admissions import WITHDRAW_S, PartitionAdmissions
-from dynamo_py.purging.neighbourhoods.local_data import LocalData
-from dynamo_py.recovery.progress import OwnProgress
-from dynamo_py.replica.commits import commit
-from dynamo_py.replica.roster.gate import PartitionGate
-from dynamo_py.replica.roster.masks import encode_mask, partitions_in
-from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.commits import commit
+from dynamo_py.storage.replica.roster.gate import PartitionGate
+from dynamo_py.storage.replica.roster.masks import encode_mask, partitions_in
+from dynamo_py.storage.replica.roster.stored import StoredRoster
 from dynamo_py.wire.peer.membership import MemberEntry
 from dynamo_py.wire.peer.roster import RosterDelta, RosterListing
 from planted_bugs import with_planted_bugs

@@ -9,15 +9,15 @@ import pytest
 import trio
 
 from dynamo_py.background import rate_control, throttle
+from dynamo_py.background.purging.participants import is_collector
+from dynamo_py.background.purging.scheduling import batches
+from dynamo_py.background.purging.scheduling.due_builder import DueIndexBuilder
+from dynamo_py.background.purging.scheduling.scheduler import PurgeScheduler
 from dynamo_py.errors import DynamoError
-from dynamo_py.purging.participants import is_collector
-from dynamo_py.purging.scheduling import batches
-from dynamo_py.purging.scheduling.due_builder import DueIndexBuilder
-from dynamo_py.purging.scheduling.scheduler import PurgeScheduler
-from dynamo_py.replica.commits import commit
-from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
-from dynamo_py.replica.tombstones.due_index import DueIndex
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.commits import commit
+from dynamo_py.storage.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.storage.replica.tombstones.due_index import DueIndex
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.checkers.purging import check_purging
 from dynamo_py.testing.machines.engine import SimulatedEngine

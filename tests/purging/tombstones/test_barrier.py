@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import pytest
 
-from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.background.purging.tombstones.barrier import Barriers
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
-from dynamo_py.purging.tombstones.barrier import Barriers
+from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.tombstones import BatchBarrier, Flush
 

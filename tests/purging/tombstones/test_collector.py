@@ -19,6 +19,10 @@ import pytest
 import trio
 
 from builders import build_committer, build_replica, build_replica_requests
+from dynamo_py.background.purging.scheduling import batches, intervals, scheduler
+from dynamo_py.background.purging.tombstones.barrier import Barriers
+from dynamo_py.background.purging.tombstones.collector import TombstoneCollector
+from dynamo_py.background.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import (
     NOTHING_SEEN,
@@ -34,28 +38,24 @@ from dynamo_py.causality.data_types import PARTS_MAX, Operation, encode_change, 
 from dynamo_py.cluster.maps.members import MEMBER, MemberMap
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
-from dynamo_py.coordinator.replicas.in_flight import InFlight
-from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.purging.scheduling import batches, intervals, scheduler
-from dynamo_py.purging.tombstones.barrier import Barriers
-from dynamo_py.purging.tombstones.collector import TombstoneCollector
-from dynamo_py.purging.tombstones.requests import TombstoneRequests
-from dynamo_py.replica.changes import RecordChange
-from dynamo_py.replica.roster.gate import PartitionGate
-from dynamo_py.replica.roster.masks import encode_mask, mask_of
-from dynamo_py.replica.roster.roster import NO_ROSTER, RosterSnapshot
-from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
-from dynamo_py.replica.tombstones.due_index import DueIndex
-from dynamo_py.replica.tombstones.inspections import Inspections
-from dynamo_py.replica.tombstones.watermarks import Watermarks
-from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.replica.voting import InSyncReplicas
-from dynamo_py.replica.writes import Write, Written
+from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.strong.floor import RetryFloor
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.memory import MemoryEngine
-from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.storage.replica.changes import RecordChange
+from dynamo_py.storage.replica.roster.gate import PartitionGate
+from dynamo_py.storage.replica.roster.masks import encode_mask, mask_of
+from dynamo_py.storage.replica.roster.roster import NO_ROSTER, RosterSnapshot
+from dynamo_py.storage.replica.tombstones.collection_candidates import UNNEEDED_MAX
+from dynamo_py.storage.replica.tombstones.due_index import DueIndex
+from dynamo_py.storage.replica.tombstones.inspections import Inspections
+from dynamo_py.storage.replica.tombstones.watermarks import Watermarks
+from dynamo_py.storage.replica.trees.hash_tree import digest_of
+from dynamo_py.storage.replica.voting import InSyncReplicas
+from dynamo_py.storage.replica.writes import Write, Written
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry

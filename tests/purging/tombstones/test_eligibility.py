@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo_py.background.purging.tombstones import eligibility
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector
-from dynamo_py.purging.tombstones import eligibility
-from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
+from dynamo_py.storage.replica.tombstones.collection_candidates import UNNEEDED_MAX
 from dynamo_py.wire.peer.tombstones import KeyState
 
 STATES = {

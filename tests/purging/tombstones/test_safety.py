@@ -7,13 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from dynamo_py.background.purging.tombstones import safety
+from dynamo_py.background.purging.tombstones.round_runner import BatchPart, RoundRunner
+from dynamo_py.background.purging.tombstones.rounds import BatchRounds
 from dynamo_py.errors import DiskFull
-from dynamo_py.purging.tombstones import safety
-from dynamo_py.purging.tombstones.round_runner import BatchPart, RoundRunner
-from dynamo_py.purging.tombstones.rounds import BatchRounds
-from dynamo_py.replica.tombstones.watermarks import Watermarks
+from dynamo_py.requests.strong.floor import RetryFloor
 from dynamo_py.runtime.callbacks import ignore
-from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.storage.replica.tombstones.watermarks import Watermarks
 from dynamo_py.wire.peer import tombstones as wire
 
 

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from backups import add_increment, back_up, restore
+from dynamo_py.background.regions.service import RegionService
 from dynamo_py.backup import cuts
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.client.scans.whole_buckets import RecordPages
-from dynamo_py.regions.service import RegionService
 from simulated_regions import caught_up, contents, in_regions
 
 

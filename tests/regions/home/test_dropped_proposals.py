@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
-from dynamo_py.regions.home.service import HomeService
+from dynamo_py.background.regions.home.service import HomeService
 from dynamo_py.wire.region_entries import HomeState, HomeTerm
 from planted_bugs import with_planted_bugs
 

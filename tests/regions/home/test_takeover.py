@@ -11,9 +11,9 @@ import trio
 
 from dynamo_py import DynamoError, Overloaded, QuorumNotMet, WrongState
 from dynamo_py.background.peer_calls import ask
-from dynamo_py.regions.home import fencing, recent_changes
-from dynamo_py.regions.service import RegionService
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.background.regions.home import fencing, recent_changes
+from dynamo_py.background.regions.service import RegionService
+from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.wire.client.values import Put, Quorum, Scan
 from dynamo_py.wire.peer.ballots import GetBallots
 from dynamo_py.wire.peer.replicas import ReplicaPut

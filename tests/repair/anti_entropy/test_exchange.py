@@ -12,6 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from dynamo_py.background.repair.anti_entropy.exchange import (
+    MERGED_BYTES_MAX,
+    PAGE_ROWS,
+    SMALL_RECORDS,
+    _chunks,
+)
+from dynamo_py.background.repair.anti_entropy.root_comparison import RootComparison
+from dynamo_py.background.repair.anti_entropy.tree_comparison import LARGE_SETTLE_S, SETTLE_S
 from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
@@ -24,17 +32,9 @@ from dynamo_py.causality import (
 )
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull, NodeUnavailable
-from dynamo_py.repair.anti_entropy.exchange import (
-    MERGED_BYTES_MAX,
-    PAGE_ROWS,
-    SMALL_RECORDS,
-    _chunks,
-)
-from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
-from dynamo_py.repair.anti_entropy.tree_comparison import LARGE_SETTLE_S, SETTLE_S
-from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.runs import RUN_ROWS_MAX
 from dynamo_py.storage.engine import RowPage, Space
+from dynamo_py.storage.replica.replica import Replica
+from dynamo_py.storage.replica.runs import RUN_ROWS_MAX
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS
 from dynamo_py.wire.peer.anti_entropy import (
@@ -147,10 +147,10 @@ def test_copies_of_many_keys_become_the_union_of_both(seed, mine, theirs):
 @pytest.mark.parametrize("known_max", [1, 7, 100])
 @pytest.mark.parametrize("rows_max", [1, 5, 100])
 def test_no_key_is_lost_wherever_ranges_and_answers_end(monkeypatch, known_max, rows_max):
-    monkeypatch.setattr("dynamo_py.repair.anti_entropy.exchange.KNOWN_MAX", known_max)
-    monkeypatch.setattr("dynamo_py.repair.anti_entropy.leaf_reader.ROWS_MAX", rows_max)
-    monkeypatch.setattr("dynamo_py.repair.anti_entropy.leaf_reader.PAGE_ROWS", 3)
-    monkeypatch.setattr("dynamo_py.repair.anti_entropy.leaf_reader.PAGES_MAX", 2)
+    monkeypatch.setattr("dynamo_py.background.repair.anti_entropy.exchange.KNOWN_MAX", known_max)
+    monkeypatch.setattr("dynamo_py.background.repair.anti_entropy.leaf_reader.ROWS_MAX", rows_max)
+    monkeypatch.setattr("dynamo_py.background.repair.anti_entropy.leaf_reader.PAGE_ROWS", 3)
+    monkeypatch.setattr("dynamo_py.background.repair.anti_entropy.leaf_reader.PAGES_MAX", 2)
 
     async def test(pair):
         pair.write_on_both(60)

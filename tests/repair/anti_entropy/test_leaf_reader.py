@@ -8,17 +8,17 @@ import pytest
 import trio.testing
 
 from builders import build_leaf_reader
-from dynamo_py.background.throttle import Throttle
-from dynamo_py.causality import decode_context, decode_record
-from dynamo_py.errors import DynamoError, Overloaded
-from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.repair.anti_entropy.leaf_reader import (
+from dynamo_py.background.repair.anti_entropy.leaf_reader import (
     PAGE_ROWS,
     PAGES_MAX,
     WAITING_MAX,
     LeafReader,
 )
-from dynamo_py.replica.trees.hash_tree import LEAVES, digest_of, leaf_of
+from dynamo_py.background.throttle import Throttle
+from dynamo_py.causality import decode_context, decode_record
+from dynamo_py.errors import DynamoError, Overloaded
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.storage.replica.trees.hash_tree import LEAVES, digest_of, leaf_of
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, Leaves
 from single_steps import merge_one
@@ -80,7 +80,7 @@ async def test_records_with_known_digests_are_left_out_and_unknown_digests_are_n
 async def test_an_answer_is_bounded_in_its_rows_and_in_the_pages_read(
     leaf_reader, home, monkeypatch, autojump_clock
 ):
-    monkeypatch.setattr("dynamo_py.repair.anti_entropy.leaf_reader.ROWS_MAX", 10)
+    monkeypatch.setattr("dynamo_py.background.repair.anti_entropy.leaf_reader.ROWS_MAX", 10)
     found = await ask(leaf_reader)
     assert ([row.key for row in found.rows], found.reached) == (KEYS[:10], KEYS[9])
     for number in range(PAGE_ROWS * PAGES_MAX):

@@ -9,16 +9,16 @@ from typing import Any, cast
 import pytest
 import trio
 
-from dynamo_py.errors import NodeUnavailable
-from dynamo_py.repair.anti_entropy.exchange import ExchangeOutcome
-from dynamo_py.repair.anti_entropy.root_comparison import RootComparison
-from dynamo_py.repair.anti_entropy.scheduler import (
+from dynamo_py.background.repair.anti_entropy.exchange import ExchangeOutcome
+from dynamo_py.background.repair.anti_entropy.root_comparison import RootComparison
+from dynamo_py.background.repair.anti_entropy.scheduler import (
     EXCHANGES_MAX,
     RETRY_BOOTSTRAPPING_S,
     RETRY_FIRST_S,
     SETTLE_S,
     ExchangeScheduler,
 )
+from dynamo_py.errors import NodeUnavailable
 from dynamo_py.wire.client.cluster import PairSync, Sync
 
 INTERVAL_S = 10.0

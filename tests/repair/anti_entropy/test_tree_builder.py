@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.background.repair.anti_entropy.tree_builder import RENEW_S, TreeBuilder
 from dynamo_py.background.throttle import Throttle
-from dynamo_py.repair.anti_entropy.tree_builder import RENEW_S, TreeBuilder
-from dynamo_py.replica.trees.trees import PAGE_ROWS, Trees
+from dynamo_py.storage.replica.trees.trees import PAGE_ROWS, Trees
 from single_steps import merge_one
 
 WAIT_S = 10

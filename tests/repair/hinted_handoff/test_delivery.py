@@ -10,11 +10,11 @@ import pytest
 import trio
 
 from builders import build_context
+from dynamo_py.background.repair.hinted_handoff.delivery import PAUSE_MAX_S, SENT_ROWS, HintDelivery
 from dynamo_py.background.supervise import Supervisor
 from dynamo_py.background.throttle import Throttle
 from dynamo_py.causality import decode_record
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, StorageError
-from dynamo_py.repair.hinted_handoff.delivery import PAUSE_MAX_S, SENT_ROWS, HintDelivery
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement

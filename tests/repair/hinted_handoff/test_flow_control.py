@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.repair.hinted_handoff.flow_control import (
+from dynamo_py.background.repair.hinted_handoff.flow_control import (
     ACK_S_GOOD,
     BYTES_MAX,
     RATE_S,

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from dynamo_py.errors import NodeUnavailable, ProtocolError
-from dynamo_py.replica.roster.gate import PartitionGate
-from dynamo_py.replica.roster.masks import decode_mask, encode_mask, mask_of, partitions_in
-from dynamo_py.replica.roster.stored import StoredRoster
 from dynamo_py.ring import partition_of, position_of
+from dynamo_py.storage.replica.roster.gate import PartitionGate
+from dynamo_py.storage.replica.roster.masks import decode_mask, encode_mask, mask_of, partitions_in
+from dynamo_py.storage.replica.roster.stored import StoredRoster
 from dynamo_py.wire.keys import routing_key
 
 A, B, C = NODES = [bytes([number]) * 16 for number in range(3)]
@@ -135,7 +135,7 @@ async def test_an_echo_expires_when_its_sender_relists_or_this_node_enters():
 
 
 def test_a_gate_that_forgets_relisted_nodes_accepts_none_of_their_old_echoes(monkeypatch):
-    monkeypatch.setattr("dynamo_py.replica.roster.gate.RELISTED_MAX", 3)
+    monkeypatch.setattr("dynamo_py.storage.replica.roster.gate.RELISTED_MAX", 3)
     gate, old_echoes = PartitionGate(), {}
     gate.activate(8, 0xFF, challenge=100)
     for node in (bytes([number]) for number in range(10)):

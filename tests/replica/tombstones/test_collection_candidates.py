@@ -23,7 +23,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.attempts import LANE_KEPT_MS, attempt_of
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.causality.write_ids import MARKER
-from dynamo_py.replica.tombstones.collection_candidates import (
+from dynamo_py.storage.replica.tombstones.collection_candidates import (
     FEW_LANES,
     gone_from_ms,
     is_gone_at,

@@ -11,14 +11,14 @@ from dynamo_py.causality import Dot, Record, Sibling, VersionVector
 from dynamo_py.causality.attempts import attempt_of
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.causality.write_ids import MARKER, restored_write_id
-from dynamo_py.replica.tombstones.collection_candidates import (
+from dynamo_py.storage.replica.tombstones.collection_candidates import (
     FEW_LANES,
     UNDATED_MS,
     UNNEEDED_MAX,
     is_gone_at,
     trimmed,
 )
-from dynamo_py.replica.tombstones.due_entries import (
+from dynamo_py.storage.replica.tombstones.due_entries import (
     OVERGROWN,
     PURGED_KINDS,
     ROUNDING_MS_MAX,

@@ -6,10 +6,10 @@ import pytest
 
 from dynamo_py.causality import NOTHING_SEEN
 from dynamo_py.errors import Damaged, StorageError
-from dynamo_py.replica.tombstones.inspections import CHANGING, DAMAGED, HINTED, Inspections
-from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.replica.writes import Write
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.tombstones.inspections import CHANGING, DAMAGED, HINTED, Inspections
+from dynamo_py.storage.replica.trees.hash_tree import digest_of
+from dynamo_py.storage.replica.writes import Write
 from dynamo_py.wire.peer.tombstones import KeyState
 from single_steps import merge_one, write_one
 

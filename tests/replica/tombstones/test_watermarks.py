@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dynamo_py.errors import StorageError
-from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.tombstones.watermarks import Watermarks
 
 A, B = b"a" * 16, b"b" * 16
 

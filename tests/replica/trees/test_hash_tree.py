@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.replica.trees.hash_tree import (
+from dynamo_py.storage.replica.trees.hash_tree import (
     EMPTY_HASH,
     FANOUT,
     LEAVES,
@@ -16,7 +16,7 @@ from dynamo_py.replica.trees.hash_tree import (
     digest_of,
     leaf_of,
 )
-from dynamo_py.replica.trees.replica_tree import ADDED, REMOVED, ReplicaTree
+from dynamo_py.storage.replica.trees.replica_tree import ADDED, REMOVED, ReplicaTree
 from ring import partition_of, position_of
 
 keys = st.binary(min_size=1, max_size=6)

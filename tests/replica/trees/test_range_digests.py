@@ -8,7 +8,7 @@ from operator import xor
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.replica.trees.range_digests import RangeDigests, differing_spans, overlapping
+from dynamo_py.storage.replica.trees.range_digests import RangeDigests, differing_spans, overlapping
 
 numbers = st.sets(st.integers(0, 63))
 KEYS = [bytes([number]) for number in range(65)]

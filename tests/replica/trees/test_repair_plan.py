@@ -14,8 +14,13 @@ from dynamo_py.causality import (
     vector_of,
 )
 from dynamo_py.errors import ProtocolError
-from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.replica.trees.repair_plan import differing, newest_ms, plan_repair, reused_dots
+from dynamo_py.storage.replica.trees.hash_tree import digest_of
+from dynamo_py.storage.replica.trees.repair_plan import (
+    differing,
+    newest_ms,
+    plan_repair,
+    reused_dots,
+)
 from dynamo_py.wire.peer.anti_entropy import LeafRow
 
 KEY = b"b\0k"

@@ -9,14 +9,14 @@ import trio
 
 from builders import build_committer
 from dynamo_py.errors import DiskFull, StorageError
-from dynamo_py.replica.bucket_sizes import BucketMeter
-from dynamo_py.replica.changes import RecordChange
-from dynamo_py.replica.commits import Commits
-from dynamo_py.replica.trees.saved_trees import SavedTrees
-from dynamo_py.replica.trees.tree_journal import HEAD, TREES
-from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.bucket_sizes import BucketMeter
+from dynamo_py.storage.replica.changes import RecordChange
+from dynamo_py.storage.replica.commits import Commits
+from dynamo_py.storage.replica.trees.saved_trees import SavedTrees
+from dynamo_py.storage.replica.trees.tree_journal import HEAD, TREES
+from dynamo_py.storage.replica.trees.trees import Trees
 from dynamo_py.testing.small_bounds import small_bounds
 
 PARTITIONS = [0, 1]

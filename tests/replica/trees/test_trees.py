@@ -21,13 +21,13 @@ from dynamo_py.causality import (
 )
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull
-from dynamo_py.replica.changes import RecordChange
-from dynamo_py.replica.trees.hash_tree import EMPTY_HASH, STEP_BYTES, HashTree, digest_of
-from dynamo_py.replica.trees.range_digests import ends_range
-from dynamo_py.replica.trees.replica_tree import ADDED, ReplicaTree
-from dynamo_py.replica.trees.trees import PAGE_ROWS, Trees
-from dynamo_py.replica.writes import Write
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
+from dynamo_py.storage.replica.changes import RecordChange
+from dynamo_py.storage.replica.trees.hash_tree import EMPTY_HASH, STEP_BYTES, HashTree, digest_of
+from dynamo_py.storage.replica.trees.range_digests import ends_range
+from dynamo_py.storage.replica.trees.replica_tree import ADDED, ReplicaTree
+from dynamo_py.storage.replica.trees.trees import PAGE_ROWS, Trees
+from dynamo_py.storage.replica.writes import Write
 from single_steps import merge_one, write_one
 
 P = 3
@@ -239,7 +239,7 @@ def test_keys_that_come_in_order_are_not_read_again(home):
 def read_range(home: Home) -> bool:
     """Read a page of two rows."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dynamo_py.replica.trees.trees.PAGE_ROWS", 2)
+        patch.setattr("dynamo_py.storage.replica.trees.trees.PAGE_ROWS", 2)
         return home.trees.read_range(P)
 
 
@@ -335,7 +335,7 @@ def test_a_dropped_tree_is_freed_and_not_built_again(home):
 
 @pytest.mark.slow
 def test_the_largest_groups_come_first_with_about_as_many_keys_as_they_have(home, monkeypatch):
-    monkeypatch.setattr("dynamo_py.replica.trees.trees.LARGE_GROUP_KEYS", 1024)
+    monkeypatch.setattr("dynamo_py.storage.replica.trees.trees.LARGE_GROUP_KEYS", 1024)
     sizes = {b"ann": 6000, b"bob": 9000, b"cem": 20}
     for name, keys in sizes.items():
         for number in range(keys):

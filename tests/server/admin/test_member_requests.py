@@ -28,7 +28,7 @@ from dynamo_py.wire.client.settings import Config, GetConfig, SettingInForce
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import GetNodeFacts, MemberEntry, NodeFacts, Table
 from dynamo_py.wire.peer.transfers import GetSizes, PartitionSize, Sizes
-from dynamo_py.wire.reasons.released import changes_of
+from dynamo_py.wire.reasons.compat import changes_of
 
 N1, N2, N3, N4 = (bytes([i]) * 16 for i in range(1, 5))
 IDS = {"n1": N1, "n2": N2, "n3": N3, "n4": N4}

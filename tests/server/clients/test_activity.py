@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from builders import build_activity_meter
-from dynamo_py.coordinator.slow_requests import SLOW_S, Timeline
 from dynamo_py.errors import QuorumNotMet
+from dynamo_py.requests.coordinator.slow_requests import SLOW_S, Timeline
 from dynamo_py.server.clients.activity import (
     KEYS_MAX,
     SHOWN_MAX,
@@ -100,7 +100,7 @@ def test_the_number_of_keys_and_slow_requests_is_bounded(clock):
 
 
 def test_a_busy_long_key_is_reported_although_few_long_keys_are_kept(clock, monkeypatch):
-    monkeypatch.setattr("dynamo_py.observability.rankings.KEYS_BYTES_MAX", 4000)
+    monkeypatch.setattr("dynamo_py.runtime.observability.rankings.KEYS_BYTES_MAX", 4000)
     meter, client = build_activity_meter(clock), ("ann", "host")
     meter.report("n1", 0)
     busy, *others = (b"b\0%998d" % number for number in range(50))

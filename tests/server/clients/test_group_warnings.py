@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from builders import build_activity_meter
-from dynamo_py.diagnosis.rules.clients import HOT_GROUP_PER_S
-from dynamo_py.diagnosis.rules.data import LARGE_GROUP_KEYS
 from dynamo_py.server.clients.activity import SAMPLE_EVERY_STEPS
 from dynamo_py.server.clients.group_warnings import ADVICE, GroupWarnings
+from dynamo_py.server.diagnosis.rules.clients import HOT_GROUP_PER_S
+from dynamo_py.server.diagnosis.rules.data import LARGE_GROUP_KEYS
 from dynamo_py.wire.client.activity import PAST_STEP_S
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
 

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from dynamo_py.errors import Overloaded
-from dynamo_py.observability.unexpected_errors import raise_again
-from dynamo_py.replica.change_log.entries import EntryStore
+from dynamo_py.runtime.observability.unexpected_errors import raise_again
 from dynamo_py.server.peers.deferred_requests import WAITING_BYTES_MAX, DeferredRequests
 from dynamo_py.storage.engine import DamagedStore
+from dynamo_py.storage.replica.change_log.entries import EntryStore
 from dynamo_py.wire.peer.ballots import AskPromise
 from dynamo_py.wire.peer.change_log import GetLogEntries
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaPut, ReplicaPuts

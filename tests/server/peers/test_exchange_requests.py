@@ -7,8 +7,8 @@ import trio.testing
 
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.replica.trees.hash_tree import EMPTY_HASH
 from dynamo_py.server.peers.exchange_requests import RECORDS_MAX
+from dynamo_py.storage.replica.trees.hash_tree import EMPTY_HASH
 from dynamo_py.wire.peer.anti_entropy import (
     GetLeaves,
     GetRecords,

@@ -11,13 +11,13 @@ import pytest
 from builders import build_gate, idle_prefetcher
 from dynamo_py.errors import NodeUnavailable, ProtocolError, WrongState
 from dynamo_py.net.links.incoming_links import IncomingLinks
-from dynamo_py.observability.unexpected_errors import raise_again
-from dynamo_py.replica.roster.gate import PartitionGate
+from dynamo_py.runtime.observability.unexpected_errors import raise_again
 from dynamo_py.server.dispatch import OF_NODES
 from dynamo_py.server.peers.deferred_requests import DeferredRequests
 from dynamo_py.server.peers.membership_requests import MembershipRequests
 from dynamo_py.server.peers.peer_requests import FORWARDED, PeerRequests
 from dynamo_py.server.peers.replica_frames import ReplicaFrames
+from dynamo_py.storage.replica.roster.gate import PartitionGate
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync, HintFigures, PairSync, Sync
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport

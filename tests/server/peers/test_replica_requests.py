@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from builders import build_replica, build_replica_requests, idle_prefetcher
+from dynamo_py.background.purging.tombstones.requests import TombstoneRequests
 from dynamo_py.causality import (
     Dot,
     HybridClock,
@@ -32,14 +33,13 @@ from dynamo_py.errors import (
     StorageError,
     WrongState,
 )
-from dynamo_py.purging.tombstones.requests import TombstoneRequests
-from dynamo_py.replica.paging import BARE_FROM_BYTES
-from dynamo_py.replica.store import OnCommit
-from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT
 from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import EngineStats, RowChange, RowPage, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.paging import BARE_FROM_BYTES
+from dynamo_py.storage.replica.store import OnCommit
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.wire.client.cluster import GetTransfers
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.anti_entropy import (

@@ -8,10 +8,10 @@ import pytest
 
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
 from dynamo_py.errors import Overloaded
-from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.replica.trees.trees import Trees
 from dynamo_py.wire.client.cluster import GetTransfers, TransferFigures, Transfers
 from dynamo_py.wire.peer.transfers import (
     ConfirmCopy,

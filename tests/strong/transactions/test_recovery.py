@@ -12,11 +12,11 @@ import trio
 from dynamo_py import DeadlineExceeded, DiskFull, DynamoError, Overloaded, QuorumNotMet
 from dynamo_py.causality.intents import stored_entries
 from dynamo_py.client.activity import held_keys
-from dynamo_py.coordinator.replicas.peers import Peers
-from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.strong.transactions.commits import CommitCoordinator
-from dynamo_py.strong.transactions.single_node import SingleNodeCommits
-from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.requests.coordinator.replicas.peers import Peers
+from dynamo_py.requests.strong.transactions.commits import CommitCoordinator
+from dynamo_py.requests.strong.transactions.single_node import SingleNodeCommits
+from dynamo_py.requests.strong.transactions.steps import StepRunner
+from dynamo_py.storage.replica.trees.hash_tree import digest_of
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.faults import RESERVE_BYTES
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
@@ -288,7 +288,8 @@ def test_a_deleted_anchor_is_collected_only_after_the_release():
 
 
 def test_keys_that_were_only_held_are_collected(monkeypatch):
-    monkeypatch.setattr("dynamo_py.strong.transactions.commits.checks_of", lambda commit: [])
+    commits = "dynamo_py.requests.strong.transactions.commits"
+    monkeypatch.setattr(f"{commits}.checks_of", lambda commit: [])
 
     async def main(sim):
         await sim.store.transaction(

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, encode_record
 from dynamo_py.causality.intents import Intent, encode_entries, stored_readers
-from dynamo_py.strong.transactions import sharing
-from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.requests.strong.transactions import sharing
+from dynamo_py.requests.strong.transactions.steps import StepRunner
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_SHARED_HOLDS
 from simulated_regions import eventually

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.strong.transactions.sharing import STREAKS_MAX, TURN_S_MAX, ReaderTurns
+from dynamo_py.requests.strong.transactions.sharing import STREAKS_MAX, TURN_S_MAX, ReaderTurns
 
 
 def pauses(*, values, accepted):

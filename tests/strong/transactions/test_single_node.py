@@ -10,9 +10,9 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py import ConditionFailed, DeadlineExceeded, DiskFull, DynamoError, WrongState
-from dynamo_py.strong.proposals import Proposals
-from dynamo_py.strong.transactions.commits import CommitCoordinator
-from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.requests.strong.proposals import Proposals
+from dynamo_py.requests.strong.transactions.commits import CommitCoordinator
+from dynamo_py.requests.strong.transactions.steps import StepRunner
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.faults import RESERVE_BYTES
 from dynamo_py.testing.monitors.reserve import ReserveMonitor

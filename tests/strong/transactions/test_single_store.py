@@ -14,8 +14,8 @@ from dynamo_py.sync import open_node
 FAILING_RELEASE = """
 import os, runpy
 from dynamo_py import Overloaded
-from dynamo_py.strong.coordinator import StrongCoordinator
-from dynamo_py.strong.transactions.steps import StepRunner
+from dynamo_py.requests.strong.coordinator import StrongCoordinator
+from dynamo_py.requests.strong.transactions.steps import StepRunner
 
 async def failing(runner, step, deadline, run=StepRunner.run):
     if step.kind == "apply":
@@ -28,7 +28,7 @@ runpy.run_module("dyn_cli", run_name="__main__")
 """
 DYING_AFTER_BATCH = """
 import os, runpy
-from dynamo_py.strong.proposals import Proposals
+from dynamo_py.requests.strong.proposals import Proposals
 
 Proposals.choose = lambda *arguments: os._exit(9)
 runpy.run_module("dyn_cli", run_name="__main__")

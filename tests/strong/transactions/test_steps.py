@@ -12,16 +12,21 @@ from dynamo_py.causality import HybridClock, decode_outline, decode_record
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.causality.intents import TAG, CommitMark, is_held, stored_entries, without_entries
 from dynamo_py.causality.write_ids import MARKER, TICKS_PER_MS, strong_write_id
-from dynamo_py.coordinator.retries import KeyHeld
 from dynamo_py.errors import ConditionFailed, DynamoError, InvalidRequest
-from dynamo_py.replica.tombstones.due_entries import UNFINISHED, entries_of
-from dynamo_py.replica.writes import Write
-from dynamo_py.strong.ballots import Promise
-from dynamo_py.strong.proposer import Proposer
-from dynamo_py.strong.register import Limits
-from dynamo_py.strong.transactions.plan import abort_step, forget_step, plan_commit, releases_of
-from dynamo_py.strong.transactions.register import TransactionRegister
-from dynamo_py.strong.transactions.sharing import READERS_MAX
+from dynamo_py.requests.coordinator.retries import KeyHeld
+from dynamo_py.requests.strong.ballots import Promise
+from dynamo_py.requests.strong.proposer import Proposer
+from dynamo_py.requests.strong.register import Limits
+from dynamo_py.requests.strong.transactions.plan import (
+    abort_step,
+    forget_step,
+    plan_commit,
+    releases_of,
+)
+from dynamo_py.requests.strong.transactions.register import TransactionRegister
+from dynamo_py.requests.strong.transactions.sharing import READERS_MAX
+from dynamo_py.storage.replica.tombstones.due_entries import UNFINISHED, entries_of
+from dynamo_py.storage.replica.writes import Write
 from dynamo_py.wire.client.transactions import Commit, CommitPart
 
 NOW_MS = 1_700_000_000_000

@@ -7,10 +7,10 @@ import random
 import pytest
 import trio
 
-from dynamo_py.coordinator.replicas.quorum import GetTally
-from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.voting import InSyncReplicas
+from dynamo_py.requests.coordinator.replicas.quorum import GetTally
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.replica.replica import Replica
+from dynamo_py.storage.replica.voting import InSyncReplicas
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.history import RecordedRead
 from dynamo_py.testing.monitors.durability import DurabilityMonitor

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dynamo_py import DynamoError
-from dynamo_py.replica import stored_copies
+from dynamo_py.storage.replica import stored_copies
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.faults import RESERVE_BYTES
 from dynamo_py.testing.monitors.reserve import ReserveMonitor

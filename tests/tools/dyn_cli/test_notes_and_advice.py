@@ -13,7 +13,7 @@ from dyn_cli.framework.suggestions import for_same_store
 from dyn_cli.main import run
 from dynamo_py.client.users import Grant, User
 from dynamo_py.errors import DeadlineExceeded, WrongState
-from dynamo_py.observability.shell import command
+from dynamo_py.runtime.observability.shell import command
 from dynamo_py.sync import open_node
 from dynamo_py.wire.client.members import Changed
 from dynamo_py.wire.reasons.advice import cursor_expired

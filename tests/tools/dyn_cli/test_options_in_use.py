@@ -74,8 +74,8 @@ def test_a_dev_command_accepts_a_node_of_its_own_cluster(capsys):
 def test_a_node_uses_the_directory_before_the_name_of_the_command(monkeypatch, capsys):
     configs = []
     monkeypatch.setattr("dynamo_py.node.process.run", lambda config, **_: configs.append(config))
-    monkeypatch.setattr("dynamo_py.observability.log.log_to_stderr", lambda *_: None)
-    monkeypatch.setattr("dynamo_py.observability.log.set_logging", lambda *_: None)
+    monkeypatch.setattr("dynamo_py.runtime.observability.log.log_to_stderr", lambda *_: None)
+    monkeypatch.setattr("dynamo_py.runtime.observability.log.set_logging", lambda *_: None)
     addresses = ["--listen", "127.0.0.1:1", "--listen", "127.0.0.1:2"]
     assert run(["--data", "d", "node", "run", "--name", "n", *addresses]) == 0
     assert [(each.data_dir, each.listen) for each in configs] == [("d", "127.0.0.1:2")]

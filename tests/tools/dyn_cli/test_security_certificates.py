@@ -13,10 +13,10 @@ from certificates import new_authority
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import run
 from dynamo_py.client.arguments import access_of
-from dynamo_py.security.authority import Authority
-from dynamo_py.security.certificates import hosts_of, read_certificates, read_presented
-from dynamo_py.security.node_keys import read_keys
-from dynamo_py.security.node_names import names_of
+from dynamo_py.net.security.authority import Authority
+from dynamo_py.net.security.certificates import hosts_of, read_certificates, read_presented
+from dynamo_py.net.security.node_keys import read_keys
+from dynamo_py.net.security.node_names import names_of
 
 
 @pytest.fixture

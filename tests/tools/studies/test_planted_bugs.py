@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.purging.scheduling.batches import SharedBatch
+from dynamo_py.background.purging.scheduling.batches import SharedBatch
 from planted_bugs import planted, tripping
 from studies.mutants import DoesNotApply, Edit, Mutant
 
-FILE = "dynamo_py/purging/scheduling/batches.py"
+FILE = "dynamo_py/background/purging/scheduling/batches.py"
 COUNTING = "self.keys += len(candidates)"
 
 

@@ -9,7 +9,7 @@ from random import randbytes
 from bench.client_program import order
 from bench.everyday.calls import ENTRIES, BucketCalls, BucketData, OrderModel
 from bench.everyday.measuring import PROCESSES, Layout, Row
-from dynamo_py.strong.transactions.sweeper import SWEEP_S
+from dynamo_py.requests.strong.transactions.sweeper import SWEEP_S
 
 JSON = {"codec": "json"}
 RAW = BucketData("raw", lambda _: randbytes(100))

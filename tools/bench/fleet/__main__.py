@@ -83,7 +83,7 @@ def _without_neighbourhoods() -> Iterator[None]:
     """Keep clusters of any size from starting with neighbourhoods, and from switching to them."""
     with (
         patch("dynamo_py.ring.NEIGHBOURS_MIN", math.inf),
-        patch("dynamo_py.purging.neighbourhoods.service.NEIGHBOURS_MIN", math.inf),
+        patch("dynamo_py.background.purging.neighbourhoods.service.NEIGHBOURS_MIN", math.inf),
     ):
         yield
 

@@ -31,7 +31,7 @@ from bench.programs import Program, running
 from dyn_cli.bench.results import this_machine, write
 from dyn_cli.bench.servers import cpu_s
 from dyn_cli.framework.failures import Failed
-from dynamo_py.strong.transactions.sweeper import SWEEP_S
+from dynamo_py.requests.strong.transactions.sweeper import SWEEP_S
 
 IN_C: dict[str, dict[str, int]] = {
     "64 in flight": {"connections": 1, "in_flight": 64},

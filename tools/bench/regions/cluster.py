@@ -19,8 +19,8 @@ from dyn_cli.dev.state import PORT_STEP
 from dyn_cli.dev.temporary import free_base_port, listens, wait_until
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
+from dynamo_py.wire.reasons.compat import waits_of
 from dynamo_py.wire.reasons.kinds import Kind
-from dynamo_py.wire.reasons.released import waits_of
 from dynamo_py.wire.reasons.sentences import wait_line
 
 CLIENT, PEER, RELAY = range(3)

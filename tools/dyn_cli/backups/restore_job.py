@@ -44,7 +44,7 @@ from dynamo_py.backup.restore.users import without_revoked
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability.shell import quoted
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, is_release_known_to_lack
 

@@ -16,7 +16,7 @@ from dyn_cli.framework.output import Answer, TextTable, known, size
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.diagnosis.machines import Machines, MachineStatus
+    from dynamo_py.server.diagnosis.machines import Machines, MachineStatus
     from dynamo_py.wire.client.cluster import NodeStatus, Status
 
 _LAZY_COMMANDS = LazyCommands(
@@ -68,7 +68,7 @@ async def status(store: Store, timeout_s: float, lists_all: bool) -> Answer:
 
 def _document(found: Status) -> dict[str, object]:
     """Return the status as a JSON document. The stats of unreachable nodes are null."""
-    from dynamo_py.diagnosis.machines import Machines
+    from dynamo_py.server.diagnosis.machines import Machines
 
     machines = Machines(found.nodes)
     return {
@@ -98,9 +98,9 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
     Unless ``lists_all`` is set, a large cluster gets a short form, which lists only the nodes that
     need attention and merges similar lines.
     """
-    from dynamo_py.diagnosis.condensing import condensed_lines, is_large
-    from dynamo_py.diagnosis.machines import Machines
-    from dynamo_py.diagnosis.words import counted, listed, without_majority
+    from dynamo_py.server.diagnosis.condensing import condensed_lines, is_large
+    from dynamo_py.server.diagnosis.machines import Machines
+    from dynamo_py.server.diagnosis.words import counted, listed, without_majority
 
     machines = Machines(found.nodes)
     is_short = is_large(found.nodes) and not lists_all
@@ -136,8 +136,8 @@ def _text(found: Status, lists_all: bool) -> Iterator[str | TextTable]:
 
 def _reason_lines(found: Status, machines: Machines, lists_all: bool) -> Iterator[str]:
     """Yield the pending work and the warnings. Without --all, a common cause gets one line."""
-    from dynamo_py.diagnosis.condensing import reasons_by_machine, summed_token_waits
-    from dynamo_py.wire.reasons.released import waits_of, warnings_of
+    from dynamo_py.server.diagnosis.condensing import reasons_by_machine, summed_token_waits
+    from dynamo_py.wire.reasons.compat import waits_of, warnings_of
     from dynamo_py.wire.reasons.sentences import warning_line
 
     waits, warnings = found.waiting_for, found.warnings
@@ -150,7 +150,7 @@ def _reason_lines(found: Status, machines: Machines, lists_all: bool) -> Iterato
 
 def _tables(machines: Machines, *, is_short: bool, has_regions: bool) -> Iterator[str | TextTable]:
     """Yield the table of the nodes, ordered by machine, and the table of the machines."""
-    from dynamo_py.diagnosis.condensing import is_large
+    from dynamo_py.server.diagnosis.condensing import is_large
 
     shown = machines.all
     nodes = [node for machine in shown for node in machine.nodes]

@@ -14,11 +14,11 @@ from dyn_cli.framework.failures import ExitStatus, message_of
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, note
 from dyn_cli.framework.terminal import progress_line
-from dynamo_py.diagnosis.condensing import condensed_findings, is_large
-from dynamo_py.diagnosis.findings import Code, Finding, Severity
-from dynamo_py.diagnosis.machines import Machines
-from dynamo_py.observability import shell
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability import shell
+from dynamo_py.runtime.observability.shell import quoted
+from dynamo_py.server.diagnosis.condensing import condensed_findings, is_large
+from dynamo_py.server.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.server.diagnosis.machines import Machines
 
 REPORT_S = 15.0
 """Default timeout of a request. It is long, because the nodes may be overloaded."""
@@ -61,10 +61,10 @@ def _examine(
     The inputs are the nodes' reports, for ``--json``. With ``--data``, a store that is too damaged
     to open gives a finding instead of an error.
     """
-    from dynamo_py.diagnosis.bundle import inputs_of
-    from dynamo_py.diagnosis.examination import examine
-    from dynamo_py.diagnosis.summary import summarize
     from dynamo_py.errors import DynamoError
+    from dynamo_py.server.diagnosis.bundle import inputs_of
+    from dynamo_py.server.diagnosis.examination import examine
+    from dynamo_py.server.diagnosis.summary import summarize
     from dynamo_py.storage.engine import is_caused_by_damage
 
     timeout_s = settings.timeout_s or REPORT_S

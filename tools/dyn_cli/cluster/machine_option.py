@@ -34,7 +34,7 @@ def chosen_name(node: str | None, machine: str | None) -> str:
 
 def note_other_nodes(name: str, nodes: Iterable[NodeStatus | RingNode]) -> None:
     """Warn if the user may have meant the machine, which is named after its first node."""
-    from dynamo_py.observability.shell import quoted
+    from dynamo_py.runtime.observability.shell import quoted
 
     on_machine = {node.name for node in nodes if node.machine == name}
     if on_machine > {name}:

@@ -245,8 +245,8 @@ def _answer(done: Changed, no_change_text: str = "nothing was changed") -> Answe
 
 def _text(done: Changed, no_change_text: str) -> Iterator[str]:
     """Yield the changes that were made, any others that are staged, and the next command to run."""
+    from dynamo_py.wire.reasons.compat import changes_of
     from dynamo_py.wire.reasons.kinds import Kind
-    from dynamo_py.wire.reasons.released import changes_of
 
     yield from done.done or [no_change_text]
     changes = changes_of(done)

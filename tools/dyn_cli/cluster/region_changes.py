@@ -35,8 +35,8 @@ async def add_region(store: Store, name: str, replicas: int | None, show: Show) 
     import trio
 
     from dynamo_py.errors import WrongState
+    from dynamo_py.wire.reasons.compat import has_cause
     from dynamo_py.wire.reasons.kinds import Cause
-    from dynamo_py.wire.reasons.released import has_cause
 
     transient_causes = (Cause.TOO_FEW_NODES, Cause.MEMBERS_CHANGING)
     # Stop retrying before the command's timeout, which would hide the rejection.

@@ -224,8 +224,8 @@ async def _why_others_are_unfit(
     Equal replicas do not prove that the other nodes can write. They are therefore asked for their
     *vitals*, a report for which they test their disks and links.
     """
-    from dynamo_py.diagnosis.examination import vitals_of_all
-    from dynamo_py.diagnosis.stopping import PROBE_S, unfit_nodes
+    from dynamo_py.server.diagnosis.examination import vitals_of_all
+    from dynamo_py.server.diagnosis.stopping import PROBE_S, unfit_nodes
     from dynamo_py.wire.levels import LEVEL_WITH_VITALS, is_release_known_to_lack
 
     others = [other for other in nodes if other.name not in stopping.nodes and other.state == "up"]

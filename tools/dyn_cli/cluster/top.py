@@ -283,7 +283,7 @@ def _group(routing: bytes) -> dict[str, object]:
 def _requests(found: Activity, is_short: bool) -> Iterator[str | TextTable]:
     """Yield the table of request rates. With ``is_short``, it has only the busiest and slowest
     nodes, and one row for all nodes that did not answer."""
-    from dynamo_py.diagnosis.words import listed
+    from dynamo_py.server.diagnosis.words import listed
 
     nodes = found.nodes
     chosen = _extremes(nodes, "gets", "puts") if is_short else nodes
@@ -311,7 +311,7 @@ def _extremes(nodes: Sequence[NodeActivity], *kinds: Kind) -> list[NodeActivity]
 def _text(found: Activity, lists_all: bool) -> Iterator[str | TextTable]:
     """Yield the request rates, and then each further table that has rows, with its title."""
     from dynamo_py.client.activity import busiest, busiest_groups, highest
-    from dynamo_py.diagnosis.condensing import is_large
+    from dynamo_py.server.diagnosis.condensing import is_large
 
     nodes = found.nodes
     is_short = is_large([*nodes, *found.silent]) and not lists_all

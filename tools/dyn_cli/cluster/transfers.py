@@ -170,8 +170,8 @@ async def pending_changes(store: Store, status: Status, ignored: Collection[str]
 
 async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
     """Return the reasons why the committed membership changes are not complete yet, if any."""
+    from dynamo_py.wire.reasons.compat import waits_of
     from dynamo_py.wire.reasons.kinds import Kind
-    from dynamo_py.wire.reasons.released import waits_of
 
     if pending := _unfinished(found):
         return pending
@@ -207,7 +207,7 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
 
 def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) -> None:
     """Poll until all committed changes are complete, passing each result to ``show``."""
-    from dynamo_py.diagnosis.condensing import is_large
+    from dynamo_py.server.diagnosis.condensing import is_large
 
     async def follow(store: Store) -> None:
         polls = itertools.count()

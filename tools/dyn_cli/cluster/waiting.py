@@ -58,7 +58,7 @@ def noting_unknown(names: Sequence[str]) -> Pending:
     unchecked = dict.fromkeys(names)
 
     async def pending(store: Store, found: Status) -> list[str]:
-        from dynamo_py.observability.shell import quoted
+        from dynamo_py.runtime.observability.shell import quoted
 
         for name in unchecked:
             if not any(_is_called(seen, name) for seen in found.nodes):

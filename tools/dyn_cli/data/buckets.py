@@ -149,7 +149,7 @@ def drop_bucket(settings: Settings, bucket: str, force: bool) -> Answer:
         settings, lambda store: _check_exists(store, bucket), timeout_s=settings.timeout_s
     )
     if not force:
-        from dynamo_py.observability.printable import printable
+        from dynamo_py.runtime.observability.printable import printable
 
         again = click.prompt(
             f"This deletes all keys and properties of bucket {printable(bucket)}, on all nodes."

@@ -13,7 +13,7 @@ from dyn_cli.framework.output import Answer, counted, is_terminal
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.http.transactions.document import ParsedKey
+    from dynamo_py.server.http.transactions.document import ParsedKey
 
 
 def _read(ctx: click.Context, _: click.Parameter, path: str | None) -> list[ParsedKey]:
@@ -22,7 +22,7 @@ def _read(ctx: click.Context, _: click.Parameter, path: str | None) -> list[Pars
     if ctx.resilient_parsing:
         return []
     from dynamo_py.errors import InvalidRequest
-    from dynamo_py.http.transactions.document import DOCUMENT_BYTES_MAX, parse_document
+    from dynamo_py.server.http.transactions.document import DOCUMENT_BYTES_MAX, parse_document
 
     # An explicit "-" reads even from a terminal. `sys.stdin` is None if stdin is closed.
     reads_stdin = path in (None, "-")
@@ -60,8 +60,8 @@ async def transaction(store: Store, timeout_s: float, document: list[ParsedKey])
       ]}
     """
     from dynamo_py.errors import DeadlineExceeded, DynamoError
-    from dynamo_py.http.transactions.committing import commit_parts
-    from dynamo_py.http.transactions.document import encode_parts
+    from dynamo_py.server.http.transactions.committing import commit_parts
+    from dynamo_py.server.http.transactions.document import encode_parts
 
     requests = store.low_level.requests
     parts = encode_parts(document, requests.properties_of)

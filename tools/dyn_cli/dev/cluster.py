@@ -31,7 +31,7 @@ from dyn_cli.dev.state import (
 )
 from dyn_cli.framework.failures import Refused, TimedOut
 from dyn_cli.security.files import ADMIN, SecurityFiles
-from dynamo_py.observability.shell import command_line, quoted
+from dynamo_py.runtime.observability.shell import command_line, quoted
 
 if TYPE_CHECKING:
     from dynamo_py.client.arguments import ConnectOptions

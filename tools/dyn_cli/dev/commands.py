@@ -134,7 +134,7 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
       dyn-cli dev up --detach --nodes 5 --dir other --base-port 7900
     """
     from dyn_cli.dev.up import open_or_create, run_up
-    from dynamo_py.observability.shell import quoted
+    from dynamo_py.runtime.observability.shell import quoted
 
     cluster = open_or_create(directory, **wanted)
     was_up = all(cluster.state(node.number).value == "running" for node in cluster.nodes)
@@ -228,7 +228,7 @@ def add(
     """
     import trio
 
-    from dynamo_py.observability.shell import command_line
+    from dynamo_py.runtime.observability.shell import command_line
 
     cluster = _opened(directory)
     with cluster.directory.locked():

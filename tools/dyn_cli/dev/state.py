@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from dyn_cli.framework.failures import Refused
-from dynamo_py.security.private_files import write_private
+from dynamo_py.net.security.private_files import write_private
 from dynamo_py.storage.durable_files import SYSTEM_FILES
 
 FORMAT = 1

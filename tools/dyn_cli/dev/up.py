@@ -18,8 +18,8 @@ from dyn_cli.framework.failures import ExitStatus, Refused
 from dyn_cli.framework.options import PORT_MAX
 from dyn_cli.framework.output import note
 from dyn_cli.node.settings import config_of
-from dynamo_py.observability.output import write_in_threads
-from dynamo_py.observability.shell import command_line
+from dynamo_py.runtime.observability.output import write_in_threads
+from dynamo_py.runtime.observability.shell import command_line
 
 WATCH_S = 0.3
 

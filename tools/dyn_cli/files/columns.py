@@ -37,7 +37,7 @@ from dyn_cli.files.saved import check_readable
 from dyn_cli.framework.failures import Refused
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability.shell import quoted
 
 _SHOWN_MAX = 20
 _NAME_CHARACTERS_MAX = 200

@@ -45,7 +45,7 @@ from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.values.codecs import codec_named, value_of
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
-from dynamo_py.replica.data_types import STATE_BYTES_MAX
+from dynamo_py.storage.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue, saved_value
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
 
@@ -263,7 +263,7 @@ def _with_data_type(kind: str, data: bytes) -> Saved | None:
     Returns None if that form, which is Riak's, cannot represent the value exactly, for example
     because it contains binary data.
     """
-    from dynamo_py.http.riak.operations import document_of
+    from dynamo_py.server.http.riak.operations import document_of
 
     state = decode_state(data)
     found = Saved(**{kind: document_of(state, kind, has_context=False)["value"]})
@@ -391,8 +391,8 @@ def _state_of(kind: str, value: Any) -> bytes:
 
     Raises `InvalidRequest` if the value is invalid or too large.
     """
-    from dynamo_py.http.protocol.exchange import HttpError
-    from dynamo_py.http.riak.operations import change_in
+    from dynamo_py.server.http.protocol.exchange import HttpError
+    from dynamo_py.server.http.riak.operations import change_in
 
     operation = _encode(_operation(kind, value))
     # Building the state takes a lot of memory, so first reject a value with too many members to

@@ -181,7 +181,7 @@ def _check_target_of_pairs(ctx: click.Context, parts: Sequence[_Part], names: st
     name, equals, _ = first.partition("=")
     if not equals:
         return
-    from dynamo_py.observability.shell import quoted
+    from dynamo_py.runtime.observability.shell import quoted
 
     target = next(each for each in ctx.command.params if isinstance(each, click.Argument))
     noun, word = target.opts[0], quoted(first)

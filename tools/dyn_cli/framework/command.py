@@ -130,7 +130,7 @@ def next_command(name: str, /, *arguments: object, **options: object) -> str:
 
     Without them, the pasted command would act on another store. See `command_line` for the rest.
     """
-    from dynamo_py.observability.shell import command_line
+    from dynamo_py.runtime.observability.shell import command_line
 
     return command_line(name, *arguments, **options, **_store_options())
 

@@ -135,7 +135,11 @@ def message_of(error: BaseException) -> str:
     """Return a one-line message for the error, without the middle of any long input."""
     from dynamo_py.backup.urls import without_secrets
     from dynamo_py.errors import DynamoError
-    from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX, one_line, printable
+    from dynamo_py.runtime.observability.printable import (
+        MESSAGE_CHARACTERS_MAX,
+        one_line,
+        printable,
+    )
     from dynamo_py.wire.reasons.advice import message_for_shell
 
     match error:

@@ -65,7 +65,7 @@ def print_answer(answer: Answer, is_json: bool) -> ExitStatus:
 
 def print_json(document: object) -> None:
     """Print one JSON document on a line of its own."""
-    from dynamo_py.observability.printable import printable_json
+    from dynamo_py.runtime.observability.printable import printable_json
 
     print_bytes(f"{printable_json(json.dumps(document, ensure_ascii=False))}\n".encode())
 
@@ -76,7 +76,7 @@ def print_text(text: str) -> None:
     Undecodable bytes that came from the shell, for example in a directory name, are printed
     unchanged.
     """
-    from dynamo_py.observability.printable import printable
+    from dynamo_py.runtime.observability.printable import printable
 
     line = _DECODED_TEXT.sub(lambda found: printable(found[0]), text)
     print_bytes(f"{line}\n".encode(errors="surrogateescape"))
@@ -119,7 +119,7 @@ def table_text(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     from rich.console import Console
     from rich.text import Text
 
-    from dynamo_py.observability.printable import printable
+    from dynamo_py.runtime.observability.printable import printable
 
     table = rich_table.Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
@@ -134,7 +134,7 @@ def table_text(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 def text_of(parts: Iterable[str | TextTable]) -> str:
     """Return the text that `print_answer` would print for these parts."""
-    from dynamo_py.observability.printable import printable
+    from dynamo_py.runtime.observability.printable import printable
 
     lines = (
         table_text(*part) if isinstance(part, TextTable) else printable(part) for part in parts
@@ -149,7 +149,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
 
 def note(text: str) -> None:
     """Print a line to stderr, prefixed with the program's name. Write errors are ignored."""
-    from dynamo_py.observability.printable import printable
+    from dynamo_py.runtime.observability.printable import printable
 
     try:
         click.echo(f"{program_name[0]}: {printable(text)}", err=True)
@@ -185,7 +185,7 @@ def shown(data: bytes) -> str | dict[str, str]:
 
 def typed(key: bytes) -> str:
     """Quote a key for a shell, if necessary. Unprintable keys look like ``$'new\\nline'``."""
-    from dynamo_py.observability.shell import quoted
+    from dynamo_py.runtime.observability.shell import quoted
 
     return quoted(key)
 

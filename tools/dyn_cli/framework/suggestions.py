@@ -139,7 +139,7 @@ def for_same_store(message: str, arguments: Sequence[str]) -> str:
     A node does not know these options, but without them the command would act on another store.
     Likewise, advice for a staged change gets ``--stage``, so that it does not take effect at once.
     """
-    from dynamo_py.observability.shell import command
+    from dynamo_py.runtime.observability.shell import command
 
     found: dict[str, list[str]] = {"--node": [], "--data": []}
     others = set()

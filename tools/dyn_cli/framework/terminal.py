@@ -37,7 +37,7 @@ def progress_line(
     from rich.console import Console
     from rich.text import Text
 
-    from dynamo_py.observability.printable import printable
+    from dynamo_py.runtime.observability.printable import printable
 
     with Console(stderr=True).status(Text(printable(first))) as status:
         yield lambda text: status.update(Text(printable(text)))

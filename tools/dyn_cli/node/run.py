@@ -69,7 +69,7 @@ def run(settings: Settings, /, config_file: Path | None, check: bool | None, **g
     from dynamo_py.node.process_configs import sisters_of
     from dynamo_py.node.surplus_nodes import surplus_members
     from dynamo_py.node.systemd.notifications import notifier_of
-    from dynamo_py.observability.log import log_to_stderr, set_logging
+    from dynamo_py.runtime.observability.log import log_to_stderr, set_logging
 
     log_to_stderr(time.monotonic)
     set_logging(config.log_level, config.log_format)
@@ -130,8 +130,8 @@ def _offer_security(config: NodeConfig) -> None:
 
     This prints only at the node's first start. The log has its own warning at every start.
     """
-    from dynamo_py.observability.shell import quoted
-    from dynamo_py.security.exposure import exposure, hosts_of_cluster, init_command
+    from dynamo_py.net.security.exposure import exposure, hosts_of_cluster, init_command
+    from dynamo_py.runtime.observability.shell import quoted
     from dynamo_py.storage.directory import NODE_FILE
 
     # A node may create a cluster if it has no seeds, or waits for `expect` seeds to found one.
@@ -158,7 +158,7 @@ def _offer_security(config: NodeConfig) -> None:
 
 def _warn_of_other_disks(config: NodeConfig) -> None:
     from dynamo_py.node.process_configs import directories_on_other_disks
-    from dynamo_py.observability.log import get_logger
+    from dynamo_py.runtime.observability.log import get_logger
 
     if directories := directories_on_other_disks(config):
         get_logger("dynamo_py.node.processes").warning(
@@ -177,8 +177,8 @@ def run_nodes(
     Pass ``sisters`` if the nodes must count as one machine.
     """
     from dynamo_py.node.processes import run_each
-    from dynamo_py.observability.log import log_to_stderr, set_logging
     from dynamo_py.runtime.environment import NO_SISTERS
+    from dynamo_py.runtime.observability.log import log_to_stderr, set_logging
 
     # In a child, the result is the node to run. In the parent, it is the exit status.
     child = run_each(configs, time.monotonic, notifier)
@@ -194,7 +194,7 @@ def _run_supervised(config: NodeConfig, notifier: Notifier | None, sisters: Sist
     from dynamo_py.errors import DynamoError
     from dynamo_py.node import process
     from dynamo_py.node.systemd.service import NodeService
-    from dynamo_py.observability.log import get_logger
+    from dynamo_py.runtime.observability.log import get_logger
 
     service = None
     if notifier is not None:

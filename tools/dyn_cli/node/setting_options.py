@@ -15,7 +15,7 @@ from dyn_cli.framework import options
 from dyn_cli.framework.rules import CONTENT, RULES, SETS, TUNES
 from dynamo_py import config
 from dynamo_py.config import ADDRESS, SECTIONS, SETTINGS, is_named_alike
-from dynamo_py.config.values import Setting, choices_of
+from dynamo_py.runtime.setting_values import Setting, choices_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -112,8 +112,8 @@ def _variables() -> tuple[dict[str, Any], dict[str, str]]:
     ``dyn-node``.
     """
     from dynamo_py.config import SETTINGS, VARIABLE_PREFIX, nearest_setting, variable_of
-    from dynamo_py.config.values import parsed
     from dynamo_py.errors import InvalidRequest
+    from dynamo_py.runtime.setting_values import parsed
 
     names = {variable_of(name): name for name in SETTINGS}
     found: dict[str, Any] = {}

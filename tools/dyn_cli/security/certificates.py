@@ -31,7 +31,7 @@ def _checked_hosts(
 ) -> Sequence[str]:
     """Return the hosts unchanged, or raise a usage error if one is not valid in a certificate."""
     if value:  # This import is slow, so skip it if possible.
-        from dynamo_py.security.certificates import fits_a_host
+        from dynamo_py.net.security.certificates import fits_a_host
     for host in value:
         if not _is_host(host):
             raise click.BadParameter(
@@ -85,7 +85,7 @@ def init(settings: Settings, directory: Path, hosts: Sequence[str], admin: str) 
       nodes/     copy this directory to each node and pass it to --security
     """
     from dyn_cli.security.files import SecurityFiles
-    from dynamo_py.observability.shell import quoted
+    from dynamo_py.runtime.observability.shell import quoted
 
     files = SecurityFiles(directory)
     files.create(hosts or [socket.gethostname()], admin)
@@ -133,7 +133,7 @@ def renew(
       4. Copy DIR/nodes to all nodes again.
     """
     from dyn_cli.security.files import SecurityFiles
-    from dynamo_py.observability.shell import command_line, quoted
+    from dynamo_py.runtime.observability.shell import command_line, quoted
 
     files = SecurityFiles(directory)
     if user is not None:

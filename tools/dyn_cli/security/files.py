@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from dyn_cli.framework.failures import Refused
 
 if TYPE_CHECKING:
-    from dynamo_py.security.authority import Authority, Signed
+    from dynamo_py.net.security.authority import Authority, Signed
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 ADMIN = "admin"
@@ -59,13 +59,13 @@ class SecurityFiles:
 
     @property
     def _renew_command(self) -> str:
-        from dynamo_py.observability.shell import command_line
+        from dynamo_py.runtime.observability.shell import command_line
 
         return command_line("security renew", self.directory)
 
     def hosts(self) -> list[str]:
         """Return the hosts for which the node certificate is valid."""
-        from dynamo_py.security.certificates import hosts_of, read_certificates
+        from dynamo_py.net.security.certificates import hosts_of, read_certificates
 
         return hosts_of(read_certificates(self.nodes / "tls.crt")[0])
 
@@ -123,9 +123,9 @@ class SecurityFiles:
 
     def revoke(self, file: Path) -> Path:
         """Add the certificate in ``file`` to the revocation list, and return the list's path."""
+        from dynamo_py.net.security.certificates import read_certificates, read_revocation_lists
+        from dynamo_py.net.security.node_keys import REVOKED
         from dynamo_py.net.tls.security_files import REVOCATION_LIST, is_present, read_objects
-        from dynamo_py.security.certificates import read_certificates, read_revocation_lists
-        from dynamo_py.security.node_keys import REVOKED
 
         self._require_authority()
         # The first certificate in a file is its owner's. Any others belong to the CA.
@@ -161,9 +161,9 @@ class SecurityFiles:
         so that nodes which still present it are recognized too.
         """
         from dynamo_py.errors import InvalidRequest
+        from dynamo_py.net.security.certificates import read_certificates
+        from dynamo_py.net.security.node_names import fingerprint, names_of
         from dynamo_py.net.tls.security_files import is_present, read_text
-        from dynamo_py.security.certificates import read_certificates
-        from dynamo_py.security.node_names import fingerprint, names_of
 
         known = read_text(self._node_names).split() if is_present(self._node_names) else []
         # The file lists names, which are URIs, and fingerprints.
@@ -197,22 +197,22 @@ class SecurityFiles:
             ) from error
 
     def _authority(self) -> Authority:
+        from dynamo_py.net.security.authority import Authority
         from dynamo_py.net.tls.security_files import read_text
-        from dynamo_py.security.authority import Authority
 
         return Authority.load(self._known_authorities(), read_text(self._key).encode(), _now())
 
     def _known_authorities(self) -> bytes:
         """Return ``ca.crt`` as PEM. Raises `InvalidRequest` if any part of it is damaged."""
+        from dynamo_py.net.security.certificates import read_certificates
         from dynamo_py.net.tls.security_files import CERTIFICATE, read_objects
-        from dynamo_py.security.certificates import read_certificates
 
         # The certificates are parsed only to detect damage.
         read_certificates(self.authorities)
         return read_objects(self.authorities, CERTIFICATE).pem
 
     def _new_authority(self) -> Authority:
-        from dynamo_py.security.authority import Authority
+        from dynamo_py.net.security.authority import Authority
 
         # X.509 limits a common name to 64 characters.
         return Authority.create(f"dynamo-py {self.directory.absolute().name}"[:64], _now())
@@ -242,7 +242,7 @@ class SecurityFiles:
 def write_private(path: Path, content: bytes) -> None:
     """Replace a file with a new one that only its owner can read."""
     # Imported lazily, because `dev status` loads this module and starts faster without `dynamo_py`.
-    from dynamo_py.security import private_files
+    from dynamo_py.net.security import private_files
 
     private_files.write_private(path, content)
 

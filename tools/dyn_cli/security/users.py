@@ -244,7 +244,7 @@ def grant(settings: Settings, user: str, role: str | None, **what: Any) -> Answe
 
 def _without_wildcard(bucket: str, prefix: str) -> str:
     """Advise the options that cover what a pattern was probably meant to cover."""
-    from dynamo_py.observability.shell import quoted
+    from dynamo_py.runtime.observability.shell import quoted
 
     if bucket == "*":
         return "for all buckets, use --all"
@@ -339,7 +339,7 @@ def _own_name() -> str:
 
         name, _, rest = credential_in(rest).partition(":")
     if name == "cert":
-        from dynamo_py.security.certificates import common_name, read_certificates
+        from dynamo_py.net.security.certificates import common_name, read_certificates
 
         return common_name(read_certificates(Path(os.path.expanduser(rest)))[0])
     if name in ("", "token"):
@@ -402,8 +402,8 @@ def _change(
 ) -> None:
     """Apply a change to a user. If the user does not exist, the error suggests a similar name."""
     from dynamo_py.errors import WrongState
+    from dynamo_py.wire.reasons.compat import has_cause
     from dynamo_py.wire.reasons.kinds import Cause
-    from dynamo_py.wire.reasons.released import has_cause
 
     async def apply(store: Store, timeout_s: float) -> None:
         try:

@@ -13,13 +13,13 @@ import trio
 from dyn_cli.dev.temporary import until_signal
 from dyn_cli.framework.failures import Failed
 from dynamo_py import WrongState
-from dynamo_py.http.serving.guard import Guard
-from dynamo_py.http.serving.routes import Routes
-from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Listening
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import current_phases
+from dynamo_py.server.http.serving.guard import Guard
+from dynamo_py.server.http.serving.routes import Routes
+from dynamo_py.server.http.serving.server import HttpServer
 from shopping_cart.web.cluster import Cluster, running_cluster
 from shopping_cart.web.demonstration import Demonstration
 from shopping_cart.web.pages import WebPages

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from dyn_cli.node.run import run_nodes
-from dynamo_py.observability.log import log_to_stderr
+from dynamo_py.runtime.observability.log import log_to_stderr
 from dynamo_py.runtime.parent_exit import terminate_with_parent
 from shopping_cart.web.sides import config_of, demo_nodes
 

@@ -7,15 +7,15 @@ from importlib.resources import files
 import msgspec
 
 from dynamo_py import carts
-from dynamo_py.http.protocol.exchange import (
+from dynamo_py.server.http.protocol.exchange import (
     JSON,
     HttpError,
     HttpRequest,
     HttpResponse,
     json_response,
 )
-from dynamo_py.http.serving.event_streams import event_response
-from dynamo_py.http.serving.routes import Routes
+from dynamo_py.server.http.serving.event_streams import event_response
+from dynamo_py.server.http.serving.routes import Routes
 from shopping_cart.web.demonstration import Demonstration
 from shopping_cart.web.shoppers import DEVICES
 

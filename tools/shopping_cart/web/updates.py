@@ -8,7 +8,7 @@ from contextlib import suppress
 import trio
 
 from dynamo_py import DynamoError, Store
-from dynamo_py.http.serving.event_streams import COMMENT_S
+from dynamo_py.server.http.serving.event_streams import COMMENT_S
 from shopping_cart.checkout import ORDERS, STOCK
 from shopping_cart.shop import BUCKET
 

@@ -6,8 +6,8 @@ import shutil
 from datetime import UTC, datetime
 from pathlib import Path
 
-from dynamo_py.security.authority import Authority
-from dynamo_py.security.private_files import write_private
+from dynamo_py.net.security.authority import Authority
+from dynamo_py.net.security.private_files import write_private
 from dynamo_py.testing.machines import encryption
 
 

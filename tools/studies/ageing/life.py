@@ -45,7 +45,7 @@ SMALL_TABLES = {
     "cluster.fetch_policy": {"STATES_MAX": 16},
     "net.tls.connection": {"SEEN_MAX": 16},
     "node.vitals.disk": {"SAMPLES_MAX": 12},
-    "replica.change_log.log": {"DOWNTIMES_MAX": 8},
+    "storage.replica.change_log.log": {"DOWNTIMES_MAX": 8},
     "server.clients.activity": {"PAST_STEPS_MAX": 12},
 }
 """Smaller bounds for the tables that would otherwise still be filling after `BASE_MONTH`."""

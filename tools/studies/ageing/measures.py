@@ -8,9 +8,9 @@ from typing import NamedTuple
 import trio
 
 from dynamo_py.cluster import state
-from dynamo_py.replica.change_log.rows import CHANGES
-from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
 from dynamo_py.storage.engine import Address, Space
+from dynamo_py.storage.replica.change_log.rows import CHANGES
+from dynamo_py.storage.replica.tombstones.due_entries import FIRST_PARTITION
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.object_graph import reachable
 from dynamo_py.wire.keys import SEPARATOR

@@ -26,9 +26,9 @@ from dynamo_py.client.arguments import ConnectOptions
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.errors import DynamoError
+from dynamo_py.net.security.authority import DAYS, Authority
+from dynamo_py.net.security.node_names import NODE_NAMES
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.security.authority import DAYS, Authority
-from dynamo_py.security.node_names import NODE_NAMES
 from studies.incidents.machine import Bridges, SmallDisk
 from studies.incidents.node import FAULTS
 

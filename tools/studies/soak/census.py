@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from dynamo_py.replica.change_log.rows import CHANGES
-from dynamo_py.replica.index.index import ENTRIES
-from dynamo_py.replica.tombstones.due_entries import FIRST_PARTITION
-from dynamo_py.replica.trees.tree_journal import TREES
 from dynamo_py.storage.engine import Space
+from dynamo_py.storage.replica.change_log.rows import CHANGES
+from dynamo_py.storage.replica.index.index import ENTRIES
+from dynamo_py.storage.replica.tombstones.due_entries import FIRST_PARTITION
+from dynamo_py.storage.replica.trees.tree_journal import TREES
 
 if TYPE_CHECKING:
     from dynamo_py.storage.visible_rows import VisibleRows

@@ -40,7 +40,7 @@ async def _take_censuses(path: Path, node: Node | None) -> None:
 
 def _plant_leak() -> None:
     """Make the node keep eight bytes for each write, which its memory use alone would not show."""
-    from dynamo_py.replica.replica import Replica
+    from dynamo_py.storage.replica.replica import Replica
 
     write = Replica.write
 

@@ -27,8 +27,8 @@ from dyn_cli.cluster.waiting import CONVERGED
 from dyn_cli.dev.cluster import DevCluster
 from dynamo_py.client.bucket import Store
 from dynamo_py.errors import DynamoError
+from dynamo_py.requests.strong.transactions.sweeper import PATIENCE_S
 from dynamo_py.runtime.lifetimes import for_each
-from dynamo_py.strong.transactions.sweeper import PATIENCE_S
 from studies.checked_load import FINAL_S
 from studies.objectives import Objective, print_progress
 from studies.strong import KILLED, MEMBERS_S, RECOVERY_S_MAX, STEADY_S

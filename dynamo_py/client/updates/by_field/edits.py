@@ -56,7 +56,7 @@ from dynamo_py.client.updates.by_field.reads import (
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.client.values.defaults import Origin, origins_of, records_passed_fields
 from dynamo_py.errors import ConditionFailed, UnreadableValue
-from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.observability.log import get_logger
 
 log = get_logger("dynamo_py.client.updates.by_field.edits")
 

@@ -35,8 +35,8 @@ from dynamo_py.client.updates.by_field.reads import (
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.config import BUCKETS_MAX, LAST_WRITE_WINS
 from dynamo_py.errors import ConditionFailed, DynamoError, InvalidRequest, UnreadableValue
-from dynamo_py.observability.log import get_logger
 from dynamo_py.resolve import Resolver, fields, last_write_wins
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.reasons.overruled import overruled_by_property

@@ -30,7 +30,7 @@ from typing import Literal
 import rocksdict
 
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed
-from dynamo_py.observability.table_usage import TableUsage
+from dynamo_py.runtime.observability.table_usage import TableUsage
 from dynamo_py.runtime.process_limits import explanation, files_max
 from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import SCAN_BYTES_MAX, DamagedStore, KeyRange

@@ -29,8 +29,8 @@ from struct import Struct
 from typing import NamedTuple
 
 from dynamo_py.errors import Damaged, StorageError
-from dynamo_py.observability.printable import excerpt
-from dynamo_py.observability.table_usage import TableUsage
+from dynamo_py.runtime.observability.printable import excerpt
+from dynamo_py.runtime.observability.table_usage import TableUsage
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     SCAN_BYTES_MAX,

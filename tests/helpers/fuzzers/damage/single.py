@@ -22,8 +22,8 @@ import zstandard
 from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import run
 from dynamo_py import DynamoError
+from dynamo_py.background.scrub import scrubber
 from dynamo_py.backup import cuts
-from dynamo_py.scrub import scrubber
 from dynamo_py.storage.directory import DATABASE_FILE
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.sqlite_file import PAGE_BYTES

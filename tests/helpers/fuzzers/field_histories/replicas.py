@@ -20,8 +20,8 @@ from dynamo_py.client.routing.writes import Writes
 from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.errors import QuorumNotMet
-from dynamo_py.replica.writes import RecordMaker, Write
 from dynamo_py.resolve import fields
+from dynamo_py.storage.replica.writes import RecordMaker, Write
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
 from dynamo_py.wire.messages import Message

@@ -10,10 +10,10 @@ import pytest
 
 from damaged_stores import lose_rows
 from dyn_cli.main import run
-from dynamo_py.diagnosis import examination
-from dynamo_py.diagnosis.findings import Code, Finding, Severity
-from dynamo_py.diagnosis.machines import Machines
 from dynamo_py.runtime import process_limits
+from dynamo_py.server.diagnosis import examination
+from dynamo_py.server.diagnosis.findings import Code, Finding, Severity
+from dynamo_py.server.diagnosis.machines import Machines
 from dynamo_py.sync import open_node
 from tests.diagnosis.test_rules import member
 

@@ -23,7 +23,7 @@ from dynamo_py.backup.restore.expected import ExpectedKeys
 from dynamo_py.backup.sending import restore_keys
 from dynamo_py.causality.data_types import TypeState, encode_state
 from dynamo_py.client.routing.bulk import by_node
-from dynamo_py.http.riak.operations import change_in
+from dynamo_py.server.http.riak.operations import change_in
 from dynamo_py.wire.client.backups import SavedKey, SavedValue
 from dynamo_py.wire.keys import routing_key
 

@@ -9,7 +9,7 @@ import pytest
 
 from dyn_cli.framework.failures import Refused, message_of
 from dyn_cli.main import run
-from dynamo_py.observability.printable import MESSAGE_CHARACTERS_MAX
+from dynamo_py.runtime.observability.printable import MESSAGE_CHARACTERS_MAX
 
 LONG = "x" * 100_000
 

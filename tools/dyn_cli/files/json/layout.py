@@ -38,7 +38,7 @@ from dyn_cli.files.saved import KINDS, UNREADABLE_ROW, Saved, from_line
 from dyn_cli.files.stream import EXCERPT_BYTES, ROW_TOO_LARGE, Encoding, open_text
 from dyn_cli.framework.failures import Refused
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.observability.shell import quoted
+from dynamo_py.runtime.observability.shell import quoted
 
 SAMPLED_ROWS_MAX = 1000
 SAMPLED_BYTES_MAX = 4 * 1024 * 1024

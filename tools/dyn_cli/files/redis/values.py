@@ -26,7 +26,7 @@ from dyn_cli.framework.failures import Refused
 from dynamo_py.causality.data_types import PATH_SEPARATOR, Operation
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.replica.data_types import STATE_BYTES_MAX
+from dynamo_py.storage.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue
 
 BATCH_BYTES = 8 * 1024 * 1024

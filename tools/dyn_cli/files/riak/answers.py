@@ -15,10 +15,10 @@ from typing import BinaryIO, NamedTuple
 import msgspec
 
 from dynamo_py.config import KEY_BYTES_MAX
-from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
-from dynamo_py.http.riak import fields
-from dynamo_py.http.riak.written import fields_of
-from dynamo_py.replica.index.fields import header_texts
+from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.server.http.riak import fields
+from dynamo_py.server.http.riak.written import fields_of
+from dynamo_py.storage.replica.index.fields import header_texts
 from dynamo_py.wire.client.backups import SavedValue
 
 HEAD_BYTES_MAX = 1024 * 1024

@@ -38,10 +38,10 @@ from dyn_cli.framework.failures import Refused
 from dyn_cli.framework.output import note
 from dynamo_py.config import SIBLINGS_BYTES_MAX, SIBLINGS_MAX
 from dynamo_py.errors import UNREADABLE
-from dynamo_py.http.riak import fields
-from dynamo_py.http.riak.names import DATA_TYPES, DEFAULT_TYPE, bucket_of, path_of
-from dynamo_py.observability.shell import quoted
-from dynamo_py.replica.data_types import STATE_BYTES_MAX
+from dynamo_py.runtime.observability.shell import quoted
+from dynamo_py.server.http.riak import fields
+from dynamo_py.server.http.riak.names import DATA_TYPES, DEFAULT_TYPE, bucket_of, path_of
+from dynamo_py.storage.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue
 
 PAGE_KEYS = 1000

@@ -1,0 +1,1 @@
+"""Migrations of the placement in clusters that older releases have created."""

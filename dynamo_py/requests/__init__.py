@@ -1,0 +1,1 @@
+"""Coordinates the requests of clients across the replicas of their keys."""
