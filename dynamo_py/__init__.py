@@ -11,6 +11,10 @@ Use `dynamo_py.sync` in synchronous programs, and `dynamo_py.aio` with asyncio.
 PYTEST_DONT_REWRITE: see `pytest_dynamo_py`.
 """
 
+# Read ARCHITECTURE.md, and then `client`. Beside the packages, `opening` has `open_store`, `config`
+# the settings, `errors` the exceptions and their outcomes, `resolve` the resolvers, `value_types`
+# the type variables, and `opentelemetry` the tracing. `own_packages` imports `ring` and `gossip`.
+
 from __future__ import annotations
 
 from importlib import import_module

@@ -12,6 +12,12 @@ Membership Protocol" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard: Local Hea
 More Accurate Failure Detection" (DSN-W 2018).
 """
 
+# swim, events, agent                    start here: the state machine, and its driver
+# members, membership, table             the members, and how their records merge
+# failure_detector, suspicion            probes and suspicion
+# dissemination, outbox, push_pull       spreading updates
+# partners, congestion, sites, machines  large clusters, datacentres and shared machines
+
 from __future__ import annotations
 
 from .agent import Agent, AgentStatistics

@@ -10,6 +10,12 @@ divided evenly among the nodes.
     nodes and weights --claim--> target owners --plan--> the tokens that must move
 """
 
+# hashing, ring, preference           start here: a key's partition, and its replicas
+# claim, assignment, plan             assign tokens to nodes, and compute the moves
+# machine_claim, sweep, arcs, shares  the claim for machines that run several nodes
+# neighbourhoods                      the nodes that may store a partition
+# The remaining modules serve the claims in special cases, such as small rings and zones.
+
 from __future__ import annotations
 
 from .claim import Claimant, claim, tokens_min

@@ -8,4 +8,7 @@
 Importing this package imports none of the backends.
 """
 
+# Start with `entries`, which the backends share. `stores` opens the store, `numbers` keeps integers
+# as counters, and `outages` is the circuit breaker.
+
 from __future__ import annotations

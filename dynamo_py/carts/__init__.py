@@ -3,6 +3,8 @@
 Use the resolver `dynamo_py.resolve.cart` to merge concurrent versions of a cart.
 """
 
+# Start with `cart`. `tags` tracks the additions that a cart has seen, and `codec` encodes it.
+
 from __future__ import annotations
 
 from dynamo_py.carts.cart import (

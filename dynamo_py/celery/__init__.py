@@ -6,4 +6,6 @@ Celery finds `dynamo_py.celery.backend.ResultBackend` through entry points, so y
 import anything. Only that module depends on Celery.
 """
 
+# Start with `backend`. It stores results through `results`, and tracks chords through `chords`.
+
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""`open_node`: runs a node inside the caller's process, with the same API as a cluster."""
+"""`open_node`: runs a node inside the caller's process, with the same API as a cluster.
+
+node, settings, running  start here: `open_node` for trio, its settings and its storage
+requests, connectors     how a client reaches the node
+thread, memory           a node in its own thread; a node without a disk
+dropping, self_waits     stop dropped stores; reject calls that would wait for their own thread
+inline/, sharing/        gets in the caller's thread; one directory for several processes
+"""
 
 from __future__ import annotations
 

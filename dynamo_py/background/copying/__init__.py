@@ -4,6 +4,8 @@
     proposal_handover   copies the Paxos state of strong buckets
     remote_puller       copies records from another region
     history             the recent placements of a replica, which show whom to copy after a failure
+    stored_histories    keeps those placements across restarts
+    displaced           the former primaries that may not know that they were displaced
     losses              passes on whether a source has lost the partition's data
     sealing             copies chosen records to a majority, so that older proposals become void
     compat              copies and replaces the void proposals of a downgraded node

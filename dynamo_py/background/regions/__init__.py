@@ -9,5 +9,6 @@
     backlog.py        tracks which partitions may differ
 
 `lifecycle.py` finishes adding and removing regions, and `service.py` assembles the parts. A node
-uses them through `replication.py`, so that a standalone node need not import them.
+uses them through `replication.py`, so that a standalone node need not import them. `home/` moves
+the home of strong buckets.
 """

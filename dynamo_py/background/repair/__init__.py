@@ -1,1 +1,4 @@
-"""Brings replicas that have missed writes up to date, by hinted handoff and by anti-entropy."""
+"""Brings replicas that have missed writes up to date, by hinted handoff and by anti-entropy.
+
+Read `hinted_handoff` first. `anti_entropy` finds the differences that hints have not repaired.
+"""

@@ -1,1 +1,4 @@
-"""Gives a read-only transaction values that were all current at one moment."""
+"""Gives a read-only transaction values that were all current at one moment.
+
+Start with `validation`. `stable_reads` keeps a transaction from starving beside writers.
+"""

@@ -10,6 +10,7 @@ can serve the next page, and a reader that has stopped costs nothing.
     rounds         sends one request to each of several nodes
     requests       answers a coordinator from this node's log and replicas
     listing        lists the changed keys in this node's log
+    arcs           selects the partitions that may have changes
     watches        lets readers that have caught up wait for the next change
     sharing        serves the readers that have caught up on one bucket with one sweep
 

@@ -18,5 +18,6 @@ runbooks have those, after the checks that only an operator can make.
 The rules decide by figures and typed reasons (`dynamo_py.wire.reasons`), and only quote a node's
 sentences.
 
-`stopping.py` uses the same measurements to decide whether a node can be stopped.
+`stopping.py` uses the same measurements to decide whether a node can be stopped. `outliers.py`
+finds where problems concentrate, and `markup.py` keeps names from becoming commands.
 """

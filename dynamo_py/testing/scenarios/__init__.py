@@ -4,6 +4,8 @@ A standard run plays at most one scenario, on the new cluster and before the ran
 outline of a scenario is fixed, and the seed determines its nodes, keys and timing. A scenario
 leaves all nodes running. Its keys are checked at the end of the run, so they must survive the
 random faults too.
+
+Start with `testbed`. The scenarios are grouped by subject, such as `clients` and `machines`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Workloads: the operations that simulated clients perform, and the checks of their results.
 
 Workloads access the store only through its client.
+
+Start with `workload`, the interface, and then `registers`. Most other modules are one workload.
 """
 
 from __future__ import annotations

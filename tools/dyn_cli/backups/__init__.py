@@ -1,1 +1,4 @@
-"""The `backup` and `restore` commands."""
+"""The `backup` and `restore` commands.
+
+Start with `backup` and `restore`. `restore_job` runs a restore, and ``*_report`` summarize both.
+"""

@@ -1,4 +1,8 @@
-"""Tables in RocksDB, for large server nodes. The modules need the package ``rocksdict``."""
+"""Tables in RocksDB, for large server nodes. The modules need the package ``rocksdict``.
+
+Start with `tables`, which is built on `database`. `space` limits the space of replaced rows,
+`scrub` verifies the tables, and `damaged` reads them for a salvage.
+"""
 
 from __future__ import annotations
 
