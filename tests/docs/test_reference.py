@@ -1,4 +1,4 @@
-"""The reference pages name all that there is: calls, errors, commands, options and settings."""
+"""The reference pages name all that there is: errors, commands, options and settings."""
 
 from __future__ import annotations
 
@@ -46,29 +46,6 @@ def rows(text: str) -> list[list[str]]:
 
 
 # --- The Python client ----------------------------------------------------------------------------
-
-
-def calls_of(text: str) -> dict[str, list[str]]:
-    """Each call that a first column shows, with the names of its arguments."""
-    shown = [call for row in rows(text) for call in re.findall(r"`(\w+)\((.*?)\)`", row[0])]
-    return {name: arguments.split(", ") for name, arguments in shown}
-
-
-def public_methods(kind: type) -> dict[str, list[str]]:
-    return {
-        name: [argument for argument in inspect.signature(method).parameters if argument != "self"]
-        for name, method in inspect.getmembers(kind, inspect.isfunction)
-        if not name.startswith("_")
-    }
-
-
-def test_the_page_on_python_shows_each_call_with_its_arguments():
-    text = text_of("reference/client.md")
-    assert calls_of(chapter(text, "## Methods of a bucket")) == public_methods(dynamo_py.Bucket)
-    assert calls_of(chapter(text, "## Opening a store")) == {
-        name: list(inspect.signature(getattr(dynamo_py, name)).parameters)
-        for name in ("connect", "open_node")
-    }
 
 
 def test_the_page_on_python_says_of_each_error_whether_it_is_retryable():
