@@ -53,7 +53,6 @@ NOT_CHECKED = {
         CACHES,
         "Django",
     ): "changes Django's global settings; see tests/caches/test_at_the_same_time.py",
-    (RECIPES, "Testing against a node crash"): "is itself a simulation",
     (SHOP, "Testing the shop"): "its examples are tests",
     (TUTORIAL, "6. Kill a node"): "runs on three real nodes in test_snippets.py",
     (TUTORIAL, "Ann renames a task"): "runs on three real nodes in test_snippets.py",
