@@ -279,3 +279,40 @@ async def test_a_rolled_back_node_does_not_hand_an_old_proposal_to_the_next_move
     await eventually(lambda: not sim.nodes[4].view.regions.home_state.claims, poll_s=0.01)
     sim.crash(failing)  # The rolled-back node is then part of every majority.
     assert (await eu.bucket("strong/b").get("k", timeout=30)).one() == b"early"
+
+
+@pytest.mark.parametrize("reader", ["us", "eu"])
+@in_regions({"eu": 3, "us": 1}, **QUIET)
+async def test_a_rollback_to_before_two_moves_does_not_revive_a_proposal(sim, eu, us, reader):
+    k, partition = primaries_of(sim, "eu", KEY)[0], sim.nodes[1].view.partition_of(KEY)
+    await eu.bucket("strong/b").put("k", b"early")
+    await eventually(lambda: not any(node.proposals.undecided() for node in sim.nodes.values()))
+    sim.split([k], set(sim.nodes) - {k})
+    late = Put(KEY, b"late", b"", bytes(16), 0, Quorum(), 0, replaces_all=True)
+    with pytest.raises(DynamoError):
+        await sim.nodes[k].requests.ask(late, timeout_s=1)
+    assert sim.nodes[k].proposals.undecided()
+    sim.host(k).copy_disk()
+    sim.host(k).crash(silently=True)  # Otherwise its kernel could still deliver the proposal.
+    sim.heal()
+
+    def home():
+        return sim.nodes[4].view.regions.home_state
+
+    for version, region in enumerate(("us", "eu"), 1):
+        await us.admin.set_home(region)
+        await eventually(lambda version=version: home().opened.version == version)
+        if k not in sim.nodes:
+            sim.restart(k)
+        await eventually(lambda: home().cleared == home().opened)
+        for _ in range(10 if region == reader else 0):  # These gets prepare a get that only reads.
+            await us.bucket("strong/b").get_many([f"other-{number}" for number in range(20)])
+            await trio.sleep(1)
+        if region == reader:
+            before = sim.nodes[k].replica.read(partition, KEY)
+            assert (await us.bucket("strong/b").get("k")).one() == b"early"
+            await trio.sleep(1)
+            assert sim.nodes[k].replica.read(partition, KEY) == before, "the get has written"
+    await lose_disk(sim, k, "rolled back")
+    await trio.sleep(5)
+    assert (await eu.bucket("strong/b").get("k", timeout=30)).one() == b"early"
