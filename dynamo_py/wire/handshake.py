@@ -147,7 +147,9 @@ def answer(
         raise removed_error(identity.cluster, hello.name, identity.standing)
     # The *terms* are the parameters that this side announces, including its protocol level.
     if hello.role == PEER:
-        terms = encode_terms(address=remote, process=identity.process)
+        terms = encode_terms(
+            address=remote, process=identity.process, peer_address=identity.peer_address
+        )
     else:
         terms = encode_terms(region=identity.region)
     welcome = Welcome(

@@ -262,9 +262,10 @@ class Handshakes:
             view = self._membership.view
             expected = view.node_at(address)
             if expected not in (None, welcome.node) and welcome.node in view.nodes:
-                # Another member than expected has answered, so that member has moved to this
-                # address.
-                self._check_address(welcome.node, welcome.name, terms.process, address)
+                # Either that member has moved to this address, or a wrong DNS record leads to it.
+                # The address that it advertises tells which. Releases before 0.7 do not send it.
+                advertised = terms.peer_address or address
+                self._check_address(welcome.node, welcome.name, terms.process, advertised)
                 self._taken_over.add(address)
 
     def _check_address(self, node: bytes, name: str, its_process: str, address: str) -> None:

@@ -9,7 +9,7 @@ them. If the address is known to be unreachable, the request fails immediately w
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -24,8 +24,8 @@ from dynamo_py.net.links.destination import Destination
 from dynamo_py.net.links.dialing import DialFailure
 from dynamo_py.net.links.handshake import Handshake, shake_hands
 from dynamo_py.net.links.link import LinkOwner
-from dynamo_py.net.links.on_demand import FAILURE_S, Queued
-from dynamo_py.net.links.outgoing_links import Cancel, Event, OutgoingLinks
+from dynamo_py.net.links.on_demand import FAILURE_S, DemandLimits, Queued
+from dynamo_py.net.links.outgoing_links import ANOTHER_NODE, Cancel, Event, OutgoingLinks
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.sockets import numeric_address, unresolved
 from dynamo_py.runtime.environment import Connection, Environment
@@ -100,6 +100,32 @@ class Links(OutgoingLinks[Link]):
         reply = AwaitedReply()
         self.request(address, message, wait_s=wait_s, on_reply=reply, node=node)
         return await reply.wait()
+
+    def keep(
+        self,
+        addresses: Iterable[str],
+        limits: DemandLimits | None = None,
+        *,
+        spare: Iterable[str] = (),
+    ) -> None:
+        """Also close each link whose address now belongs to another member than its node."""
+        super().keep(addresses, limits, spare=spare)
+        for destination in list(self._active):
+            self._close_if_misdirected(destination)
+
+    def _on_dialed(self, destination: Destination[Link], link: Link) -> None:
+        super()._on_dialed(destination, link)
+        self._close_if_misdirected(destination)  # The view may have changed during the handshake.
+
+    def _close_if_misdirected(self, destination: Destination[Link]) -> None:
+        """Close a link that leads to another node than the expected member.
+
+        Such a link is healthy, so nothing else would end it. The address is then resolved and
+        dialed again, with backoff. A client expects no particular node, and keeps its links.
+        """
+        link = destination.link
+        if link is not None and self._node_at(destination.address) not in (None, link.node):
+            link.close(NodeUnavailable(f"{destination.address}: {ANOTHER_NODE}"))
 
     async def check_reachable(self, address: str) -> None:
         """Test the connection to a node that has yet to join. Raises `DynamoError`."""

@@ -760,3 +760,24 @@ async def test_many_silent_links_of_a_large_cluster_cause_one_handshake(
             world.links.request(address, GetTable(), wait_s=60, on_reply=lambda reply: None)
         await trio.sleep(SILENT_S - 1)
         assert len(dials) == 1
+
+
+async def test_a_link_is_dialled_with_backoff_while_it_leads_to_another_than_the_expected_node(
+    new_world, network, identity, autojump_clock
+):
+    async with new_world() as world:
+        await world.server.start()
+        await world.links.wait_connected(HOME)
+        link = world.links.link_to(HOME)
+        for expected in (None, identity.node):  # A client expects no particular node.
+            world.links._node_at = {HOME: expected}.get
+            world.links.keep([HOME])
+            assert link.lost is None
+        world.links._node_at = {HOME: bytes(16)}.get
+        world.links.keep([HOME])
+        await trio.sleep(10)
+        assert not world.links.is_connected(HOME)
+        assert 5 < len(network.dialled) < 30
+        world.links._node_at = {HOME: identity.node}.get
+        await trio.sleep(2)
+        assert world.links.is_connected(HOME)
