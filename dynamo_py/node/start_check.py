@@ -3,8 +3,10 @@
 The check takes the steps of a start, in the same order and with the same functions:
 
 1. Open the data directory, on a file system that skips all changes (`dynamo_py.storage.dry_run`).
-2. Read the certificates. Root reads them again as the user that would run the node.
+2. Read the certificates.
 3. Bind the ports, and release them.
+
+Root repeats the first two steps as the user that would run the node.
 
 A node may be running on the directory. Its lock and its ports are then no obstacle, because a
 restart releases them. The store is never opened, because that would replay its commit log.
@@ -27,7 +29,7 @@ from dynamo_py.cluster.joining.founding import refuse_long_zone, refuse_lost_sta
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.seeds import WAIT_S, Seeds
 from dynamo_py.config import NodeConfig
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import InvalidRequest, StorageError, WrongState
 from dynamo_py.net.security.exposure import hosts_of_cluster
 from dynamo_py.net.security.node_security import NodeSecurity
 from dynamo_py.net.security.private_files import check_replaceable
@@ -57,8 +59,8 @@ def check_start(config: NodeConfig) -> list[str]:
     # This also imports the modules, which the service's user may be unable to read.
     security = _read_certificates(config, environment, user_id)
     if user_id != os.geteuid():
-        with _acting_as(user_id, groups):
-            _read_certificates(config, environment, user_id)
+        _check_directory_as(user_id, groups, config, environment)
+        _read_certificates_as(user_id, groups, config, environment)
     if config.security.directory:
         with writing_own_token(Path(config.data_dir)) as path:
             check_replaceable(path)
@@ -81,18 +83,51 @@ def _read_certificates(config: NodeConfig, environment: Environment, user_id: in
     return security
 
 
+def _check_directory_as(
+    user_id: int, groups: list[int], config: NodeConfig, environment: Environment
+) -> None:
+    """Raise `WrongState` if the data directory holds files that its owner cannot use."""
+    with _acting_as(user_id, groups):
+        # A service manager may create the directory, or make it reachable only for the service.
+        if not os.path.exists(config.data_dir):
+            return
+        try:
+            with open_directory(config, environment, DryRunFiles()) as directory:
+                check_store_files(directory.database_path)
+        except (StorageError, WrongState) as error:
+            raise WrongState(
+                f"user {user_id} owns the data directory, but cannot use it ({error.message}):"
+                " give the directory and all its files to the user that runs the node"
+            ) from error
+
+
+def _read_certificates_as(
+    user_id: int, groups: list[int], config: NodeConfig, environment: Environment
+) -> None:
+    with _acting_as(user_id, groups):
+        try:
+            _read_certificates(config, environment, user_id)
+        except InvalidRequest as error:
+            raise InvalidRequest(
+                f"user {user_id} cannot read the certificates ({error.message}): give the files"
+                " mode 640, their directory mode 750, and both a group of that user"
+            ) from error
+
+
 def _service_user(config: NodeConfig) -> tuple[int, list[int]]:
     """Return the user that would run the node, and its groups if root checks for another user."""
-    if os.geteuid() or not config.security.directory:
+    if os.geteuid():
         return os.geteuid(), []
-    from dynamo_py.net.security.node_keys import files_in
-
     data = Path(config.data_dir).absolute()
     owner = next(each for each in (data, *data.parents) if os.path.exists(each)).stat()
     user_id, groups = owner.st_uid, [owner.st_gid] if owner.st_gid else []
     with suppress(KeyError):
         account = pwd.getpwuid(user_id)
         groups += os.getgrouplist(account.pw_name, account.pw_gid) if user_id else []
+    if not config.security.directory:
+        return user_id, groups or [UNKNOWN_USER]
+    from dynamo_py.net.security.node_keys import files_in
+
     with suppress(OSError):
         key = (files_in(Path(config.security.directory)) / "tls.key").stat()
         # A service can get the key's group from its unit, which the user database does not show.
@@ -115,13 +150,7 @@ def _acting_as(user_id: int, groups: list[int]) -> Iterator[None]:
             undo.callback(os.setegid, own_group)
             os.seteuid(user_id)
             undo.callback(os.seteuid, 0)
-        try:
-            yield
-        except InvalidRequest as error:
-            raise InvalidRequest(
-                f"user {user_id} cannot read the certificates ({error.message}): give the files"
-                " mode 640, their directory mode 750, and both a group of that user"
-            ) from error
+        yield
 
 
 async def _check_ports(

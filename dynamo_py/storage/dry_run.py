@@ -80,6 +80,6 @@ def check_store_files(store: Path) -> None:
 
 
 def _require_write_access(path: Path) -> None:
-    if not os.access(path, os.W_OK | (os.X_OK if path.is_dir() else os.R_OK)):
+    if not os.access(path, os.W_OK | (os.X_OK if path.is_dir() else os.R_OK), effective_ids=True):
         code = errno.EROFS if os.statvfs(path).f_flag & os.ST_RDONLY else errno.EACCES
         raise OSError(code, os.strerror(code))

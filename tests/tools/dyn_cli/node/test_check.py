@@ -60,6 +60,12 @@ def service_files() -> Path:
     return directory
 
 
+def give_away(directory: Path) -> Path:
+    for path in (directory, *directory.iterdir()):
+        os.chown(path, 12345, 12345)
+    return directory
+
+
 def lose_store() -> None:
     for path in used_directory().glob("store.*"):
         path.unlink()
@@ -158,13 +164,25 @@ def test_a_file_that_the_user_cannot_write_is_named(name, monkeypatch, capsys):
 def test_root_reads_the_certificates_as_the_owner_of_the_directory(name, has_started, capsys):
     directory = service_files()
     if has_started:
-        os.chown(used_directory(), 12345, 12345)
+        give_away(used_directory())
     assert check("--security certs") == 0
     os.chown(directory / name, 0, 0)
     ids = os.geteuid(), os.getegid(), os.getgroups()
     assert check("--security certs") == 5
     assert "user 12345 cannot read" in capsys.readouterr().err
     assert (os.geteuid(), os.getegid(), os.getgroups()) == ids
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.parametrize("name", ["LOCK", "node.json", "store.sqlite3"])
+def test_root_opens_the_data_directory_as_its_owner(name, capsys):
+    Path().chmod(0o755)
+    directory = give_away(used_directory())
+    assert check() == 0
+    os.chown(directory / name, 0, 0)
+    assert check() == 5
+    assert "user 12345 owns the data directory, but cannot use it" in capsys.readouterr().err
+    assert os.geteuid() == 0
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
