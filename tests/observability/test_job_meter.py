@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from dyn_cli.framework.estimates import rate_and_time_left
 from dynamo_py.runtime.observability.job_meter import JobMeter
-from dynamo_py.server.diagnosis.words import rate_and_time_left
 
 
 @pytest.mark.parametrize(

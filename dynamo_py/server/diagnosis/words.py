@@ -41,19 +41,6 @@ def counted(count: int, noun: str, plural: str = "") -> str:
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
 
 
-def rate_and_time_left(per_s: float, noun: str, left_s: float | None) -> str:
-    """Format the known parts of an estimate, such as ``, 40 keys/s, about 2 min left``."""
-    # Use the shortest unit in which the rate is at least 5, so that rounding changes little.
-    if per_s >= 5:
-        unit, length_s = "s", 1
-    elif per_s >= 5 / 60:
-        unit, length_s = "min", 60
-    else:
-        unit, length_s = "h", 3600
-    rate = f", {counted(round(per_s * length_s), noun)}/{unit}" if per_s else ""
-    return rate if left_s is None else f"{rate}, about {span(left_s)} left"
-
-
 def listed(names: Sequence[str]) -> str:
     """Format a list of names, such as ``n1``, ``n1 and n2`` or ``n1, n2, n3 and 4 more``."""
     if len(names) > NAMED_MAX:

@@ -30,7 +30,8 @@ def _line(nodes: list[str], jobs: list[JobFigures]) -> str:
 
     The remaining time is that of the slowest job, and is unknown unless all jobs report one.
     """
-    from dynamo_py.server.diagnosis.words import counted, listed, rate_and_time_left
+    from dyn_cli.framework.estimates import rate_and_time_left
+    from dynamo_py.server.diagnosis.words import counted, listed
 
     kind, unit = jobs[0].kind, jobs[0].unit
     work = f"{kind} on {listed(nodes)}, {counted(sum(job.left for job in jobs), unit)} to go"

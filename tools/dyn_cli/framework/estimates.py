@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from dynamo_py.runtime.observability.job_meter import JobMeter
-from dynamo_py.server.diagnosis.words import rate_and_time_left
+from dynamo_py.server.diagnosis.words import counted, span
 
 
 class ProgressEstimate:
@@ -22,3 +22,16 @@ class ProgressEstimate:
         self._keys.record(-keys, now_s)
         self._share.record(max(0.0, 1 - share), now_s)
         return rate_and_time_left(self._keys.per_s, "key", self._share.left_s)
+
+
+def rate_and_time_left(per_s: float, noun: str, left_s: float | None) -> str:
+    """Format the known parts of an estimate, such as ``, 40 keys/s, about 2 min left``."""
+    # Use the shortest unit in which the rate is at least 5, so that rounding changes little.
+    if per_s >= 5:
+        unit, length_s = "s", 1
+    elif per_s >= 5 / 60:
+        unit, length_s = "min", 60
+    else:
+        unit, length_s = "h", 3600
+    rate = f", {counted(round(per_s * length_s), noun)}/{unit}" if per_s else ""
+    return rate if left_s is None else f"{rate}, about {span(left_s)} left"
