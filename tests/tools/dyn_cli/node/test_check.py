@@ -153,7 +153,9 @@ def test_certificates_that_will_cause_trouble_are_warnings(capsys):
 @pytest.mark.parametrize("name", ["data", "LOCK", "store.sqlite3"])
 def test_a_file_that_the_user_cannot_write_is_named(name, monkeypatch, capsys):
     used_directory()
-    monkeypatch.setattr(os, "access", lambda path, mode: path.name != name)  # Root may write all.
+    monkeypatch.setattr(
+        os, "access", lambda path, mode, effective_ids: path.name != name
+    )  # Root may write all.
     assert check() == 5
     assert name in capsys.readouterr().err
 
