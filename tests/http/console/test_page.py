@@ -206,8 +206,22 @@ def test_messages_call_a_member_unreachable_but_keep_quoted_names(page):
 
 def test_the_last_node_is_not_offered_to_leave(page):
     open_view(page, "#/members")
-    expect(page.locator(".change")).to_contain_text("too few machines would be left")
+    reason = " cannot leave the cluster, because too few machines would be left"
+    expect(page.locator(".change")).to_contain_text(reason)
     expect(page.get_by_role("button", name="Add to the plan")).to_have_count(0)
+
+
+@pytest.mark.parametrize(
+    ("names", "subject"),
+    [("a", "Node a"), ("ab", "Nodes a and b"), ("abcde", "a, b, c and 2 more")],
+)
+def test_the_nodes_that_cannot_leave_are_named(page, names, subject):
+    with reporting(page, "cluster", obstacles=dict.fromkeys(names, "of this")) as status:
+        (node,) = status["nodes"]
+        status["nodes"] = [node | {"name": name} for name in names]
+        open_view(page, "#/members")
+        expected = f"{subject} cannot leave the cluster, because of this."
+        expect(page.locator(".change")).to_contain_text(expected)
 
 
 def test_a_plan_is_safe_only_while_the_status_has_no_reason_to_wait(page):

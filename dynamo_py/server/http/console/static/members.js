@@ -5,28 +5,29 @@ import { get, post } from "./node.js";
 import { grouped } from "./states.js";
 
 const POLLS_PER_REFRESH = 5;
+const NAMED_MAX = 3;
 
 // The kinds of change. `does` describes the effect, `fits` selects the eligible nodes, and `needs`
 // is the message to show if no node is eligible. `takesOut` marks the changes to which the status's
-// `obstacles` apply (see verdict.py).
+// `obstacles` apply (see verdict.py), and completes the sentence "Node a cannot …".
 const KINDS = {
   leave: {
     label: "Let a node leave",
-    takesOut: true,
+    takesOut: "leave the cluster",
     does: (node) => [name(node), " keeps serving while it hands its data over to the other nodes, and stops when the transfer is complete. You can cancel the change until then. The transfer waits for unreachable nodes."],
     fits: (node) => node.membership === "member" && node.state !== "down" && !node.is_down,
     needs: "No member is serving.",
   },
   remove: {
     label: "Remove a dead node",
-    takesOut: true,
+    takesOut: "be removed",
     does: (node) => [name(node), " is removed permanently, and cannot return with its old data. The other nodes rebuild its partitions from their own replicas. Writes that only this node stored are lost."],
     fits: (node) => node.state === "down",
     needs: "No member is unreachable. To take a running node out of the cluster, let it leave.",
   },
   replace: {
     label: "Replace a dead node",
-    takesOut: true,
+    takesOut: "be replaced",
     does: (node, other) => [name(node), " is removed permanently, and ", other ? name(other) : "another node", " takes over exactly its partitions, copying them from the other replicas. Writes that only the dead node stored are lost."],
     fits: (node) => node.state === "down",
     needs: "No member is unreachable.",
@@ -104,7 +105,15 @@ function changeForm({ nodes, obstacles }, chosen, redraw, refresh) {
           : "No data moves yet. The plan first shows which data would move, and whether the change is safe.")]
       : !blocked.length && h("p", { class: "quiet" }, kind.needs),
     [...grouped(blocked, (node) => obstacles[node.name])].map(([reason, some]) =>
-      h("p", { class: "quiet" }, "Not possible for ", some.length > 1 ? count(some.length, "node") : name(some[0].name), `, because ${reason}.`)));
+      h("p", { class: "quiet" }, namesOf(some), ` cannot ${kind.takesOut}, because ${reason}.`)));
+}
+
+// Lists nodes for a sentence, such as "a, b and c" or "a, b, c and 2 more".
+function namesOf(nodes) {
+  const parts = nodes.slice(0, NAMED_MAX).map((node) => name(node.name));
+  if (nodes.length > NAMED_MAX) parts.push(`${number(nodes.length - NAMED_MAX)} more`);
+  const separator = (i) => (i < parts.length - 1 ? ", " : " and ");
+  return h("span", null, nodes.length > 1 ? "Nodes " : "Node ", ...parts.flatMap((part, i) => (i ? [separator(i), part] : [part])));
 }
 
 async function stage(pressed, { kind, node, other }, refresh) {
