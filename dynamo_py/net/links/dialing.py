@@ -176,6 +176,14 @@ class Dialer:
         self.reason = reason
         self._pause(self._started_s, BACKOFF_FIRST_S)
 
+    def note_silence(self, error: DynamoError | None) -> None:
+        """Keep the ``error`` that has ended a link as `failure`, if the process sent nothing.
+
+        If that process hangs, the next attempt takes `HANDSHAKE_S` to fail.
+        """
+        if error is not None and stated_cause(error)[0] == Cause.NO_REPLY:
+            self.failure = DialFailure(error.message, Cause.NO_REPLY, "")
+
     def renew(self) -> None:
         """Treat the next attempt as the first, because nothing recent is known about the node."""
         self.reason, self.refusal, self.is_new = "not connected yet", None, True

@@ -309,7 +309,7 @@ class FirstMessage:
 
 def no_handshake(remote: str) -> NodeUnavailable:
     """Return the error for a remote side that did not complete the handshake in time."""
-    text = f"{remote} did not finish the handshake: it may still be starting, see its log"
+    text = f"{remote} did not finish the handshake: it may still be starting, or hang; see its log"
     return with_cause(NodeUnavailable(text), Cause.NO_REPLY)
 
 

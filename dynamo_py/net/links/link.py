@@ -660,7 +660,8 @@ class LinkCore:
             self._silent_s += step_s / slowdown() if slowdown else step_s
         self._received_before, self._swept_s = self.received, now
         if self._silent_s >= SILENT_S:
-            self.close(NodeUnavailable(f"{self.connection.remote} was silent for {SILENT_S:g} s"))
+            error = NodeUnavailable(f"{self.connection.remote} was silent for {SILENT_S:g} s")
+            self.close(with_cause(error, Cause.NO_REPLY))
         elif before_s < SUSPECT_AFTER_S <= self._silent_s:  # Only once for each silence.
             self._owner.on_silent(self)
         elif self._silent_s >= PROBE_AFTER_S:

@@ -519,6 +519,7 @@ class OutgoingLinks(Generic[L]):
                 # `_drop` and `_close_idle` have already unregistered a link that they closed.
                 if destination.link is link:
                     destination.lost(link.lost.message if link.lost else "closed")
+                    destination.note_silence(link.lost)
                     destination.record_failure()
                     self._notify_change()
             if destination.stops == stops:

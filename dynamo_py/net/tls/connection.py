@@ -15,7 +15,7 @@ from functools import partial
 import outcome
 import trio
 
-from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError, with_cause
+from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError, stated_cause, with_cause
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.net.tls.core import HANDSHAKE, REFUSAL, TlsSession
 from dynamo_py.net.tls.waiting_room import WaitingRoom
@@ -344,7 +344,11 @@ class TlsConnection:
         try:
             return self._session.decrypt(data)
         except ProtocolError as error:
-            raise NodeUnavailable(error.message) from error
+            failure = NodeUnavailable(error.message)
+            # In TLS 1.3, the rejection of this side's certificate arrives after the handshake.
+            if stated_cause(error)[0] == Cause.CERTIFICATE_REFUSED:
+                raise with_cause(failure, Cause.CERTIFICATE_REFUSED) from error
+            raise failure from error
 
     def end_sending(self) -> None:
         """Stop sending. Send the TLS close notification first, if that needs no waiting."""

@@ -249,6 +249,8 @@ class TlsSession:
         if isinstance(error, ssl.SSLCertVerificationError):
             host = self._host if error.verify_code in _HOST_MISMATCHES else None
             failure = ProtocolError(self._why_not_trusted(error))
+            if error.verify_code in _UNKNOWN_ISSUERS:
+                return with_cause(failure, Cause.UNKNOWN_AUTHORITY)
             return with_cause(failure, Cause.UNTRUSTED_CERTIFICATE, host or "")
         reason = error.reason or ""
         # A node sends this alert if it is too busy for another handshake (see `REFUSAL`).
@@ -258,7 +260,8 @@ class TlsSession:
             )
         for part, text in _REFUSALS.items():
             if part in reason:
-                return ProtocolError(f"{self._remote} refuses the certificate of this side: {text}")
+                problem = f"{self._remote} refuses the certificate of this side: {text}"
+                return with_cause(ProtocolError(problem), Cause.CERTIFICATE_REFUSED)
         for part, text in _FAILURES.items():
             if part in reason:
                 return ProtocolError(f"{self._remote} {text}")
@@ -275,8 +278,7 @@ class TlsSession:
                 return f"{whose} has expired: renew it ({renew}{option})"
             case 9:
                 return f"{whose} is not valid yet: compare the clocks of both machines"
-            # The certificate or its chain is self-signed, or its issuer cannot be found.
-            case 18 | 19 | 20 | 21:
+            case code if code in _UNKNOWN_ISSUERS:
                 return (
                     f"{whose} is from an authority that is unknown here: name its file by tls or"
                     " DYN_TLS, or add it to a node's ca.crt"
@@ -294,6 +296,8 @@ class TlsSession:
 
 _HOST_MISMATCHES = (62, 64)
 """OpenSSL's codes for a certificate that lacks the host name or the IP address."""
+_UNKNOWN_ISSUERS = (18, 19, 20, 21)
+"""OpenSSL's codes for a self-signed certificate or chain, and for an issuer that is not found."""
 _REFUSALS = {
     "ALERT_UNKNOWN_CA": "it does not know the authority that has signed it",
     "ALERT_CERTIFICATE_EXPIRED": "it has expired, or is not valid yet; renew it",

@@ -45,6 +45,7 @@ FAILED_CONTACTS_MAX = 32
 """Maximum number of silent members for which a report gives the reason."""
 DIALED_MAX = 3
 """Maximum number of IP addresses that such a reason lists."""
+_UNTRUSTED = (Cause.UNTRUSTED_CERTIFICATE, Cause.UNKNOWN_AUTHORITY)
 
 
 class LinkMeter:
@@ -209,7 +210,7 @@ class LinkMeter:
         for seen in view.nodes.values():
             failure = self._links.last_failure(seen.peer_address)
             # A member that answers may have got a new certificate since that attempt.
-            if failure and failure.cause == Cause.UNTRUSTED_CERTIFICATE and seen.node in silent:
+            if failure and failure.cause in _UNTRUSTED and seen.node in silent:
                 rejected.append(RejectedPeer(seen.name, failure.message, failure.subject))
         return sorted(rejected)
 

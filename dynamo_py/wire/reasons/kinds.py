@@ -63,6 +63,10 @@ class Cause(StrEnum):
     UNTRUSTED_CERTIFICATE = auto()
     """This side rejects the other side's certificate. If the certificate lacks the host that was
     dialed, the subject is that host."""
+    UNKNOWN_AUTHORITY = auto()
+    """This side rejects the other side's certificate, because it does not know the issuer."""
+    CERTIFICATE_REFUSED = auto()
+    """The other side rejects this side's certificate."""
     NAME_UNRESOLVED = auto()
     """The host name of an address does not resolve."""
     CONNECTION_REFUSED = auto()
