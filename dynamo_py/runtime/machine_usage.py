@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
+from dynamo_py.runtime.cpu_quota import CpuQuota, cpu_quota
 from dynamo_py.runtime.memory_limits import memory_of_groups
 
 
@@ -19,6 +20,7 @@ class MachineUsage(NamedTuple):
     memory_bytes: int = 0
     free_memory_bytes: int = 0
     """The memory that is unused, or that the kernel can reclaim."""
+    quota: CpuQuota = CpuQuota()
 
 
 def machine_usage(root: Path = Path("/")) -> MachineUsage:
@@ -35,9 +37,10 @@ def machine_usage(root: Path = Path("/")) -> MachineUsage:
         kib = {name: int(amount) for name, amount, *_ in memory}
         physical = kib["MemAvailable:"] * 1024, kib["MemTotal:"] * 1024
         limited = memory_of_groups(root / "sys/fs/cgroup", root / "proc/self/cgroup")
+        quota = cpu_quota(root / "sys/fs/cgroup", root / "proc/self/cgroup")
     except (OSError, ValueError, LookupError):
         return MachineUsage()
     cores = sum(line[0].startswith("cpu") for line in cpus[1:] if line)
     busy = user + nice + system + sum(interrupted)
     free_bytes, total_bytes = min([physical, *limited])
-    return MachineUsage(cores, busy, busy + idle + io_wait, total_bytes, free_bytes)
+    return MachineUsage(cores, busy, busy + idle + io_wait, total_bytes, free_bytes, quota)

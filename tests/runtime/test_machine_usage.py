@@ -50,3 +50,24 @@ def test_a_system_without_these_files_reports_nothing(tmp_path):
     meter = MachineMeter(lambda: machine_usage(tmp_path))
     meter.sample()
     assert meter.report() is None
+
+
+@pytest.mark.parametrize(
+    ("own", "group", "limits", "percent"),
+    [
+        ("0::/a/b", "a", {"max": "3000 100000"}, 3),
+        ("0::/a", "a", {"max": "max 100000"}, 0),
+        ("2:cpu,cpuacct:/a", "cpu,cpuacct/a", {"cfs_quota_us": "50", "cfs_period_us": "100"}, 50),
+        ("2:cpu:/a", "cpu/a", {"cfs_quota_us": "-1", "cfs_period_us": "100"}, 0),
+    ],
+)
+def test_a_cpu_quota_is_reported_only_while_it_throttles(tmp_path, own, group, limits, percent):
+    machine(tmp_path, "1 0 0 1 0 0 0 0 0 0")
+    write(tmp_path, {"proc/self/cgroup": own})
+    meter, reported = MachineMeter(lambda: machine_usage(tmp_path)), []
+    for periods, throttled in [(900, 900), (1000, 990), (1100, 1012), (1104, 1016)]:
+        files = {**limits, "stat": f"nr_periods {periods}\nnr_throttled {throttled}\n"}
+        write(tmp_path / "sys/fs/cgroup" / group, {f"cpu.{n}": text for n, text in files.items()})
+        meter.sample()
+        reported.append(meter.report().quota_percent)
+    assert reported == [0, percent, 0, 0]

@@ -106,6 +106,8 @@ class RollbackDetection:
         self.remote_check = RemoteCheck(progress, peers, lambda: membership.view, sponsors)
         self.confirmed = trio.Event()
         """Set when the check has finished and this node may serve requests."""
+        self.was_rolled_back = False
+        """Whether this process has found its directory empty or out of date."""
         self.was_too_old = False
         """Whether this process has decided to discard its data, and has restarted its bootstrap."""
         if rules.needs_check(
@@ -166,6 +168,7 @@ class RollbackDetection:
         await RollbackInquiry(self._answers, self._membership, self.remote_check).run()
         verdict = self._verdict()
         if verdict.is_rolled_back:
+            self.was_rolled_back = True
             log.error(
                 "rolled back: the data directory is empty, or older than what this node had; it has"
                 " no vote in reads until its copies are filled from the other nodes",

@@ -212,6 +212,7 @@ class VitalsMeter:
             distances=self._distances.report(),
             machine=self._machine.report(),
             failed_contacts=self._links.failed_contacts(),
+            was_rolled_back=self._background.rollback_detection.was_rolled_back,
         )
 
     def _own_rejection(self) -> list[RejectedPeer]:

@@ -224,8 +224,9 @@ class FailedContact(NamedTuple):
     """The member's address for other nodes."""
     cause: str
     """``name_unresolved``, ``connection_refused``, ``no_reply`` (the connection is accepted),
-    ``wrong_node``, ``handshake_failed`` or ``untrusted_certificate``. It is empty for a timeout or
-    another error. Treat an unknown value as empty."""
+    ``wrong_node``, ``handshake_failed``, ``untrusted_certificate``, ``unknown_authority`` or
+    ``certificate_refused`` (by the member). It is empty for a timeout or another error. Treat an
+    unknown value as empty."""
     problem: str
     """The error of the latest attempt."""
 
@@ -268,6 +269,8 @@ class MachineVitals(NamedTuple):
     memory free."""
     free_memory_bytes: Counter
     """The part of ``memory_bytes`` that is unused, or that the kernel can reclaim."""
+    quota_percent: Counter = 0
+    """The node's CPU quota as a share of one core if it throttles the node, otherwise 0."""
 
 
 @part(fields_before=(24, 24, 24, 24, 24, 33))
@@ -349,6 +352,8 @@ class NodeVitals(NamedTuple):
     failed_contacts: list[FailedContact] = []
     """The reasons why up to 32 members do not answer, starting with those in ``unreachable``. A
     member that answers is listed only if its name does not resolve."""
+    was_rolled_back: bool = False
+    """Whether the node started with lost or outdated data."""
 
 
 @message(217, since=4)
