@@ -45,7 +45,7 @@ def finding_about(silent, cause, *, is_running=False, **fields):
     [
         (Cause.NAME_UNRESOLVED, "`getent hosts n3.db` on n1"),
         (Cause.CONNECTION_REFUSED, "check whether n3 runs"),
-        (Cause.NO_REPLY, "frozen"),
+        (Cause.NO_REPLY, "a frozen process or a hung disk (state D)"),
         (Cause.HANDSHAKE_FAILED, "the log of n3"),
         (Cause.WRONG_NODE, "why n3.db:7701 does not lead to n3"),
         ("", "the host of n3 is up"),
@@ -233,5 +233,64 @@ def test_a_member_at_the_last_known_address_of_another_keeps_its_own_name():
         sim.restart(3)
         await trio.sleep(20)
         assert len(first.view.up) == 3
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize(
+    ("cause", "summary", "step"),
+    [
+        (Cause.CERTIFICATE_REFUSED, "The certificate of node n1 is rejected", "compare `ca.crt`"),
+        (Cause.HANDSHAKE_FAILED, "The handshake with nodes n2 and n3 is rejected", "look for the"),
+    ],
+)
+def test_a_rejected_minority_is_not_told_that_the_others_are_lost(cause, summary, step):
+    finding = finding_about(["n2", "n3"], cause)
+    assert finding.summary == summary
+    assert finding.remedy.startswith(step)
+    assert finding.remedy.endswith('"Unreachable nodes" in the manual')
+
+
+def test_a_dead_node_is_reported_apart_from_a_node_that_refuses_a_certificate():
+    nodes = [member("n1"), *(member(name, state="down", keys=-1) for name in NAMES[1:])]
+    failed = [FailedContact("n2", "n2:1", Cause.CERTIFICATE_REFUSED, "the error")]
+    vitals = [report("n1", failed_contacts=failed)]
+    found = diagnose(Situation(Status("c", 1, "", True, nodes, [], 24, 3), vitals=vitals))
+    expected = [("certificate_rejected", "node n1"), ("node_down", "node n3")]
+    assert [(each.code, each.culprit) for each in found] == expected
+
+
+def test_a_certificate_of_an_unknown_authority_is_not_to_be_renewed():
+    rejected = [RejectedPeer("n3", "unknown authority", "")]
+    finding = finding_about(["n3"], Cause.UNKNOWN_AUTHORITY, rejected=rejected)
+    assert finding.remedy.startswith("compare `ca.crt`")
+
+
+@pytest.mark.parametrize(
+    ("failing", "summary"),
+    [
+        ({"n2": ["n1", "n3"]}, "DNS lookups fail on node n2"),
+        ({"n1": ["n3"], "n2": ["n3"]}, "An address of node n3 works badly"),
+    ],
+)
+def test_a_node_that_alone_cannot_resolve_the_others_is_the_culprit(failing, summary):
+    def failed(name):
+        peers = failing.get(name, ())
+        return [FailedContact(n, f"{n}.db:1", Cause.NAME_UNRESOLVED, "the error") for n in peers]
+
+    vitals = [report(name, failed_contacts=failed(name)) for name in NAMES]
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert finding.summary == summary
+
+
+@pytest.mark.slow
+def test_a_process_that_hangs_is_never_taken_for_a_dead_host():
+    async def main(sim):
+        await trio.sleep(5)
+        sim.pause(3)
+        await trio.sleep(5)
+        for _ in range(8):
+            first, *_ = await findings(sim)
+            assert "state D" in first.remedy, first
 
     simulation(nodes=3, partitions=8).run(main)

@@ -286,7 +286,8 @@ def test_a_wiped_node_beside_a_dead_one_is_critical_until_the_dead_one_is_given_
         await trio.sleep(15)
         sim.restart(wiped)
         await trio.sleep(30)
-        (finding,) = (each for each in await findings(sim) if each.severity > Severity.NOTE)
+        finding, empty = (each for each in await findings(sim) if each.severity > Severity.NOTE)
+        assert (empty.code, empty.culprit) == ("rolled_back", f"disk of n{wiped}")
         assert (finding.code, finding.severity) == ("node_down", Severity.CRITICAL)
         assert f"; {await failing()} of 32 partitions have no majority" in finding.evidence
         assert f"n{wiped} is not in sync" in finding.evidence
@@ -300,7 +301,7 @@ def test_a_wiped_node_beside_a_dead_one_is_critical_until_the_dead_one_is_given_
             await sim.store.admin.remove(f"n{dead}", force=True)
         await trio.sleep(20)
         # The gets that have failed before the remedy are still recent.
-        assert {code for code, _ in await warnings(sim)} <= {"requests_failing"}
+        assert {code for code, _ in await warnings(sim)} <= {"requests_failing", "rolled_back"}
         assert not await failing()
 
     simulation(nodes=nodes, partitions=32, is_formed=True).run(main)
@@ -981,5 +982,19 @@ def test_nodes_that_were_down_together_are_named_after_their_restart():
         while True:
             with suppress(DynamoError):
                 await use(store, "strong/b", 10)
+
+    simulation(nodes=3, partitions=8).run(main)
+
+
+def test_a_node_that_starts_on_an_empty_volume_is_reported():
+    async def main(sim):
+        await sim.store.bucket("b").overwrite_many({f"k{number}": b"v" for number in range(50)})
+        await trio.sleep(30)
+        sim.crash(3)
+        sim.host(3).disk.wipe()
+        await trio.sleep(15)
+        sim.restart(3)
+        await trio.sleep(30)
+        assert await warnings(sim) == [("rolled_back", "disk of n3")]
 
     simulation(nodes=3, partitions=8).run(main)

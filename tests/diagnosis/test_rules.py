@@ -21,7 +21,13 @@ from dynamo_py.wire.client.activity import (
 )
 from dynamo_py.wire.client.cluster import LostMajority, NodeStatus, Status
 from dynamo_py.wire.client.regions import Region
-from dynamo_py.wire.client.vitals import DiskVitals, ExpiringCertificate, LinkVitals, NodeVitals
+from dynamo_py.wire.client.vitals import (
+    DiskVitals,
+    ExpiringCertificate,
+    LinkVitals,
+    MachineVitals,
+    NodeVitals,
+)
 from dynamo_py.wire.locks import LOCK_PREFIX
 
 DAY_S = 86_400
@@ -56,6 +62,11 @@ THREE = [member("n1"), member("n2"), member("n3")]
         ({"disk": DiskVitals(1, 0, 60, 40, 600)}, "critical disk_filling: disk of n3"),
         ({"disk": DiskVitals(failure="EIO")}, "critical disk_failed: disk of n3"),
         ({"damage": ["bad"], "damage_found": 1}, "critical damage: disk of n3"),
+        ({"was_rolled_back": True, "uptime_ms": 60_000}, "warning rolled_back: disk of n3"),
+        ({"was_rolled_back": True}, ""),
+        ({"machine": MachineVitals(2, 100, 9, 1)}, ""),
+        ({"machine": MachineVitals(2, 5, 9, 1, 3)}, "warning node_busy: node n3"),
+        ({"machine": MachineVitals(2, 5, 9, 1, 50)}, "note node_busy: node n3"),
         ({"damage_found": 1}, "note damage_repaired: disk of n3"),
         ({"why_not_serving": "out of memory"}, "warning not_serving: node n3"),
         ({"why_not_serving": "starting", "uptime_ms": 900}, "note not_serving: node n3"),

@@ -488,3 +488,12 @@ def test_a_report_neither_hides_nor_changes_what_the_nodes_have_seen(kind, count
     assert alone in diagnose(
         Situation(STATUS, vitals=with_n3(clients=ClientProblems(answered, problems)))
     )
+
+
+@pytest.mark.parametrize("kind", ["DiskFull", "SyncFailed", "Damaged"])
+def test_an_error_of_a_disk_that_has_recovered_is_no_unknown_cause(kind):
+    vitals = with_n3(clients=suffered(kind, [7], "put", example="its message"))
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert (finding.code, finding.culprit) == ("requests_failing", "node n3")
+    assert finding.facts[-1] == "its message"
+    assert "disk" in finding.remedy

@@ -19,6 +19,11 @@ QUOTED_MAX = 2
 RUNBOOK = "Unreachable nodes"
 
 
+def compare_trust(judges: str, owners: str) -> str:
+    """Return the next step if ``judges`` reject the certificates of ``owners``."""
+    return f"compare {code('ca.crt')} and the clock of {judges} with those of {owners}"
+
+
 class Contacts:
     """The failed contacts that belong to one finding, the most widely seen first."""
 
@@ -31,6 +36,7 @@ class Contacts:
                 if is_included(name, each.peer):
                     self._seen_by.setdefault(each, []).append(name)
         self.all = sorted(self._seen_by, key=lambda each: -len(self._seen_by[each]))
+        self.observers = sorted({name for each in self._seen_by.values() for name in each})
         # A timeout has no cause. It says the least, so any other error takes precedence.
         causes = Counter(each.cause for each in self.all if each.cause)
         self.cause = max(causes, key=causes.__getitem__, default="")
@@ -51,6 +57,8 @@ class Contacts:
             return f"test DNS with {self.command('getent hosts {host}')}"
         if self.cause == Cause.WRONG_NODE:
             return f"find out why {self.all[0].address} does not lead to {self.all[0].peer}"
+        if self.cause == Cause.CERTIFICATE_REFUSED:
+            return compare_trust(self.all[0].peer, self._observers(self.all[0]))
         if self.cause == Cause.HANDSHAKE_FAILED:
             return f"look for the reason of the failed handshake in the log of {self.all[0].peer}"
         return ""

@@ -41,6 +41,7 @@ class Code(StrEnum):
     DISK_FULL = "disk_full", "No space is left on {}"
     CERTIFICATE_REJECTED = "certificate_rejected", "The certificate of {} is rejected"
     NODE_DOWN = "node_down", "There is no answer from {}"
+    ROLLED_BACK = "rolled_back", "Data was missing from {} at startup"
     FILE_LIMIT = "file_limit", "File descriptors are running out on {}"
     NODE_PAUSES = "node_pauses", "Long pauses interrupt {}"
     BROKEN_LINK = "broken_link", "Connections fail on {}"
@@ -117,12 +118,14 @@ class Finding(NamedTuple):
     """If set, the finding can explain only the problems that the clients on these hosts see."""
     facts: tuple[str, ...] = ()
     """The first `FACTS_MAX` lines of the evidence. `rendered` sets them."""
+    sentence: str = ""
+    """If set, it replaces the code's sentence, which does not fit this evidence."""
 
     @property
     def summary(self) -> str:
         """One short sentence that names the problem and the culprit."""
         article = "the " if self.culprit.startswith(_WITH_ARTICLE) else ""
-        return self.code.sentence.format(article + markup.escaped(self.culprit))
+        return (self.sentence or self.code.sentence).format(article + markup.escaped(self.culprit))
 
     @property
     def rank(self) -> tuple[int, int]:

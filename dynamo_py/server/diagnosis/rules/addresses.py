@@ -55,9 +55,12 @@ def findings(found: Situation) -> Iterator[Finding]:
     # These links work only because the nodes remember each other's IP addresses.
     contacts = Contacts(found, lambda name, peer: peer not in found.vitals_of[name].unreachable)
     if contacts.cause == Cause.NAME_UNRESOLVED:
-        culprit = found.machines.named(sorted({each.peer for each in contacts.all}))
-        evidence = lines(*contacts.evidence())
-        yield Finding(Code.UNUSABLE_ADDRESS, Severity.WARNING, culprit, evidence, contacts.remedy())
+        names, sentence = sorted({each.peer for each in contacts.all}), ""
+        if len(found.machines.hosting(contacts.observers)) < len(found.machines.hosting(names)):
+            names, sentence = contacts.observers, "DNS lookups fail on {}"
+        culprit, evidence = found.machines.named(names), lines(*contacts.evidence())
+        kind, remedy = Code.UNUSABLE_ADDRESS, contacts.remedy()
+        yield Finding(kind, Severity.WARNING, culprit, evidence, remedy, sentence=sentence)
     yield from by_machine(found, unusable, _slow)
 
 

@@ -36,6 +36,8 @@ USED_SHARE_MAX = 0.85
 FULL_IN_S_MIN = 6 * 3600
 """A disk that is half full needs attention if it will be full within this time."""
 URGENT_FULL_IN_S = 3600
+ROLLBACK_MS = 3_600_000
+"""A node that started with lost or outdated data is reported for this long."""
 
 
 _Symptoms = Iterator[tuple[Code, Severity, str, str]]
@@ -44,7 +46,7 @@ _Symptoms = Iterator[tuple[Code, Severity, str, str]]
 
 def findings(found: Situation) -> Iterator[Finding]:
     """Yield the findings about each machine's disk."""
-    return by_machine(found, *map(_rule, (_damage, _speed, _space)))
+    return by_machine(found, *map(_rule, (_damage, _rollback, _speed, _space)))
 
 
 def _rule(symptoms: Callable[[NodeVitals, Affected, Situation], _Symptoms]) -> NodeRule:
@@ -80,6 +82,13 @@ def _damage(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptom
     elif vitals.damage_found:
         evidence = f"{vitals.node} has repaired {counted(vitals.damage_found, 'damaged part')}"
         yield Code.DAMAGE_REPAIRED, Severity.NOTE, f"{evidence} since it started", check
+
+
+def _rollback(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:
+    if vitals.was_rolled_back and vitals.uptime_ms < ROLLBACK_MS:
+        evidence = f"{vitals.node} started {ago(vitals.uptime_ms)} on empty or outdated data"
+        remedy = f"check with {code('findmnt')} that the data volume of {subject.name} is mounted"
+        yield Code.ROLLED_BACK, Severity.WARNING, evidence, remedy
 
 
 def _speed(vitals: NodeVitals, subject: Affected, found: Situation) -> _Symptoms:

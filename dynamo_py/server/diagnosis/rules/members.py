@@ -17,17 +17,14 @@ from dynamo_py.server.diagnosis.rules.client_hosts import hoarder
 from dynamo_py.server.diagnosis.rules.outages import BRIEF_OUTAGE_MS
 from dynamo_py.server.diagnosis.shared_faults import Affected, by_machine
 from dynamo_py.server.diagnosis.situation import Situation
-from dynamo_py.server.diagnosis.words import (
-    counted,
-    listed,
-    nodes_named,
-    span,
-)
+from dynamo_py.server.diagnosis.words import counted, listed, nodes_named, span
 from dynamo_py.wire.client.cluster import NodeStatus
 from dynamo_py.wire.levels import LEVEL_WITH_PROBLEMS, LEVEL_WITH_VITALS, is_release_known_to_lack
 
 BUSY_LAG_MS = 250
 """The lag of the event loop from which a node counts as busy."""
+QUOTA_PERCENT_MIN = 20
+"""A CPU quota below this share of a core is too low for any load. A higher one gets a note."""
 FILES_SHARE_MAX = 0.8
 """Share of its file descriptors that a node may use, as in the alert `DynamoLacksFiles`."""
 EVEN_TOKENS_MIN = 8
@@ -136,7 +133,13 @@ def _not_serving(node: NodeStatus, subject: Affected, found: Situation) -> Itera
 
 
 def _busy(node: NodeStatus, subject: Affected, found: Situation) -> Iterator[Finding]:
-    if (vitals := found.vitals_of.get(node.name)) and vitals.lag_ms >= BUSY_LAG_MS:
+    vitals = found.vitals_of.get(node.name)
+    if vitals and vitals.machine and (percent := vitals.machine.quota_percent):
+        evidence = f"a CPU quota of {percent} % of one core keeps throttling it"
+        remedy = f"raise the CPU quota of the service or container of {subject.name}"
+        severity = warning_if(percent < QUOTA_PERCENT_MIN)
+        yield Finding(Code.NODE_BUSY, severity, subject.culprit, evidence, remedy)
+    elif vitals and vitals.lag_ms >= BUSY_LAG_MS:
         evidence = f"each step of a request waits {vitals.lag_ms:,} ms for the event loop"
         remedy = f"give {subject.name} more CPU time"
         yield Finding(Code.NODE_BUSY, Severity.NOTE, subject.culprit, evidence, remedy)

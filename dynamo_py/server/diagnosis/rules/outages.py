@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from dynamo_py.config import has_host_name
-from dynamo_py.server.diagnosis.contacts import RUNBOOK, Contacts
+from dynamo_py.server.diagnosis.contacts import RUNBOOK, Contacts, compare_trust
 from dynamo_py.server.diagnosis.findings import Code, Finding, Severity, critical_if
 from dynamo_py.server.diagnosis.markup import code, command, lines, without_code
 from dynamo_py.server.diagnosis.situation import Situation
@@ -18,6 +18,8 @@ from dynamo_py.wire.reasons.kinds import Cause
 
 BRIEF_OUTAGE_MS = 60_000
 """A node that has been down, or starting, for less than this time may just be restarting."""
+_REJECTIONS = (Cause.CERTIFICATE_REFUSED, Cause.HANDSHAKE_FAILED, Cause.WRONG_NODE)
+"""The causes that show that a process answers at a node's address."""
 
 
 def findings(found: Situation) -> Iterator[Finding]:
@@ -48,15 +50,17 @@ def _rejected_certificates(found: Situation) -> Iterator[Finding]:
         problem = without_code(rejected[names[0]].problem)
         hosts = sorted({each.missing_host for each in rejected.values() if each.missing_host})
         remedy = f"give {owners} a certificate from {command('security renew', 'DIR', host=hosts)}"
+        nodes = [found.status_of[name] for name in names]
+        # A renewal would use the same authority again.
+        is_of_authority = _contacts(nodes, found).cause == Cause.UNKNOWN_AUTHORITY
         if lacks_host:
             problem = problem.partition(": ")[0]  # The advice that follows may not fit.
             # A node also falls back to its IP address if DNS fails, which only its own log tells.
             if not any(":" not in host and has_host_name(f"{host}:") for host in hosts):
                 remedy = f"read in the log of {owners} why it advertises {listed(hosts)}"
-        elif found.count_units(judges) < found.count_units(names):  # The odd one is the judge.
-            remedy = f"compare {code('ca.crt')} and the clock of {seen_by} with those of {owners}"
+        elif is_of_authority or found.count_units(judges) < found.count_units(names):
+            remedy = compare_trust(seen_by, owners)  # The judge may be the odd one.
         evidence, remedy = f"as seen from {seen_by}: {problem}", with_runbook(remedy, RUNBOOK)
-        nodes = [found.status_of[name] for name in names]
         is_outage = any(map(found.is_half_down, {node.region for node in nodes}))
         severity = critical_if(is_outage or bool(found.lost_majority(nodes)))
         culprit = found.machines.named(names)
@@ -68,11 +72,14 @@ def _has_live_machine(node: NodeStatus, found: Situation) -> bool:
     return machine.is_shared and not all(map(found.is_down, machine.nodes))
 
 
-def _by_remedy(down: Sequence[NodeStatus], found: Situation) -> Iterator[list[NodeStatus]]:
-    """Yield the nodes whose machines are down, and then the dead processes of live machines."""
-    for is_live in (False, True):
-        if nodes := [node for node in down if _has_live_machine(node, found) == is_live]:
-            yield nodes
+def _by_remedy(down: Sequence[NodeStatus], found: Situation) -> list[list[NodeStatus]]:
+    """Group the nodes by whether they refuse a certificate, and whether their machine runs."""
+    contacts = _contacts(down, found).all
+    refusing = {each.peer for each in contacts if each.cause == Cause.CERTIFICATE_REFUSED}
+    groups: dict[tuple[bool, bool], list[NodeStatus]] = {}
+    for node in down:
+        groups.setdefault((node.name in refusing, _has_live_machine(node, found)), []).append(node)
+    return [groups[key] for key in sorted(groups)]
 
 
 def _contacts(down: Sequence[NodeStatus], found: Situation) -> Contacts:
@@ -90,7 +97,7 @@ def next_step(down: Sequence[NodeStatus], found: Situation) -> str:
     elif _has_live_machine(down[0], found) and (cause or not contacts.all):
         check = f"look for {listed(names)} in the log of {found.machines.services(names)}"
     elif cause == Cause.NO_REPLY:
-        check = f"look for a frozen or swapping process on {silent} with {code('ps')}"
+        check = f"look with {code('ps')} for a frozen process or a hung disk (state D) on {silent}"
     elif cause == Cause.CONNECTION_REFUSED:
         check = f"check whether {found.machines.subject(names, 'runs', 'run')}"
     elif is_remote:
@@ -99,7 +106,7 @@ def next_step(down: Sequence[NodeStatus], found: Situation) -> str:
         check = f"run {code('doctor')} locally on {silent} to get the other side's view"
     else:
         check = f"check whether the host of {silent} is up"
-    if is_half_down and cause not in (Cause.HANDSHAKE_FAILED, Cause.WRONG_NODE):
+    if is_half_down and cause not in _REJECTIONS:
         return with_runbook(check, "Losing a region" if is_remote else "Lost nodes")
     return with_runbook(check, RUNBOOK)
 
@@ -161,7 +168,8 @@ def _outage(down: Sequence[NodeStatus], found: Situation) -> Finding:
     culprit, lost = found.machines.named(names), found.lost_majority(down)
     is_half_down = found.is_half_down(region)
     facts = [f"{found.machines.subject(names, 'has', 'have')} not answered{duration(down)}"]
-    facts += _contacts(down, found).evidence()
+    contacts, kind, sentence = _contacts(down, found), Code.NODE_DOWN, ""
+    facts += contacts.evidence()
     facts += [f"from this machine: {found.unreached[n]}" for n in names if n in found.unreached][:1]
     effect = _described(lost, found) if lost else ""
     if remote := next((n for n in found.regions if n.name == region and not n.is_local), None):
@@ -179,4 +187,10 @@ def _outage(down: Sequence[NodeStatus], found: Situation) -> Finding:
             facts.append(f"this side ({running}) is no majority, and may itself be cut off")
         facts.append(effect or key_loss(found))
     severity = critical_if(is_urgent or bool(lost))
-    return Finding(Code.NODE_DOWN, severity, culprit, lines(*facts), next_step(down, found), names)
+    if contacts.cause == Cause.CERTIFICATE_REFUSED:
+        kind, culprit = Code.CERTIFICATE_REJECTED, found.machines.named(contacts.observers)
+        del facts[0]  # These nodes do answer.
+    elif contacts.cause == Cause.HANDSHAKE_FAILED:
+        sentence = "The handshake with {} is rejected"
+    remedy = next_step(down, found)
+    return Finding(kind, severity, culprit, lines(*facts), remedy, names, sentence=sentence)

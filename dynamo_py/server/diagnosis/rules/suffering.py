@@ -127,6 +127,10 @@ def _explains(cause: Finding, suffering: Suffering, seen: NodeProblem) -> bool:
 def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> Finding:
     culprit = listed(_culprits(symptom, found))
     match symptom.suffering:
+        case Suffering.FAILING if symptom.main(lambda each: kind_of(each) in OF_DISKS):
+            name = Code.REQUESTS_FAILING
+            remedy = "check the free space and the health of the disk that has caused these errors"
+            culprit = found.machines.named(_nodes(symptom)) or culprit
         case Suffering.FAILING | Suffering.SLOW:
             return _unexplained(symptom, found, others)
         case Suffering.SLOW_TRANSFER:
