@@ -27,6 +27,7 @@ from dynamo_py.wire.client.vitals import (
     ClientProblems,
     DiskVitals,
     LinkVitals,
+    MachineVitals,
     Outages,
     Pauses,
     RegionTrip,
@@ -497,3 +498,10 @@ def test_an_error_of_a_disk_that_has_recovered_is_no_unknown_cause(kind):
     assert (finding.code, finding.culprit) == ("requests_failing", "node n3")
     assert finding.facts[-1] == "its message"
     assert "disk" in finding.remedy
+
+
+def test_a_tiny_cpu_quota_explains_slow_requests():
+    vitals = with_n3(clients=suffered("slow", [10, 10]), machine=MachineVitals(2, 5, 9, 1, 3))
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert finding.code == "node_busy"
+    assert finding.facts[1].startswith("meanwhile, 20 requests")
