@@ -27,6 +27,7 @@ from dynamo_py.wire.client.vitals import (
     ClientProblems,
     DiskVitals,
     LinkVitals,
+    MachineVitals,
     Outages,
     Pauses,
     RegionTrip,
@@ -488,3 +489,19 @@ def test_a_report_neither_hides_nor_changes_what_the_nodes_have_seen(kind, count
     assert alone in diagnose(
         Situation(STATUS, vitals=with_n3(clients=ClientProblems(answered, problems)))
     )
+
+
+@pytest.mark.parametrize("kind", ["DiskFull", "SyncFailed", "Damaged"])
+def test_an_error_of_a_disk_that_has_recovered_is_no_unknown_cause(kind):
+    vitals = with_n3(clients=suffered(kind, [7], "put", example="its message"))
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert (finding.code, finding.culprit) == ("requests_failing", "node n3")
+    assert finding.facts[-1] == "its message"
+    assert "disk" in finding.remedy
+
+
+def test_a_tiny_cpu_quota_explains_slow_requests():
+    vitals = with_n3(clients=suffered("slow", [10, 10]), machine=MachineVitals(2, 5, 9, 1, 3))
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert finding.code == "node_busy"
+    assert finding.facts[1].startswith("meanwhile, 20 requests")
