@@ -14,15 +14,17 @@ from dynamo_py.sync import open_node
 
 CLIENT = """
     cbor2 mmh3 msgspec ring typing_extensions
-    .causality .client .config .net .observability .replica .runtime .security .storage .wire
+    .causality .client .net .net.security .runtime .runtime.observability .storage
+    .storage.replica .wire
 """
 """The packages outside the standard library. A leading dot stands for `dynamo_py`."""
 TRIO = " attr attrs idna outcome sniffio sortedcontainers trio "
 NODE = f"""{CLIENT} {TRIO}
     caio gossip zstandard
-    .background .cluster .coordinator .copying .cuts .diagnosis .embedded .feed .http .node
-    .ownership_transfer .purging .recovery .regions .repair .scrub .server .strong .upkeep
+    .background .cluster .embedded .node .requests .server
 """
+NESTED = {"net.security", "runtime.observability", "storage.replica"}
+"""The packages inside a group that the lists name separately, because clients import the group."""
 ONLY_WITH_PORTS = {
     "dynamo_py.server.http.application",
     "dynamo_py.server.http.metrics",
@@ -37,7 +39,7 @@ ONLY_WITH_A_NODE = {"dynamo_py.wire.topics", "dynamo_py.storage.engines", "sqlit
 GET = "from dynamo_py.sync import open_store\nwith open_store({!r}) as s: s.bucket('b').get('k')"
 CLI_GET = "from dyn_cli.main import run\nassert run(['get', 'k', '--node', NODE]) == 0"
 ENTRY_POINTS = {
-    "package": ("import dynamo_py", "msgspec typing_extensions .observability"),
+    "package": ("import dynamo_py", "msgspec typing_extensions .runtime.observability"),
     "sync": ("from dynamo_py.sync import connect", CLIENT + ".sync"),
     "asyncio": ("from dynamo_py.aio import connect", CLIENT + ".aio"),
     "trio": ("from dynamo_py import connect", CLIENT + TRIO),
@@ -56,7 +58,8 @@ def package_of(module: str) -> str:
     """Return the name under which the lists above have a module, or "" if they leave it out."""
     top, *rest = module.split(".")
     if top == "dynamo_py":
-        return f".{rest[0]}" if len(rest) > 1 else ""
+        depth = 2 if ".".join(rest[:2]) in NESTED else 1
+        return "." + ".".join(rest[:depth]) if len(rest) > depth else ""
     return "" if top in sys.stdlib_module_names or top.startswith("_") else top
 
 
