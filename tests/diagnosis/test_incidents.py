@@ -86,7 +86,7 @@ def fill_disk(sim):
         (block_one_way, "broken_link", "link between n1 and n3"),
         (lambda sim: sim.slow((2, 3)), "slow_link", "link between n2 and n3"),
         (
-            lambda sim: sim.network.lose(paths(sim, (1, 3), (2, 3)), 0.15),
+            lambda sim: sim.network.lose(paths(sim, (1, 3), (2, 3)), 0.25),
             "lossy_link",
             "network of n3",
         ),
