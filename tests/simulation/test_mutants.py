@@ -23,7 +23,8 @@ from studies.mutants import (
 )
 
 SHARES = 24
-"""Number of shares into which the bugs without an assertion are divided. A commit runs one."""
+"""Number of shares into which the bugs are divided. A commit runs one. The suite runs all bugs that
+have an assertion elsewhere, and leaves the rare ones to `make sim-mutants`."""
 SEEDS_MAX = 40
 
 
@@ -32,7 +33,8 @@ def share_of_this_commit() -> list[Mutant]:
     commit = "0"
     if (ROOT / ".git").exists():
         commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True)
-    return [each for each in load_all() if not each.assertion][int(commit, 16) % SHARES :: SHARES]
+    rotating = [each for each in load_all() if not (each.assertion or each.is_rare)]
+    return rotating[int(commit, 16) % SHARES :: SHARES]
 
 
 def search(mutant: Mutant, first_seed: int, seeds: int):

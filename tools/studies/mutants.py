@@ -6,6 +6,7 @@ Each bug (mutant) is a TOML file in `tests/simulation/mutants`, with these field
     faults       the simulated faults that expose the bug; "bounded" by default
     workloads    the clients' workloads; a mix of all workloads by default
     topology     "regions", "replicas" or "machines" if the bug needs them; "fixed" by default
+    is_rare      true if few seeds expose the bug, so that the test suite does not search for it
     test         a deterministic test that exposes the bug, if random seeds rarely do
     assertion    a part of the message of the assertion that the bug must trip in that test;
                  the test suite checks this (`tests/helpers/planted_bugs.py`)
@@ -73,6 +74,7 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     faults: str = FAULTS
     workloads: str = WORKLOADS
     topology: str = TOPOLOGY
+    is_rare: bool = False
     test: str = ""
     assertion: str = ""
     given: tuple[Edit, ...] = ()
@@ -140,7 +142,7 @@ def unchanged(mutant: Mutant) -> Mutant:
     # "Otherwise set" marks a control that includes the harmless ``given`` edits.
     conditions += ", otherwise set" if mutant.given else ""
     name = f"(unchanged: {'its test' if mutant.test else mutant.faults}{conditions})"
-    return replace(mutant, name=name, why="to compare with", assertion="", change=())
+    return replace(mutant, name=name, why="to compare with", assertion="", is_rare=False, change=())
 
 
 # --- running the simulator on a copy ----------------------------------------------------------
