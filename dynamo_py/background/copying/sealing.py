@@ -10,8 +10,6 @@ have been chosen, so the coordinator first turns every chosen record into a regu
 3. Have every voter sync its disk, and confirm that it has neither restarted nor lost its promise.
 4. Store the seal on this node, and then on the other voters.
 
-Once the home region has moved, every ballot needs a seal (`Proposer.needs_seal`).
-
 Any failure ends the attempt, and gets keep writing until a later attempt succeeds.
 docs/design/strong-buckets.md explains why this is safe.
 """

@@ -65,9 +65,6 @@ class Proposer:
         """Whether the other members of the region have been found without unknown proposals."""
         self.is_cleared = False
         """Whether the survey has also shown that no other region holds a proposal."""
-        self.needs_seal = False
-        """Whether a survey proves too little, because the home has moved. Nodes have then dropped
-        proposals that no record has replaced, and the rollback of a disk can bring them back."""
         self.is_sealed = False
         """Whether a majority has stored that all proposals of lower ballots are void."""
         self.refusals = 0
@@ -124,7 +121,7 @@ class Proposer:
     @property
     def excludes_hidden(self) -> bool:
         """Whether every proposal of an earlier ballot is known or void."""
-        return self.is_sealed or (self.knows_all and not self.needs_seal)
+        return self.is_sealed or self.knows_all
 
     # --- phase 2 --------------------------------------------------------------------------------
 

@@ -126,10 +126,9 @@ class BallotTerms:
         term = self._current(view, partition)
         if term is None or not term.proposer.has_majority:
             return None
-        # In the background, keep asking for the missing promises, the survey and the seal, which
-        # make gets cheaper.
-        is_finished = term.proposer.knows_all and term.proposer.excludes_hidden
-        if not is_finished and self._since_asked_s(term) >= ASK_AGAIN_S:
+        # In the background, keep asking for the missing promises and the survey, which make gets
+        # cheaper.
+        if not term.proposer.knows_all and self._since_asked_s(term) >= ASK_AGAIN_S:
             self._ask_missing(view, term, view.up)
         return term.proposer
 
@@ -253,7 +252,6 @@ class BallotTerms:
             placement_digest=route.placement_digest,
             first_count=first_count,
         )
-        proposer.needs_seal = self._proposals.home.opened.version > 0
         term = _Term(partition, proposer)
         on_commit = partial(self._on_own_promise, term)
         self._proposals.promise(partition, promise, on_commit, is_established=False)
@@ -398,14 +396,13 @@ class BallotTerms:
     # --- sealing --------------------------------------------------------------------------------
 
     def _seal_if_needed(self, term: _Term) -> None:
-        """Ask for a seal if a node is down or has failed to report, or if the home has moved."""
+        """Ask for a seal if a node that may hold a proposal is down, or has failed to report."""
         proposer, view = term.proposer, self._view()
         if proposer.excludes_hidden or term.is_sealing or not proposer.has_majority:
             return
         missing = proposer.primaries - proposer.promised_by
         is_hopeless = any(node not in term.asking or not view.is_up(node) for node in missing)
-        is_needed = is_hopeless or term.failed_survey or (proposer.needs_seal and not missing)
-        is_due = is_needed and self._clock.monotonic() >= term.seal_from_s
+        is_due = (is_hopeless or term.failed_survey) and self._clock.monotonic() >= term.seal_from_s
         # An older coordinator would adopt a void proposal.
         if is_due and not view.members_that_may_lack(LEVEL_WITH_SEALS):
             term.is_sealing = True
