@@ -196,14 +196,6 @@ def test_the_ring_has_few_arcs_and_shows_one_dead_node_at_any_size(
         expect(page.locator(".health li")).to_contain_text(counts)
 
 
-def test_messages_call_a_member_unreachable_but_keep_quoted_names(page):
-    text = "n2 {0} for 1 s; n3 is {0}, n4 and n5 are {0} (n6 {0}), key 'a is down', `b is down`"
-    with reporting(page, "cluster", findings=[finding("warning", "n", text.format("down"), "")]):
-        open_view(page, "#/")
-        expected = text.format("unreachable").replace("`", "")
-        expect(page.locator(".finding li")).to_have_text(expected)
-
-
 def test_the_last_node_is_not_offered_to_leave(page):
     open_view(page, "#/members")
     reason = " cannot leave the cluster, because too few machines would be left"

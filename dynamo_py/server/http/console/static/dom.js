@@ -77,14 +77,9 @@ export const name = (text) => h("bdi", { class: "name" }, withEscapes(text));
 const words = (text) => withEscapes(text, (odd) => odd[0] !== " " && odd !== "\n");
 const code = (text) => h("code", null, words(text));
 
-// Messages that released clients read call a member "down", but a node knows only that the member is
-// unreachable. The first alternative skips quoted names.
-const DOWN = /(?<!\w)(['"]).*?\1|(?<=(?<!link) is | are |partly )down\b|(?<= )down(?= for |[;)])/g;
-const reworded = (text) => text.replace(DOWN, (found, quote) => (quote ? found : "unreachable"));
-
 // Renders a message from the node. `render` is called for each part between backticks.
 export const prose = (text, render = code) =>
-  h("bdi", { class: "name" }, text.split(/`([^`]+)`/).map((part, i) => (i % 2 ? render(part) : words(reworded(part)))));
+  h("bdi", { class: "name" }, text.split(/`([^`]+)`/).map((part, i) => (i % 2 ? render(part) : words(part))));
 
 // The words in a remedy's commands that the reader has to replace.
 const PLACEHOLDER = /(?<=[ =:])(NEW|NEW_DIR|DATA_DIR|DIR|NODE|MACHINE|ID|PID|KEY|SECONDS|HOST|PORT)(?=[ :/]|$)/;
