@@ -109,6 +109,7 @@ def unquoted_values(tree: ast.AST) -> Iterator[ast.FormattedValue]:
 
 def sources(*starts: str, having: str = "") -> Iterator[tuple[str, ast.Module]]:
     """Parse the files whose path has one of these ``starts``, and whose text matches ``having``."""
+    assert [start for start in starts if not (ROOT / start).exists()] == []
     for file in sorted([*ROOT.glob("dynamo_py/**/*.py"), *ROOT.glob("tools/dyn_cli/**/*.py")]):
         name = str(file.relative_to(ROOT))
         if name.startswith(starts) and re.search(having, text := file.read_text()):
@@ -157,9 +158,13 @@ def texts(node: ast.AST) -> Iterator[tuple[int, str]]:
                 yield from texts(child)
 
 
-NODE_PACKAGES = "backup cluster coordinator cuts diagnosis feed regions replica scrub security"
+NODE_PACKAGES = """
+    background/regions background/scrub backup cluster net/security requests server/access
+    server/admin server/clients server/diagnosis server/peers storage/replica
+"""
 SHOWN_BY_DYN_CLI = (
-    *(f"dynamo_py/{name}/" for name in f"{NODE_PACKAGES} server strong".split()),
+    *(f"dynamo_py/{name}/" for name in NODE_PACKAGES.split()),
+    "dynamo_py/server/dispatch.py",
     *(f"dynamo_py/client/{name}.py" for name in ("draining", "indexes", "strong")),
     "dynamo_py/client/routing/region_guard.py",
     "tools/dyn_cli/",

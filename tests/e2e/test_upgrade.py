@@ -117,7 +117,7 @@ LATE_RETRY = """
 import random
 from dynamo_py.causality import HybridClock, Minter
 from dynamo_py.errors import DeadlineExceeded
-from dynamo_py.storage.replica.writes import RecordMaker, Write
+from dynamo_py.replica.writes import RecordMaker, Write
 
 maker = RecordMaker(Minter(random.Random(0)), HybridClock(lambda: 2000), wall_ms=lambda: 2000)
 record, retry = None, Write(None, b"v", b"r" * 16, True, 0, begun_ms=1000)

@@ -203,11 +203,11 @@ def test_no_table_of_a_node_keeps_many_long_keys():
     two_keys = {"KEYS_BYTES_MAX": 2 * key_bytes}
     bounds = {
         "requests.coordinator.slow_requests": {**two_keys, "SLOW_S": 0},
-        "observability.rankings": two_keys,
-        "regions.home.recent_changes": two_keys,
+        "runtime.observability.rankings": two_keys,
+        "background.regions.home.recent_changes": two_keys,
         "storage.replica.change_log.entries": {"JOURNAL_BYTES_MAX": key_bytes},
-        "replica.conflicts": two_keys,
-        "replica.lease_ages": two_keys,
+        "storage.replica.conflicts": two_keys,
+        "storage.replica.lease_ages": two_keys,
         "storage.row_cache": {"CACHE_BYTES_MAX": 2 * key_bytes},
     }
 

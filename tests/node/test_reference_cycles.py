@@ -13,9 +13,7 @@ from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.testing import Simulation
 
 ROUNDS = 10
-PACKAGES = tuple(
-    f"dynamo_py.{each}." for each in ("strong", "feed", "coordinator", "server", "repair")
-)
+PACKAGES = ("dynamo_py.requests.", "dynamo_py.server.", "dynamo_py.background.repair.")
 
 
 async def garbage_of(use, *, packages=PACKAGES, timers_s=6):
