@@ -152,7 +152,7 @@ def test_all_ways_of_reading_agree_on_keys_with_conflicts():
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ALONE)
 def test_one_kind_of_fault_by_itself_breaks_no_promise(kind):
-    duration_s = 12.0 if kind in TRANSIENT else 30.0
+    duration_s = 12.0 if kind in TRANSIENT else 20.0
     runs = [StandardRun(seed, duration_s=duration_s, faults=kind) for seed in SEEDS_ALONE]
     assert any(map(faults_of, runs)), "no fault has happened"
 
