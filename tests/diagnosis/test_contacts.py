@@ -45,7 +45,7 @@ def finding_about(silent, cause, *, is_running=False, **fields):
     [
         (Cause.NAME_UNRESOLVED, "`getent hosts n3.db` on n1"),
         (Cause.CONNECTION_REFUSED, "check whether n3 runs"),
-        (Cause.NO_REPLY, "a frozen process or a hung disk (state D)"),
+        (Cause.NO_REPLY, "a frozen process or a hung disk (state D) from a wrong MTU"),
         (Cause.HANDSHAKE_FAILED, "the log of n3"),
         (Cause.WRONG_NODE, "why n3.db:7701 does not lead to n3"),
         ("", "the host of n3 is up"),
@@ -60,6 +60,13 @@ def test_the_error_decides_the_next_step_for_a_silent_node(cause, step):
     )
     assert step in finding.remedy
     assert finding.remedy.endswith('"Unreachable nodes" in the manual')
+
+
+def test_two_silent_machines_are_two_hosts():
+    nodes = [*map(member, "cde"), *(member(name, state="down", keys=-1) for name in "ab")]
+    status = Status("c", 1, "", True, nodes, [], 40, 3)
+    (finding,) = diagnose(Situation(status, vitals=list(map(report, "cde"))))
+    assert finding.remedy.startswith("check whether the hosts of a and b are up")
 
 
 @pytest.mark.parametrize("cause", ["", Cause.CONNECTION_REFUSED, Cause.NAME_UNRESOLVED])

@@ -63,7 +63,7 @@ def test_a_hung_node_is_down_although_only_a_few_nodes_have_probed_it():
     ("count", "expected"),
     [
         (1, "warning broken_link: network of n0"),
-        (100, "warning broken_link: network from n0, n1, n10 and 97 more to the other nodes"),
+        (100, "critical broken_link: network from n0, n1, n10 and 97 more to the other nodes"),
         (150, "critical broken_link: network from n0, n1, n10 and 147 more to the other nodes"),
     ],
 )

@@ -184,7 +184,10 @@ def test_links(sizes, code, is_bad, culprits):
             "unreachable": bad if code == "broken_link" else [],
             "links": [LinkVitals(peer, 300 if peer in bad else 1, 9, 0) for peer in peers],
         }
-    assert lines(situation(nodes, measured)) == "; ".join(f"warning {code}: {c}" for c in culprits)
+    expected = "; ".join(f"warning {code}: {each}" for each in culprits)
+    if code == "broken_link" and len(culprits) > 1:  # Nodes of two machines reach no majority.
+        expected = expected.replace("warning", "critical", 1)
+    assert lines(situation(nodes, measured)) == expected
 
 
 @pytest.mark.parametrize("sizes", [UNEQUAL, LARGE])
@@ -192,7 +195,7 @@ def test_a_large_machine_alone_is_no_majority(sizes):
     nodes = members(sizes, {})
     measured = {m: {"unreachable": [n.name for n in nodes if n.machine != m]} for m in sizes}
     (finding,) = diagnose(situation(nodes, measured))
-    assert finding.evidence.endswith("no node reaches a majority")
+    assert finding.evidence.endswith("reach no majority, so strong requests can fail")
 
 
 @pytest.mark.parametrize(("host", "advice"), [("b.db", "--host b.db"), ("", "renew DIR")])

@@ -225,20 +225,41 @@ def test_a_key_cannot_change_the_command_of_a_remedy(key):
 @pytest.mark.parametrize(
     ("sides", "expected"),
     [
-        (["ab", "cde"], "warning broken_link: network from a and b to c, d and e"),
+        (["ab", "cde"], "critical broken_link: network from a and b to c, d and e"),
         (["ab", "cd"], "critical broken_link: network from a and b to c and d"),
         (["a", "b", "c"], "critical broken_link: network between a, b and c"),
-        (["a", "b", "cde"], "warning broken_link: network of a; warning broken_link: network of b"),
+        (["a", "bcde"], "warning broken_link: network of a"),
+        (
+            ["a", "b", "cde"],
+            "critical broken_link: network of a; warning broken_link: network of b",
+        ),
         (
             ["abcdefg", "hijklmnop"],
-            "warning broken_link: network from a, b, c and 4 more to h, i, j and 6 more",
+            "critical broken_link: network from a, b, c and 4 more to h, i, j and 6 more",
         ),
     ],
 )
-def test_a_network_partition_is_one_finding_and_critical_without_a_majority(sides, expected):
+def test_a_network_partition_is_one_finding_and_critical_if_it_strands_two_nodes(sides, expected):
     names = "".join(sides)
     vitals = [report(n, unreachable=sorted({*names} - {*side})) for side in sides for n in side]
     assert lines(list(map(member, names)), vitals) == expected
+
+
+def test_a_network_partition_names_the_side_without_a_majority():
+    vitals = [report(name, unreachable=list("cde" if name in "ab" else "ab")) for name in "abcde"]
+    status = Status("c", 1, "", True, list(map(member, "abcde")), [], 40, 3)
+    (finding,) = diagnose(Situation(status, vitals=vitals))
+    assert finding.facts[-1] == "a and b reach no majority, so strong requests can fail"
+
+
+def test_a_bucket_that_has_grown_is_not_said_to_be_growing_still():
+    buckets = [BucketUsage("b", 9 * MIB, 4 * MIB, 600_000)]
+    activity = NodeActivity("n1", 1000, [], [], 0, [], [], [], [], [])._replace(buckets=buckets)
+    status, vitals = Status("c", 1, "", True, THREE, [], 24, 3), [report(n.name) for n in THREE]
+    (finding,) = diagnose(Situation(status, vitals=vitals, activity=[activity]))
+    assert finding.summary == "Data has grown quickly in bucket b"
+    assert "have recently gained 4.0 MiB, and now take about 9.0 MiB" in finding.evidence
+    assert finding.remedy == "watch with `dyn-cli top` whether the size of b keeps rising"
 
 
 def test_the_warning_of_an_older_node_is_not_reduced_to_a_note():

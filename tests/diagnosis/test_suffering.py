@@ -194,7 +194,7 @@ def test_shed_handshakes_do_not_count_towards_the_connection_limit():
         findings = diagnose(Situation(STATUS, vitals=with_n3(clients=recent.report(0))))
         assert [each.culprit for each in findings] == ["client at b"] * count
     assert findings[0].evidence.startswith("20 connections")
-    assert "reuse connections" in findings[0].remedy
+    assert findings[0].remedy == "check whether client at b keeps reconnecting"
 
 
 @pytest.mark.parametrize(
@@ -253,6 +253,22 @@ def test_a_restart_explains_no_problems_that_began_long_after_it(uptime_ms, culp
     others = [report(name, clients=slow, outages=down) for name in ("n2", "n3")]
     vitals = [report("n1", clients=slow, uptime_ms=uptime_ms), *others]
     assert lines(THREE, vitals) == f"warning requests_slow: {culprit}"
+
+
+@pytest.mark.parametrize(("kind", "is_unknown"), [("QuorumNotMet", False), ("slow", True)])
+def test_a_past_outage_is_the_known_cause_only_of_missed_quorums(kind, is_unknown):
+    seen = {"clients": suffered(kind, [50, 50]), "outages": [outages_of("n1", 1)]}
+    vitals = [report("n1"), report("n2", **seen), report("n3", **seen)]
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert "node n1 stands out, because it went down 20 s ago" in finding.evidence
+    assert ("the cause is unknown" in finding.evidence) == is_unknown
+
+
+def test_repeated_outages_are_not_presumed_to_be_crashes():
+    down = [outages_of("n3", 2)]
+    vitals = [report("n1", outages=down), report("n2", outages=down), report("n3")]
+    (finding,) = diagnose(Situation(STATUS, vitals=vitals))
+    assert finding.remedy == "look for the cause of each outage in the log of n3"
 
 
 def test_a_node_that_has_joined_after_the_failures_is_not_blamed_for_them():

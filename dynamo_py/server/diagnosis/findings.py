@@ -82,7 +82,7 @@ class Code(StrEnum):
     CERTIFICATE_EXPIRING = "certificate_expiring", "A certificate of {} needs renewal"
     SETTINGS_DIFFER = "settings_differ", "A setting differs for {}"
     BACKUP_OVERDUE = "backup_overdue", "A backup of {} is overdue"
-    GROWING_BUCKET = "growing_bucket", "Data grows quickly in {}"
+    GROWING_BUCKET = "growing_bucket", "Data has grown quickly in {}"
     INSECURE = "insecure", "Security needs attention on {}"
     DAMAGE_REPAIRED = "damage_repaired", "Damage was repaired on {}"
     NO_MAJORITY = "no_majority", "Some partitions are waiting for {}"

@@ -95,7 +95,7 @@ def _large_groups(found: Situation) -> Iterator[Finding]:
 
 
 def _growing_buckets(found: Situation) -> Iterator[Finding]:
-    """Yield the buckets that would double within `DOUBLING_S_MAX` at their current growth."""
+    """Yield the buckets that would double within `DOUBLING_S_MAX` at their recent growth."""
     sizes: Counter[str] = Counter()
     gains: Counter[str] = Counter()
     gains_per_hour: Counter[str] = Counter()
@@ -112,9 +112,9 @@ def _growing_buckets(found: Situation) -> Iterator[Finding]:
                 Code.GROWING_BUCKET,
                 Severity.NOTE,
                 f"bucket {bucket}",
-                f"its replicas take about {size(sizes[bucket])}, and grow by {size(rate)} an hour",
-                f"if {bucket} should not grow, let new values expire with"
-                f" {command('bucket set', bucket, 'ttl=SECONDS')}",
+                f"its replicas have recently gained {size(gains[bucket])}, and now take about"
+                f" {size(sizes[bucket])}",
+                f"watch with {command('top')} whether the size of {bucket} keeps rising",
             )
 
 

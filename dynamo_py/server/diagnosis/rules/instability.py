@@ -59,7 +59,7 @@ def findings(found: Situation) -> Iterator[Finding]:
             Severity.WARNING,
             found.machines.named(names),
             f"other nodes have seen {subject} go down {count} times, most recently {ago(age_ms)}",
-            f"look for crashes in the log of {subject}",
+            f"look for the cause of each outage in the log of {subject}",
             tuple(names),
         )
 

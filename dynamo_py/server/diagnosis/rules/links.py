@@ -141,8 +141,8 @@ def _network_partitions(
             culprit = f"network from {ends.listed(apart)} to the other nodes"
             if len(ends.of(apart)) == 1:
                 culprit = f"network of {ends.listed(apart)}"
-            has_majority = any(found.is_majority(side, region) for side in (*smaller, largest))
-            yield _finding(culprit, cut, set() if has_majority else members, found)
+            stranded = members - largest if found.is_majority(largest, region) else members
+            yield _finding(culprit, cut, stranded, found)
 
 
 def _broken_local_links(faults: Mapping[Pair, _Fault], found: Situation) -> set[Pair]:
@@ -169,7 +169,7 @@ def _sides(members: set[str], broken: set[Pair], ends: _Ends, found: Situation) 
 
 
 def _without_majority(faults: Mapping[Pair, _Fault], found: Situation) -> set[str]:
-    """Return the running nodes of the regions in which no node reaches a majority."""
+    """Return the running nodes that reach no majority of their region."""
     cut_from: defaultdict[str, set[str]] = defaultdict(set)
     for name, peer in _broken_local_links(faults, found):
         cut_from[name].add(peer)
@@ -179,11 +179,9 @@ def _without_majority(faults: Mapping[Pair, _Fault], found: Situation) -> set[st
         running = {n.name for n in found.nodes if n.region == region and not found.is_down(n)}
         # If a running node has no broken link, only nodes that are down can cost it the majority,
         # and another rule reports those.
-        if all(
-            cut_from[name] and not found.is_majority(running - cut_from[name], region)
-            for name in running
-        ):
-            stranded |= running
+        for name in running:
+            if cut_from[name] and not found.is_majority(running - cut_from[name], region):
+                stranded.add(name)
     return stranded
 
 
@@ -291,7 +289,7 @@ def _finding(
 ) -> Finding:
     """Return the finding that blames ``culprit`` for ``faults``.
 
-    ``stranded`` are the nodes of the regions in which no node reaches a majority.
+    ``stranded`` are the nodes that reach no majority of their region.
     """
     codes = {each.code for each in faults.values()}
     # The finding is named after the worst kind of fault.
@@ -305,8 +303,11 @@ def _finding(
     if len(faults) > 1:
         facts.append(f"{len(faults)} links are affected")
     nodes = tuple(sorted({name for pair in faults for name in pair}))
-    if is_outage := Code.BROKEN_LINK in codes and stranded.issuperset(nodes):
-        facts.append("no node reaches a majority")
+    cut_off = sorted(stranded.intersection(nodes))
+    # Two machines can hold most of a key's replicas.
+    if is_outage := Code.BROKEN_LINK in codes and found.count_units(cut_off) > 1:
+        subject = found.machines.subject(cut_off, "reaches", "reach")
+        facts.append(f"{subject} no majority, so strong requests can fail")
     return Finding(worst, critical_if(is_outage), culprit, lines(*facts), remedy, nodes)
 
 

@@ -20,6 +20,7 @@ BRIEF_OUTAGE_MS = 60_000
 """A node that has been down, or starting, for less than this time may just be restarting."""
 _REJECTIONS = (Cause.CERTIFICATE_REFUSED, Cause.HANDSHAKE_FAILED, Cause.WRONG_NODE)
 """The causes that show that a process answers at a node's address."""
+_HANGS = "a frozen process or a hung disk (state D)"
 
 
 def findings(found: Situation) -> Iterator[Finding]:
@@ -97,13 +98,15 @@ def next_step(down: Sequence[NodeStatus], found: Situation) -> str:
     elif _has_live_machine(down[0], found) and (cause or not contacts.all):
         check = f"look for {listed(names)} in the log of {found.machines.services(names)}"
     elif cause == Cause.NO_REPLY:
-        check = f"look with {code('ps')} for a frozen process or a hung disk (state D) on {silent}"
+        check = f"use {code('ps')} on {silent} to tell {_HANGS} from a wrong MTU"
     elif cause == Cause.CONNECTION_REFUSED:
         check = f"check whether {found.machines.subject(names, 'runs', 'run')}"
     elif is_remote:
         check = f"ask in region {region} whether {silent} can be reached there"
     elif is_half_down:
         check = f"run {code('doctor')} locally on {silent} to get the other side's view"
+    elif len(found.machines.hosting(names)) > 1:
+        check = f"check whether the hosts of {silent} are up"
     else:
         check = f"check whether the host of {silent} is up"
     if is_half_down and cause not in _REJECTIONS:

@@ -155,7 +155,7 @@ def _finding(symptom: Symptom, found: Situation, others: Sequence[Finding]) -> F
                 remedy = f"raise {code('server.client_connections_max')} on {culprit}"
         case Suffering.SHED:
             name = Code.CONNECTIONS_REFUSED
-            remedy = f"make {symptom.main(client_of) or 'the clients'} reuse connections"
+            remedy = f"check whether {symptom.main(client_of) or 'a client'} keeps reconnecting"
         case Suffering.LOCKED_OUT:
             name = Code.LOGINS_FAILING
             remedy = f"correct the credential of {culprit}"
@@ -269,6 +269,7 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
     is_slow = symptom.suffering is Suffering.SLOW
     is_at_limit = symptom.main(kind_of) in _OF_LIMITS and bool(_example(symptom))
     reasons = dict(_absent_nodes(symptom, found, others))
+    is_of_outage = bool(reasons) and symptom.main(kind_of) == "QuorumNotMet"
     reasons.update(_slower_links(symptom, found))
     for name in _culprits(symptom, found):
         if name != _CLUSTER:
@@ -279,10 +280,10 @@ def _unexplained(symptom: Symptom, found: Situation, others: Sequence[Finding]) 
         reasons[main] = "the nodes have not noticed its problems"
     verdicts = [f"{name} stands out, because {reason}" for name, reason in reasons.items()]
     culprit = listed(list(reasons))
+    start = culprit or "the load"
     if is_at_limit:
         start = "the limit in the message" + (culprit and f" and {culprit}")
-    else:
-        start = culprit or "the load"
+    elif not is_of_outage:
         first, *rest = verdicts or ["nothing stands out"]
         verdicts = [f"the cause is unknown, and {first}", *rest]
     problem = "requests are slow" if is_slow else "requests fail"
