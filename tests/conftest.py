@@ -56,12 +56,18 @@ def collect_garbage_of_module() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def same_log_level() -> Iterator[None]:
-    """A node in the process of a test may change the level for the whole process."""
-    logger = logging.getLogger("dynamo_py")
-    before = logger.level
+def same_logging() -> Iterator[None]:
+    """A node in the process of a test may change the level for the whole process.
+
+    `node run` also adds a handler, which would go on writing to that test's closed stderr.
+    """
+    logger, root = logging.getLogger("dynamo_py"), logging.getLogger()
+    level, handlers = logger.level, set(root.handlers)
     yield
-    logger.setLevel(before)
+    logger.setLevel(level)
+    for handler in set(root.handlers) - handlers:
+        if type(handler).__module__.startswith("dynamo_py."):
+            root.removeHandler(handler)
 
 
 @pytest.fixture
