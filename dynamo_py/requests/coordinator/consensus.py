@@ -56,7 +56,6 @@ class StrongRouting(Protocol):
     ) -> Message:
         """Have the key's coordinator decide ``message``, and return its reply or raise its error.
 
-        The other arguments are those of
-        `dynamo_py.requests.coordinator.coordinator.Coordinator.carry_out`.
+        `Coordinator.carry_out` describes the other arguments.
         """
         ...

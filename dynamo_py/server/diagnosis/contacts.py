@@ -21,7 +21,7 @@ RUNBOOK = "Unreachable nodes"
 
 def compare_trust(judges: str, owners: str) -> str:
     """Return the next step if ``judges`` reject the certificates of ``owners``."""
-    return f"compare {code('ca.crt')} and the clock of {judges} with those of {owners}"
+    return f"compare {code('ca.crt')} and the clock on {judges} and on {owners}"
 
 
 class Contacts:
