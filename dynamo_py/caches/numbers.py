@@ -19,13 +19,11 @@ from typing import Any
 import msgspec
 
 from dynamo_py.causality import EMPTY, Record, Sibling, decode_record, encode_context, later
-from dynamo_py.causality.data_types import ActorEntries, TypeState, data_type_of
+from dynamo_py.causality.data_types import ASSIGNING_ACTOR, ActorEntries, TypeState, data_type_of
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.causality.visibility import current_state, visible_values
 from dynamo_py.wire.client.values import Fetched
 
-ASSIGNING_ACTOR = 0
-"""The reserved actor id under which clients assign values. Nodes use random 64-bit ids."""
 NUMBER_MAX = 2**62
 """Largest magnitude of an integer that is stored as a counter. This keeps all sums in range."""
 COUNTER = "counter"

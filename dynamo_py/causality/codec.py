@@ -22,13 +22,16 @@ import msgspec
 
 from dynamo_py.causality.attempts import Attempt
 from dynamo_py.causality.data_types import TYPE_FIELD
+from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import (
     EXPIRY_FIELD,
     NOTHING_SEEN,
+    RESETS_FIELD,
     Context,
     Record,
     Sibling,
     SiblingWithFields,
+    with_field,
     with_fields,
     without_stamp,
 )
@@ -174,6 +177,15 @@ def without_expiry_stamps(data: bytes) -> bytes:
         return data
     record = decode_record(data)
     siblings = tuple(map(without_stamp, record.siblings))
+    return encode_record(msgspec.structs.replace(record, siblings=siblings))
+
+
+def without_resets(data: bytes) -> bytes:
+    """Apply and remove the resets of an encoded record. Release 0.6 would back them up."""
+    if not has_fields(data) or RESETS_FIELD.encode() not in data:
+        return data
+    record = decode_record(data)
+    siblings = tuple(with_field(each, RESETS_FIELD, b"") for each in reconciled(record.siblings))
     return encode_record(msgspec.structs.replace(record, siblings=siblings))
 
 

@@ -52,6 +52,8 @@ PATH_SEPARATOR = "\0"
 PARTS_MAX = 8
 """Maximum number of per-actor parts that a state can have before `TypeState.folded` combines
 them."""
+ASSIGNING_ACTOR = 0
+"""The reserved actor id under which a cache assigns a value to a counter."""
 EXPIRY_ACTOR = 2
 """The reserved actor id whose part has no entries, and stores `TypeState.expired_ms` as the time
 that it has seen. Every release keeps the higher time in a merge. Nodes use random 64-bit ids."""
@@ -111,6 +113,11 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     members: dict[str, dict[bytes, int]] = {}
     values: dict[str, tuple[int, bytes]] = {}
     flags: dict[str, tuple[int, bool]] = {}
+
+    @property
+    def has_entries(self) -> bool:
+        """Whether the part contributes anything to the value."""
+        return bool(self.amounts or self.members or self.values or self.flags)
 
     @property
     def by_type(self) -> tuple[tuple[str, Collection[str]], ...]:

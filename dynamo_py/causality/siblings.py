@@ -82,6 +82,10 @@ EXPIRY_FIELD = ":expiry"
 unless the write restores a backup."""
 TIMES_FIELD = ":times"
 """Name of the sibling field that stores the times of `dynamo_py.causality.field_times`."""
+RESETS_FIELD = ":resets"
+"""Name of the sibling field that stores the resets of `dynamo_py.causality.resets`."""
+NODE_FIELDS = (EXPIRY_FIELD, RESETS_FIELD)
+"""The fields that nodes maintain, and that are not part of a value."""
 DORMANT = b"\0"
 """Suffix of a *dormant* stamp, which only backups and restores read. In a merge, it counts as no
 stamp, also on nodes of release 0.4. See `with_dormant_stamp`."""
@@ -166,7 +170,7 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
     @property
     def value_fields(self) -> dict[str, bytes]:
-        """The named fields that belong to the value, which excludes the expiry stamp."""
+        """The named fields that belong to the value, which excludes the `NODE_FIELDS`."""
         return {}
 
     def is_value_at(self, now_ms: int) -> bool:
@@ -198,7 +202,7 @@ class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fi
     @property
     def value_fields(self) -> dict[str, bytes]:
         """See `Sibling.value_fields`."""
-        return {name: content for name, content in self.fields if name != EXPIRY_FIELD}
+        return {name: content for name, content in self.fields if name not in NODE_FIELDS}
 
 
 class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -531,21 +535,29 @@ def with_fields(sibling: Sibling, fields: Mapping[str, bytes]) -> Sibling:
     return SiblingWithFields(*known, tuple(sorted(fields.items())))  # type: ignore[call-arg]
 
 
+def with_field(sibling: Sibling, name: str, content: bytes) -> Sibling:
+    """Return a copy of ``sibling`` with one field replaced. Empty ``content`` removes the field."""
+    fields = dict(sibling.fields) if type(sibling) is SiblingWithFields else {}
+    fields[name] = content
+    if not content:
+        del fields[name]
+    return with_fields(sibling, fields)
+
+
 def with_expiry(sibling: Sibling, expires_ms: int, stamp: ExpiryStamp) -> Sibling:
     """Return a copy of ``sibling`` with another expiry time and its stamp."""
     changed = msgspec.structs.replace(sibling, expires_ms=expires_ms)
-    return with_fields(changed, {**sibling.value_fields, EXPIRY_FIELD: stamp.encode()})
+    return with_field(changed, EXPIRY_FIELD, stamp.encode())
 
 
 def with_dormant_stamp(sibling: Sibling) -> Sibling:
     """Return a copy of ``sibling`` that takes no expiry time from other versions in a merge."""
-    dormant = sibling.expiry_stamp.encode() + DORMANT
-    return with_fields(sibling, {**sibling.value_fields, EXPIRY_FIELD: dormant})
+    return with_field(sibling, EXPIRY_FIELD, sibling.expiry_stamp.encode() + DORMANT)
 
 
 def without_stamp(sibling: Sibling) -> Sibling:
     """Return ``sibling`` without its expiry stamp."""
-    return with_fields(sibling, sibling.value_fields)
+    return with_field(sibling, EXPIRY_FIELD, b"")
 
 
 def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:

@@ -10,6 +10,8 @@ feed, backups and restores all call that function, so they cannot disagree. It a
    (`TypeState.expired_ms`). This node's clock may be behind that node's clock.
 4. Under last-write-wins, only the newest write counts, even if it is a delete or has expired. This
    rule does not apply to a key with a counter, set or map, whose concurrent changes must all count.
+5. A version of a counter, set or map loses the contents that a concurrent delete has seen
+   (`dynamo_py.causality.resets`).
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from dynamo_py.causality.data_types import (
     encode_state,
     merged_state,
 )
+from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import Record, Sibling
 from dynamo_py.errors import ProtocolError
 
@@ -44,9 +47,11 @@ def visible_values(record: Record, now_ms: int, is_last_write_wins: bool) -> tup
 
 def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
     """Return the values at ``now_ms``, oldest first, including the losers of last-write-wins."""
-    values = record.values(now_ms)
     if len(record.siblings) < 2:
-        return values
+        return record.values(now_ms)
+    if (siblings := reconciled(record.siblings)) is not record.siblings:
+        record = replace(record, siblings=siblings)
+    values = record.values(now_ms)
     # Apply rules 2 and 3 to each CRDT type. The empty type stands for plain values.
     for data_type in set(map(data_type_of, values)) - {""}:
         versions = _versions(record, data_type)
@@ -64,7 +69,7 @@ def current_state(
     that a merge with a delayed version removes them.
     """
     versions = _versions(record, data_type)
-    if len(versions) == 1 and versions[0].is_value_at(now_ms):  # The usual case.
+    if len(record.siblings) == len(versions) == 1 and versions[0].is_value_at(now_ms):  # As usual.
         return decode(versions[0].value or b"")
     alive = [each for each in live_values(record, now_ms) if data_type_of(each) == data_type]
     state = merged_state(alive, data_type) if alive else merged_state(versions, data_type).emptied()

@@ -17,6 +17,7 @@ from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import RESULT_SUGGESTIONS, answers
+from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import InvalidRequest, SiblingsFound
 from dynamo_py.value_types import Untyped, V_co
@@ -300,6 +301,8 @@ def fetched(
             decoded = decode(value.value or b"")
             siblings += (Sibling(decoded, written_s, dot_text(value.dot), "", ttl),)
     chosen, are_equal = None, False
+    if len(siblings) < len(values) or (has_siblings and not is_last_write_wins):
+        check_for_undone_delete(key, record, now_ms)
     if len(siblings) < len(values):  # The other values are CRDTs.
         siblings += _merged_by_type(values, now_ms)
     elif is_last_write_wins:

@@ -150,7 +150,8 @@ def test_a_newer_delete_hides_a_plain_value_but_no_crdt():
     for record, exists in ((plain, False), (counted(EMPTY, EU, 1), True)):
         deleted = record.update(NOTHING_SEEN, tombstone)
         assert bool(visible_values(deleted, 10, True)) == exists
-        assert visible_values(deleted, 10, False) == live_values(deleted, 10) == record.siblings
+        assert visible_values(deleted, 10, False) == live_values(deleted, 10)
+        assert [each.value for each in live_values(deleted, 10)] == [record.siblings[0].value]
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import mmh3
 
 from dynamo_py.backup.jobs import open_private
-from dynamo_py.causality.siblings import EXPIRY_FIELD
+from dynamo_py.causality.siblings import NODE_FIELDS
 from dynamo_py.wire.keys import SEPARATOR
 
 ANY_EXPIRY = -1
@@ -70,10 +70,10 @@ class ExpectedKey(NamedTuple):
 
 
 def fingerprint_of(value: bytes, expires_ms: int, fields: Iterable[tuple[str, bytes]]) -> bytes:
-    """Return the `FINGERPRINT` of one value. It does not depend on the value's expiry stamp."""
+    """Return the `FINGERPRINT` of one value. It does not depend on the `NODE_FIELDS`."""
     digest = mmh3.hash_bytes(value)
     for name, content in sorted(fields):
-        if name != EXPIRY_FIELD:
+        if name not in NODE_FIELDS:
             digest = mmh3.hash_bytes(b"%b%b\0%b" % (digest, name.encode(), content))
     return FINGERPRINT.pack(digest, expires_ms)
 

@@ -465,6 +465,8 @@ def _outcomes_of(round_: _Round, outcome: _Outcome) -> list[_Outcome]:
     group = round_.group
     if group is None and isinstance(outcome, QuorumNotMet):
         return [_not_read(outcome, change.put.write.retried) for change in round_.changes]
+    if group is not None and group.is_suspect and isinstance(outcome, Stored):
+        outcome = replace(outcome, degraded=True)  # The counter's new value may be wrong.
     if len(round_.changes) == 1:
         return [outcome]
     if group is None or not group.results:

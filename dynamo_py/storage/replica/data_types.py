@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import reduce
 
 import msgspec
 
@@ -26,9 +27,10 @@ from dynamo_py.causality.data_types import (
     merged_state,
 )
 from dynamo_py.causality.excerpts import excerpt_for, with_excerpt
+from dynamo_py.causality.resets import Resets, is_tracked, merged_resets, reconciled
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
-from dynamo_py.errors import ConditionFailed, InvalidRequest, WrongState
+from dynamo_py.errors import ConditionFailed, InvalidRequest, ProtocolError, WrongState
 from dynamo_py.storage.replica.actors import LatestChange
 from dynamo_py.storage.replica.recent_states import RecentStates
 
@@ -90,6 +92,10 @@ class TypeDraft:
         self._expiries_ms = [sibling.expires_ms for sibling in alive]
         self.expires_ms = NEVER_EXPIRES
         """The expiry time after the last change."""
+        self.resets = merged_resets(held.siblings)
+        """The deletes that the value has taken into account."""
+        if alive and len(held.siblings) > 1 and held.has_expired_value(now_ms):
+            self.resets = self.resets.with_series_ended(later(0, held.timestamp()))
         self._start_from(state)
         self._size_bytes = stored_bytes
         if stored_bytes >= EXCERPT_FROM_BYTES and data_type != COUNTER:
@@ -100,6 +106,9 @@ class TypeDraft:
     def _start_from(self, state: TypeState) -> None:
         self._whole = self._excerpt = self._state = state
         self._omitted_bytes = 0
+        own = state.parts.get(self._actor)
+        self._filled_at = own.seen if own and own.has_entries else 0
+        """The time of the actor's latest change, or 0 if its part is empty."""
 
     def apply(
         self, change: bytes, timestamp: int, expires_ms: int, *, has_default_ttl: bool = False
@@ -128,6 +137,8 @@ class TypeDraft:
                 f" make {size_bytes}: {advice}spread it over several keys"
             )
         self._state, self._changed_at, self._size_bytes = state, now, size_bytes
+        self.resets = self.resets.after_change(self._actor, self._filled_at, now)
+        self._filled_at = now
         self.expires_ms = _expiry_after(
             self._expiries_ms, self.data_type, expires_ms, has_default_ttl=has_default_ttl
         )
@@ -137,6 +148,11 @@ class TypeDraft:
     def is_overgrown(self) -> bool:
         """Whether the value is approaching its size limit, and has counters that it repeats."""
         return self._size_bytes >= OVERGROWN_FROM_BYTES and self._whole.repeats_counters()
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the value may include deleted contents."""
+        return self.resets.is_suspect(self._whole)
 
     @property
     def latest_change(self) -> LatestChange:
@@ -216,6 +232,32 @@ def joined(
     dots = {sibling.dot for sibling in concurrent}
     alive = [sibling for sibling in live_values(held, now_ms) if sibling.dot in dots]
     return encode_state(merged_state(alive, data_type).merge(decode_state(state)))
+
+
+def resets_for_tombstone(held: Record, context: Context) -> Resets | None:
+    """Return the resets for a delete, or None unless ``held`` has exactly the deleted CRDT."""
+    if not (any(map(is_tracked, held.siblings)) and held.vector.descends(context.vector)):
+        return None
+    if any(each.value is not None for each in held.siblings_surviving(context)):
+        return None
+    # Expired versions count too, because their contents may be alive in a concurrent version.
+    states = [each.value or b"" for each in reconciled(held.siblings) if data_type_of(each)]
+    try:
+        deleted = reduce(TypeState.merge, map(decode_state, states), TypeState())
+    except ProtocolError:  # An invalid state must remain deletable.
+        return None
+    return merged_resets(held.siblings).after_delete(deleted)
+
+
+def resets_for_state(
+    held: Record, data_type: str, state: bytes, timestamp: int, now_ms: int
+) -> Resets | None:
+    """Return the resets for a put of a whole CRDT ``state``, or None if a state is invalid."""
+    try:
+        old, new = current_state(held, data_type, now_ms), decode_state(state)
+    except ProtocolError:
+        return None
+    return merged_resets(held.siblings).after_assignment(old, new, timestamp)
 
 
 def reject_sibling_of_data_type(held: Record, context: Context, now_ms: Callable[[], int]) -> None:

@@ -42,7 +42,16 @@ from dynamo_py.causality.attempts import attempt_of, timestamp_of, with_attempt
 from dynamo_py.causality.data_types import DATA_TYPES, END, EXPIRE, TYPE_FIELD
 from dynamo_py.causality.field_times import date_in, dated
 from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.causality.siblings import EXPIRY_FIELD, IF_NOT_EXPIRED, TIMES_FIELD, stamp_in
+from dynamo_py.causality.resets import Resets, encode_resets, merged_resets
+from dynamo_py.causality.siblings import (
+    EXPIRY_FIELD,
+    IF_NOT_EXPIRED,
+    NODE_FIELDS,
+    RESETS_FIELD,
+    TIMES_FIELD,
+    stamp_in,
+    with_field,
+)
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, original_timestamp_of
 from dynamo_py.config import LARGE_VALUE_BYTES, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARNING
 from dynamo_py.errors import (
@@ -64,6 +73,8 @@ from dynamo_py.storage.replica.data_types import (
     joined,
     kept,
     reject_sibling_of_data_type,
+    resets_for_state,
+    resets_for_tombstone,
 )
 from dynamo_py.storage.replica.expiry import (
     check_expiry_change,
@@ -133,15 +144,16 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def value_fields(self) -> dict[str, bytes]:
-        """The fields to store. An expiry stamp that a client has copied from a read is omitted.
+        """The fields to store. The `NODE_FIELDS` that a client has copied from a read are omitted.
 
         A restored value keeps the stamp of its last `expire`, which later restores compare.
         """
+        fields = {name: content for name, content in self.fields.items() if name not in NODE_FIELDS}
         if EXPIRY_FIELD in self.fields and original_timestamp_of(self.write_id):
             stamp = stamp_in(self.fields)
             if stamp.is_change and stamp.timestamp < ORIGINAL_TIMESTAMP_END:
-                return dict(self.fields)
-        return {name: content for name, content in self.fields.items() if name != EXPIRY_FIELD}
+                fields[EXPIRY_FIELD] = self.fields[EXPIRY_FIELD]
+        return fields
 
     @property
     def is_plain(self) -> bool:
@@ -159,6 +171,8 @@ class ChangeGroup(msgspec.Struct, gc=False):
     """For each change, its `Written.amount`, or the error with which it was rejected."""
     last_id: bytes = b""
     """The id of the write to which `Written.context` belongs."""
+    is_suspect: bool = False
+    """Whether the value may include deleted contents."""
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):
@@ -208,6 +222,8 @@ class RecordMaker:
         """Whether this node has been the only member since the process started. If so, metadata
         that only guards against older records is trimmed during each write. A short-lived process
         would exit before the tombstone collector could trim it."""
+        self.stores_resets = False
+        """Whether to store the resets of CRDTs. They need other members, none of them older."""
         self.before_forgetting: Subscribers[[]] = Subscribers()
         """Called before a node that `is_alone` trims or purges a record, or folds a data type."""
         self.retry_window_ms: Callable[[], int] = lambda: 0
@@ -298,10 +314,23 @@ class RecordMaker:
         context = seen.merge(held.context()) if write.is_last_alone else seen
         self._check_sibling_allowed(held, context, write)
         _reject_late_retry(held, write)
-        record, sibling = self._updated(key, held, context, write)
+        resets = self._resets_for(held, context, write) if self.stores_resets else None
+        record, sibling = self._updated(key, held, context, write, resets)
         if write.value is not None and len(record.siblings) >= SIBLINGS_WARNING:
             self.sibling_warnings.note(key, record.writes())
         return record, sibling
+
+    def _resets_for(self, held: Record, context: Context, write: Write) -> Resets | None:
+        """Return the resets for a write that deletes or replaces a CRDT as a whole."""
+        if write.value is None:
+            return resets_for_tombstone(held, context)
+        if TYPE_FIELD not in write.fields:
+            return None
+        if write.data_type == END:
+            return merged_resets(held.siblings)
+        data_type = write.fields[TYPE_FIELD].decode(errors="replace")
+        now = self._clock.after(held.timestamp())
+        return resets_for_state(held, data_type, write.value, now, self._wall_ms())
 
     def _with_conditions(self, held: Record, seen: Context, write: Write) -> Write:
         """Raise `ConditionFailed`, or return ``write`` with the expiry time that it must have."""
@@ -363,7 +392,7 @@ class RecordMaker:
         return held.update(seen, Sibling(dot, None, timestamp, write.write_id, write.retried, 0))
 
     def _updated(
-        self, key: bytes, held: Record, context: Context, write: Write
+        self, key: bytes, held: Record, context: Context, write: Write, resets: Resets | None
     ) -> tuple[Record, Sibling]:
         """Apply ``write`` and its extra siblings to ``held``. Return the record and new sibling."""
         # Records remember superseded writes by timestamp. This write must therefore be newer than
@@ -394,6 +423,8 @@ class RecordMaker:
                 # sibling that has kept them alive.
                 if TIMES_FIELD in each.fields:
                     record = with_overlap_at(record, milliseconds(timestamp))
+            if resets is not None and each is write:
+                sibling = with_field(sibling, RESETS_FIELD, encode_resets(resets))
             record = record.update(context, sibling)
             if first is None:
                 first = sibling
@@ -412,7 +443,8 @@ class RecordMaker:
         # An empty context replaces nothing, whereas None replaces everything that is stored.
         if sent == b"" or write.retried or write.fields or write.data_type or write.siblings:
             return None
-        if write.repeats_delete:
+        # The tombstone of a CRDT needs resets.
+        if write.value is None and (write.repeats_delete or has_fields(copy)):
             return None
         if len(copy) < LARGE_VALUE_BYTES:
             held = decode_record(copy)
@@ -474,7 +506,7 @@ class RecordMaker:
                 results.append(without_frames(error))
         group.results = results
         if draft is not None and applied:
-            group.last_id = next(reversed(applied))
+            group.last_id, group.is_suspect = next(reversed(applied)), draft.is_suspect
             return *self._with_draft(key, held, draft, list(applied.values())), draft.amount()
         for write, result in zip(group.writes, results, strict=True):
             if isinstance(result, int):  # A retry, for which the record is replicated again.
@@ -510,7 +542,8 @@ class RecordMaker:
             timestamp = self._clock.next_after(timestamp)
             attempts.append(attempt_of(timestamp, write.write_id))
         context = Context(context.vector, timestamp, context.seen)
-        record, sibling = self._updated(key, held, context, _with_value_of(draft, last))
+        resets = draft.resets if self.stores_resets else None
+        record, sibling = self._updated(key, held, context, _with_value_of(draft, last), resets)
         if draft.is_overgrown:
             self.growth_warnings.note(key, len(sibling.value or b""))
         if earlier:

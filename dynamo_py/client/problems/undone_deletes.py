@@ -1,0 +1,46 @@
+"""Warns about values that may contain deleted contents, because a change raced with a delete."""
+
+from __future__ import annotations
+
+from dynamo_py.causality import Record
+from dynamo_py.causality.data_types import data_type_of, merged_state
+from dynamo_py.causality.resets import merged_resets
+from dynamo_py.causality.visibility import live_values
+from dynamo_py.causality.write_ids import CHANGE
+from dynamo_py.runtime.observability.log import get_logger
+
+INTERVAL_MS = 60_000
+"""Length of the intervals in which a process logs one line for each kind of value."""
+
+log = get_logger("dynamo_py.client.problems.undone_deletes")
+_logged: dict[str, int] = {}
+"""The interval of the latest line for each kind of value."""
+
+
+def check_for_undone_delete(key: str | bytes, record: Record, now_ms: int) -> None:
+    """Log a warning if the values of ``record`` may contain deleted contents."""
+    kind = _suspect_kind(record, now_ms)
+    if kind and _logged.get(kind) != now_ms // INTERVAL_MS:
+        _logged[kind] = now_ms // INTERVAL_MS
+        log.warning(
+            "a value was changed while it was being deleted, and may include deleted contents:"
+            " check it, or delete it again",
+            key=key,
+            kind=kind,
+        )
+
+
+def _suspect_kind(record: Record, now_ms: int) -> str:
+    """Return the suspect value's data type, "update" for a plain value, or "" if there is none."""
+    resets = merged_resets(record.siblings)
+    has_tombstone = len(record.siblings) > 1 and any(s.value is None for s in record.siblings)
+    if not (has_tombstone or resets.has_suspects):
+        return ""
+    values = live_values(record, now_ms)
+    for value in values:
+        if kind := data_type_of(value):
+            if resets.is_suspect(merged_state(values, kind)):
+                return kind
+        elif has_tombstone and value.write_id.endswith(CHANGE):
+            return "update"
+    return ""

@@ -1,0 +1,218 @@
+"""A CRDT has exactly the changes that no delete has seen, or it is marked as suspect.
+
+Three replicas write and exchange records at random. A naive model remembers which additions each
+replica has heard of, and which of them a delete has seen.
+"""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from dynamo_py.caches.numbers import HeldValue
+from dynamo_py.causality import EMPTY, HybridClock, Minter, decode_record, encode_record
+from dynamo_py.causality.codec import without_resets
+from dynamo_py.causality.data_types import (
+    TYPE_FIELD,
+    Operation,
+    encode_change,
+    encode_state,
+    merged_state,
+)
+from dynamo_py.causality.resets import IDLE_ACTORS_MAX, merged_resets
+from dynamo_py.causality.siblings import RESETS_FIELD
+from dynamo_py.causality.visibility import live_values
+from dynamo_py.storage.replica.writes import RecordMaker, Write
+
+EVENTS = 30
+"""Event number n adds 4**n, so a total shows how often each event counts."""
+TTL_MS = 60
+
+
+class World:
+    def __init__(self, seed, kind):
+        self.random, self.kind, self.now_ms = random.Random(seed), kind, 1_000_000
+        self.numbers = iter(range(10_000))
+        self.replicas = [Replica(self) for _ in range(3)]
+
+
+class Replica:
+    def __init__(self, world):
+        self.world, self.record = world, EMPTY
+        self.heard, self.deleted, self.replaced = set(), set(), set()
+        self.restart()
+
+    def restart(self):
+        def wall_ms():
+            return self.world.now_ms
+
+        self.maker = RecordMaker(
+            Minter(self.world.random),
+            HybridClock(wall_ms),
+            wall_ms=wall_ms,
+            before_fields=lambda: None,
+            may_hold_hints=lambda: False,
+        )
+        self.maker.stores_resets = True
+
+    def write(self, context, value, expires_ms=0, **options):
+        self.world.now_ms += 10
+        write = Write(context, value, self.world.random.randbytes(16), False, expires_ms, **options)
+        stored = encode_record(self.record) if self.record.siblings else None
+        self.record = decode_record(self.maker.after(0, b"k", stored, write, None).encoded)
+
+    def add(self, *, expires=False):
+        number, kind = next(self.world.numbers), self.world.kind
+        name = f"field {number % 2}" if kind == "map" else ""
+        change = Operation(amounts={name: 4 ** (number % EVENTS)})
+        if kind == "set":
+            change = Operation(added={"": (b"%d" % number,)})
+        expires_ms = self.world.now_ms + TTL_MS if expires else 0
+        self.write(b"", encode_change(change), expires_ms, data_type=kind)
+        self.heard.add(number)
+
+    def delete(self, reader=None):
+        """Delete the versions that a client has read from ``reader``."""
+        reader = reader or self
+        if reader.record.siblings:
+            self.write(reader.record.context(), None)
+            self.deleted |= reader.heard | reader.deleted
+
+    def assign(self):
+        number = next(self.world.numbers)
+        held = HeldValue(self.record, self.world.now_ms)
+        state = encode_state(held.assigned(4**number))
+        options = {"fields": {TYPE_FIELD: b"counter"}, "replaces_states": True}
+        self.write(self.record.context(), state, is_last_alone=True, **options)
+        self.replaced |= {*self.heard, number}
+        self.heard.add(number)
+
+    def receive(self, other):
+        self.record = self.record.merge(other.record)
+        self.heard |= other.heard
+        self.deleted |= other.deleted
+        self.replaced |= other.replaced
+
+    @property
+    def state(self):
+        return merged_state(live_values(self.record, self.world.now_ms), self.world.kind)
+
+    @property
+    def is_suspect(self):
+        return merged_resets(self.record.siblings).is_suspect(self.state)
+
+    @property
+    def counted(self):
+        """The events in the value, or None if the value is no sum of distinct events."""
+        if self.world.kind == "set":
+            return set(map(int, self.state.members()))
+        total = sum(self.state.amount(name) for name in ("", "field 0", "field 1"))
+        numbers = {number for number in range(EVENTS) if total >> 2 * number & 1}
+        return numbers if total == sum(4**number for number in numbers) else None
+
+
+def steps_of(seed, kind, extra=lambda world, one, other: one.add()):
+    """Yield the replica that each step of a random history has changed."""
+    world = World(seed, kind)
+    for _ in range(EVENTS):
+        one, other = world.random.sample(world.replicas, 2)
+        step = world.random.choices(["add", "delete", "restart", "extra"], [5, 2, 0.3, 1])[0]
+        if step == "extra":
+            extra(world, one, other)
+        else:
+            getattr(one, step)()
+        yield one
+        while world.random.random() < 0.5:
+            one, other = world.random.sample(world.replicas, 2)
+            one.receive(other)
+            yield one
+
+
+@pytest.mark.parametrize("kind", ["counter", "set"])
+def test_a_counter_or_set_has_exactly_the_additions_that_no_delete_has_seen(kind):
+    for seed in range(60):
+        for replica in steps_of(seed, kind):
+            assert replica.counted == replica.heard - replica.deleted, seed
+            assert not replica.is_suspect, seed
+
+
+def delete_elsewhere(world, one, other):
+    one.delete(reader=other)
+
+
+def as_an_older_release(world, one, other):
+    one.maker.stores_resets = False
+    one.delete()
+    one.maker.stores_resets = True
+
+
+@pytest.mark.parametrize("kind", ["counter", "set", "map"])
+@pytest.mark.parametrize("extra", [delete_elsewhere, as_an_older_release])
+def test_no_addition_is_lost_and_deleted_ones_return_only_in_a_suspect_value(kind, extra):
+    outcomes = set()
+    for seed in range(40):
+        for replica in steps_of(seed, kind, extra):
+            alive = replica.heard - replica.deleted
+            assert replica.counted >= alive, seed
+            assert replica.counted == alive or replica.is_suspect, seed
+            outcomes.add(replica.counted == alive)
+    assert outcomes == {True, False}
+
+
+def test_an_assignment_never_gives_a_wrong_total_without_a_suspicion():
+    for seed in (*range(50), 138, 1056):
+        for replica in steps_of(seed, "counter", lambda world, one, other: one.assign()):
+            if not replica.is_suspect:
+                alive = replica.heard - replica.deleted
+                assert replica.counted is not None, seed
+                assert alive - replica.replaced <= replica.counted <= alive, seed
+
+
+def test_an_expiry_never_makes_a_delete_subtract_too_much():
+    for seed in (*range(50), 962, 1717):
+        for replica in steps_of(seed, "counter", lambda world, one, other: one.add(expires=True)):
+            assert replica.counted is not None or replica.is_suspect, seed
+
+
+def test_a_delete_without_a_race_ends_the_suspicion():
+    one, other, _ = World(0, "map").replicas
+    one.add()
+    other.receive(one)
+    other.delete()
+    one.add()
+    one.add()
+    one.receive(other)
+    one.add()
+    assert one.is_suspect
+    one.delete()
+    one.add()
+    assert (one.counted, one.is_suspect) == ({4}, False)
+
+
+def test_a_key_that_is_deleted_again_and_again_keeps_few_resets():
+    one, *_ = World(0, "set").replicas
+    for _ in range(3 * IDLE_ACTORS_MAX):
+        one.restart()
+        one.add()
+        one.delete()
+    assert len(merged_resets(one.record.siblings).actors) == IDLE_ACTORS_MAX + 1
+
+
+def test_a_tombstone_keeps_neither_members_nor_the_names_of_fields():
+    one, *_ = World(0, "map").replicas
+    one.add()
+    one.delete()
+    assert b"field" not in encode_record(one.record)
+
+
+def test_an_older_client_gets_the_corrected_value_without_the_resets():
+    one, other, _ = World(0, "counter").replicas
+    one.add()
+    other.receive(one)
+    other.delete()
+    one.add()
+    one.receive(other)
+    sent = without_resets(encode_record(one.record))
+    assert RESETS_FIELD.encode() not in sent
+    assert merged_state(decode_record(sent).siblings, "counter").amount() == 4
