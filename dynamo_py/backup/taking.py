@@ -51,7 +51,6 @@ from dynamo_py.client.scans.partition_walk import PartitionWalk, Positions, Walk
 from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.wire.client.cuts import OUTSIDE_HOME
 from dynamo_py.wire.client.values import Quorum, Scan
 
 READERS = 3
@@ -304,7 +303,11 @@ class RecordCopier:
                 " unfinished"
             )
         if self.cut.is_outside_home and self.cut.has_transactions:
-            return OUTSIDE_HOME
+            return (
+                "outside the home region, or while it moves, strong buckets may have half of a"
+                " transaction, and the cluster either uses transactions or could not reach the home"
+                " to rule them out; connect to the home region"
+            )
         return "too few replicas had caught up" if self.is_degraded else ""
 
     # --- reading ----------------------------------------------------------------------------------

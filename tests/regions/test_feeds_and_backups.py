@@ -69,11 +69,11 @@ async def test_an_isolated_minority_backs_up_and_restores(sim, eu, us, place):
     await bucket.put("one", b"1")
     with trio.fail_after(5):
         full = await back_up(place, us)
-        assert full.cut
+        assert "could not reach the home" in full.cut_problem
         assert full.keys == {"b": 1, "strong/s": 1}
         await bucket.put("two", b"2")
         added = await add_increment(place, us)
-        assert added.cut
+        assert added.cut_problem == full.cut_problem
         assert not added.increment.copied
         assert (await read_all(us.bucket("strong/s")))[0] == [("k", b"v")]
         await bucket.delete("two")

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.cluster.view import ClusterView
+from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import (
     DynamoError,
     InvalidRequest,
@@ -79,6 +79,8 @@ LAG_PROBE_S = 0.005
 """Duration of a sleep whose late end shows that other tasks keep this node busy."""
 SETTLING_ROUND_S = 2.0
 """Timeout for a round after the pause."""
+HOME_S = 2.0
+"""How long a cut outside the home region waits to hear whether the home has run transactions."""
 OPENING_SHARE = 0.9
 """The share of its time for which a snapshot waits, so that its error still reaches the client."""
 FORWARD_SHARE, FORWARD_S_MAX = 0.6, 5.0
@@ -226,19 +228,66 @@ class CutCoordinator:
         try:
             taken = await self._ask(view, ready, take)
             _check_majorities(view, taken, may_be_held=cut.guards_transactions and not take.holders)
-            has_transactions = any(each.has_transactions for each in taken.values())
-            if is_outside_home and has_transactions and not order.may_split_transactions:
-                # A client of release 0.4 then takes a backup that does not call itself a cut.
-                raise WrongState(OUTSIDE_HOME, outcome="not_applied")
             # A late node must not be confirmed, because its snapshot may follow the pause.
             confirmed = await self._ask(view, taken, ConfirmSnapshot(take.cut))
             _check_majorities(view, confirmed)
+            has_transactions = any(each.has_transactions for each in taken.values())
+            if is_outside_home and not has_transactions:
+                has_transactions = await self._may_have_transactions(view, confirmed)
+            if is_outside_home and has_transactions and not order.may_split_transactions:
+                # A client of release 0.4 then takes a backup that does not call itself a cut.
+                raise WrongState(OUTSIDE_HOME, outcome="not_applied")
             kept = await self._settle(view, cut, order, confirmed) if take.holders else taken
             unused -= kept.keys()
         finally:
             self._tell(view, unused, KeepSnapshot(take.cut, order.user, keeps=False))
         reply = TakenCut(take.cut, cut.time_ms, is_outside_home, has_transactions)
-        return reply, _counted(view, kept)
+        return reply, _counted(view.placement, kept)
+
+    async def _may_have_transactions(self, view: ClusterView, confirmed: _Replies) -> bool:
+        """Return whether a cut outside the home may have a write of a transaction.
+
+        Such a write can arrive before the news that transactions are in use. But by then, a
+        majority of some partition's primaries in the home has stored an intent, and remembers
+        that. So after the snapshots, a majority of every partition can rule transactions out.
+        """
+        probes = dict.fromkeys(confirmed, ProbeSnapshot("", seeks_strong_keys=True))
+        local = await self._rounds(view, confirmed, SETTLING_ROUND_S).ask(probes, SnapshotStatus)
+        if len(local) == len(confirmed) and not any(at.has_strong_keys for at in local.values()):
+            return False
+        term = view.regions.home_state.term.version
+        # A move fences a majority in every region, so the cut's nodes know of all earlier moves.
+        if any(at.has_transactions or at.home_term > term for at in confirmed.values()):
+            return True
+        # The cluster's state does not list the former homes, so after a move it may be any region.
+        homes = set(view.regions.filled if term else [view.regions.home]) - {view.region}
+        with trio.move_on_after(HOME_S):
+            for region in sorted(homes):
+                if not await self._rules_out_transactions(view, region):
+                    return True
+            return False
+        return True
+
+    async def _rules_out_transactions(self, view: ClusterView, region: str) -> bool:
+        """Return whether a majority of each partition in another region knows of no transaction."""
+        placement = view.placement_in(region)
+        nodes = view.up.intersection(placement.bitmaps)
+        probe = ProbeSnapshot("", is_all_strong=True)
+        send, receive = trio.open_memory_channel[tuple[bytes, Message | DynamoError]](len(nodes))
+
+        def on_reply(node: bytes, reply: Message | DynamoError) -> None:
+            send.send_nowait((node, reply))
+
+        for node in sorted(nodes):
+            self._peers.ask(view, node, probe, wait_s=HOME_S, on_reply=partial(on_reply, node))
+        replies: _Replies = {}
+        for _ in nodes:
+            node, reply = await receive.receive()
+            if isinstance(reply, SnapshotStatus):
+                replies[node] = reply
+                if _has_majorities(placement, replies):
+                    return not any(each.has_transactions for each in replies.values())
+        return False
 
     async def _probe(self, view: ClusterView, order: _CutOrder) -> tuple[CutId, _Replies]:
         """Return the id of the new cut, and the nodes that will take part."""
@@ -270,7 +319,7 @@ class CutCoordinator:
         """Make the confirmed snapshots readable, and return their nodes' last replies."""
         # A backup also reads the snapshots that lack hinted writes, for their other records.
         placed = {node: view.placement.bitmaps.get(node, 0) for node in confirmed}
-        kept = _counted(view, confirmed) if order.is_exact else placed
+        kept = _counted(view.placement, confirmed) if order.is_exact else placed
         rounds = self._rounds(view, confirmed, SETTLING_ROUND_S)
         settlement = CutSettlement(cut, kept, rounds, self._get_all, self._clock.monotonic)
         settled = await settlement.settle(
@@ -340,25 +389,29 @@ def _keep_request(cut: bytes, user: str, *, keeps: bool) -> KeepSnapshot:
     return KeepSnapshot(cut, user, keeps)
 
 
-def _counted(view: ClusterView, replies: Mapping[bytes, SnapshotStatus]) -> dict[bytes, int]:
+def _counted(placement: Placement, replies: Mapping[bytes, SnapshotStatus]) -> dict[bytes, int]:
     """Return, for each node, a bitmap of the partitions that it can contribute to the cut."""
     counted = {}
     for node, reply in replies.items():
         # A node sends a list while any member runs an older release, and otherwise a bitmap.
         reported = bitmap_of(reply.partitions) | decode_bitmap(reply.bitmap)
-        counted[node] = reported & view.placement.bitmaps.get(node, 0)
+        counted[node] = reported & placement.bitmaps.get(node, 0)
     return counted
 
 
-def _without_majority(view: ClusterView, counted: Mapping[bytes, int]) -> int:
+def _without_majority(placement: Placement, counted: Mapping[bytes, int]) -> int:
     """Return a bitmap of the partitions to which too few nodes contribute."""
-    enough = in_at_least(majority(view.ring.replicas_in_force), counted.values())
-    return bitmap_of(range(view.ring.partitions)) & ~enough
+    enough = in_at_least(majority(placement.ring.replicas_in_force), counted.values())
+    return bitmap_of(range(placement.ring.partitions)) & ~enough
+
+
+def _has_majorities(placement: Placement, replies: _Replies) -> bool:
+    return not _without_majority(placement, _counted(placement, replies))
 
 
 def _can_take_exact_cut(view: ClusterView, replies: _Replies) -> bool:
     able = {node: status for node, status in replies.items() if status.can_settle}
-    return not _without_majority(view, _counted(view, able))
+    return _has_majorities(view.placement, able)
 
 
 def _check_majorities(
@@ -371,8 +424,8 @@ def _check_majorities(
     for reply in replies.values():
         if reply.refusal:
             raise Overloaded(f"{reply.refusal}; try again later", outcome="not_applied")
-    counted = _counted(view, replies)
-    if lacking := _without_majority(view, counted):
+    counted = _counted(view.placement, replies)
+    if lacking := _without_majority(view.placement, counted):
         # The error describes only the first partition that lacks a majority.
         partition = lowest_of(lacking, 0)
         primaries = view.route(partition).primaries

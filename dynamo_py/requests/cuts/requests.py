@@ -21,7 +21,7 @@ from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.storage import overlay
-from dynamo_py.storage.engine import ALL_KEYS, KeyAddress, RowPage, Space
+from dynamo_py.storage.engine import ALL_KEYS, KeyAddress, RowPage, Space, with_prefix
 from dynamo_py.storage.replica.paging import ROWS_MAX, keys_of
 from dynamo_py.storage.replica.snapshots import CutSnapshot, PartitionSnapshot
 from dynamo_py.storage.replica.stored_copies import StoredCopies
@@ -145,7 +145,18 @@ class SnapshotRequests:
         if asked.exact_nonce:
             self._probed.append(asked.exact_nonce)
         account = PauseAccount(asked.user, is_exact=bool(asked.exact_nonce))
-        reply(self._status(partitions, self._refusal(account)))
+        status = self._status(partitions, self._refusal(account))
+        reply(replace(status, has_strong_keys=asked.seeks_strong_keys and self._has_strong_keys()))
+
+    def _has_strong_keys(self) -> bool:
+        """Return whether an in-sync replica has a strong record. An unreadable replica counts."""
+        candidates = self._replica.occupancy.candidates(STRONG_KEYS)
+        partitions = members_of(self._in_sync_replicas.voting_bitmap() & candidates)
+        pages = (self._replica.scan(at, b"", 1, with_prefix(STRONG_KEYS)) for at in partitions)
+        try:
+            return any(page.rows or page.damaged_keys for page in pages)
+        except (Damaged, StorageError):
+            return True
 
     def _take(self, asked: TakeSnapshot, reply: OnReply) -> None:
         """Take this node's snapshot, and delay its replies until the cut is confirmed."""
@@ -338,9 +349,14 @@ class SnapshotRequests:
 
     def _status(self, partitions: int, refusal: str) -> SnapshotStatus:
         has_transactions = self._copies.has_transactions or self._view().members.has_transactions
-        now = self._log.clock.now()
         status = SnapshotStatus(
-            [], now, refusal, has_transactions, can_settle=True, now_ms=self._wall_ms()
+            [],
+            self._log.clock.now(),
+            refusal,
+            has_transactions,
+            can_settle=True,
+            now_ms=self._wall_ms(),
+            home_term=self._view().regions.home_state.term.version,
         )
         if self._view().members_known_to_lack(LEVEL_WITH_ARCS):
             return replace(status, partitions=list(members_of(partitions)))

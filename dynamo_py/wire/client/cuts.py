@@ -35,7 +35,7 @@ class TakenCut(Message, frozen=True):
     """Whether the cut reads strong keys from replicas outside their home region. These replicas are
     updated asynchronously, so the cut may contain only some writes of a transaction."""
     has_transactions: bool = False
-    """Whether the cluster has ever run a transaction."""
+    """Whether the cluster has ever run a transaction, or an unreachable home may have."""
 
 
 @request(165, changes_state=True, needs=read_of("prefixes"), since=3, fields_before=(1, 1, 1, 1))

@@ -14,7 +14,7 @@ from dynamo_py.wire.client.changes import Stamp
 from dynamo_py.wire.messages import Counter, Message, Request, message, node_request
 
 
-@message(170, since=3, fields_before=(3, 3, 3, 3, 5))
+@message(170, since=3, fields_before=(3, 3, 3, 3, 5, 8))
 class SnapshotStatus(Message, frozen=True):
     """The reply to all requests about snapshots.
 
@@ -40,9 +40,14 @@ class SnapshotStatus(Message, frozen=True):
     unsettled: tuple[tuple[Counter, bytes], ...] = ()
     """In the reply to `ConfirmSnapshot`, the partition and the routing key of each strong key that
     was being written during the cut."""
+    has_strong_keys: bool = False
+    """In the reply to a probe with ``seeks_strong_keys``, whether an in-sync replica of the node
+    has a strong key or its tombstone."""
+    home_term: Counter = 0
+    """The version of the latest term of the home region that the node knows to have started."""
 
 
-@node_request(169, changes_state=False, since=3, fields_before=(1, 1, 1, 1, 2))
+@node_request(169, changes_state=False, since=3, fields_before=(1, 1, 1, 1, 2, 4))
 class ProbeSnapshot(Request[SnapshotStatus], frozen=True):
     """Ask whether the receiving node could take a snapshot now."""
 
@@ -55,6 +60,8 @@ class ProbeSnapshot(Request[SnapshotStatus], frozen=True):
     """The start of the cut's id if the cut is for `OpenSnapshot`, and otherwise empty."""
     is_all_strong: bool = False
     """Whether the cut has only strong keys, so that pending hints do not matter."""
+    seeks_strong_keys: bool = False
+    """Whether the node should read its replicas, in order to set ``has_strong_keys``."""
 
 
 @node_request(171, changes_state=True, since=3, fields_before=(3, 3, 3, 3, 3))
