@@ -80,6 +80,7 @@ class _Model:
 
     def __init__(self, model: object) -> None:
         self._name = model.__name__ if isinstance(model, type) else excerpt(model)
+        self._full_name = repr(model)
         try:
             self._converters = Converters(model)
             prepare_classes(model)
@@ -196,7 +197,9 @@ class _Model:
         def round_trip(stored: bytes) -> bytes:
             return with_mark(dump(self._complete(self._load(stored))), form)
 
-        kept = with_unknown_fields(data, replaced, round_trip, are_read_alike, self._aliases, moves)
+        kept = with_unknown_fields(
+            data, replaced, round_trip, are_read_alike, self._aliases, moves, self._full_name
+        )
         return data if kept is data else with_mark(kept, form)
 
     def digests(self, value: Any) -> Digests | None:

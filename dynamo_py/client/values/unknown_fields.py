@@ -8,6 +8,7 @@ A field is *unknown* if it disappears when the stored JSON is converted to the m
 A list element has no name by which to find it again. `_Matching` lists the ways to recognize it.
 An element that is not recognized loses its unknown fields, with a warning. The update fails only if
 a new object in the element's place may or may not be its edited copy (see `replacements`).
+`guesses` reports the matches that could be wrong.
 
 Throughout this module, ``old`` is a part of the stored JSON, ``known`` is that part after the
 conversion, and ``new`` is a part of the JSON that the update writes.
@@ -26,8 +27,9 @@ import msgspec
 
 from dynamo_py.client.values.differences import unordered
 from dynamo_py.client.values.exact_numbers import parse_exactly
+from dynamo_py.client.values.guesses import Candidate, guess_log, guessed_fields
 from dynamo_py.client.values.origins import Move, part_at
-from dynamo_py.client.values.replacements import replacements, texts_of
+from dynamo_py.client.values.replacements import ID, replacements
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.observability.printable import excerpt
@@ -130,6 +132,10 @@ class _Order:
         """Return a key that ignores an element's generated fields and the order of its lists."""
         return _format(unordered(_without(self._generated_names, element)))
 
+    def fixed_fields(self, element: dict[str, Any]) -> dict[str, Any]:
+        """Return an object without its generated fields."""
+        return {name: element[name] for name in element.keys() - self._generated_names}
+
     def index_of(self, known: Any, group: list[Any]) -> int | None:
         """Return the index of the element in the group of ``known`` that has the same data."""
         for is_same in (self._matches, self._can_replace):  # The cheaper test comes first.
@@ -226,6 +232,7 @@ def with_unknown_fields(
     are_read_alike: Callable[[bytes, bytes], bool],
     aliases: Mapping[str, str],
     moves: Callable[[], Iterable[Move]] | None,
+    model: str,
 ) -> bytes:
     """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
@@ -233,6 +240,7 @@ def with_unknown_fields(
     converts JSON to the model and back. ``are_read_alike`` tests whether the model reads the same
     instance from two documents. ``aliases`` has the Python name for each alias in the model.
     ``moves`` returns the result of `Origins.moves`, if ``data`` was derived from an instance.
+    ``model`` is the model's full name.
 
     Raises `InvalidRequest` if a list element with unknown fields was replaced by an object that may
     or may not be its edited copy. That requires ``moves``.
@@ -247,8 +255,10 @@ def with_unknown_fields(
         matchings = []
         for old, known in pairs:
             matching = _Matching(_Order(old, known, rewrite, are_read_alike), aliases)
-            # With siblings, the paths refer to the resolver's result, and not to a stored value.
-            matching.match(new, moves() if moves and len(replaced) == 1 else ())
+            if len(replaced) == 1:
+                matching.match(new, moves() if moves else ())
+            else:  # The paths refer to the resolver's result, and not to a stored value.
+                matching.match_sibling(new)
             matchings.append(matching)
     except ValueError:
         log.warning("an update cannot keep unknown fields of a value that is not standard JSON")
@@ -256,9 +266,8 @@ def with_unknown_fields(
     _refuse_ambiguous(set().union(*(each.ambiguous for each in matchings)))
     if lost := set().union(*(each.lost for each in matchings)):
         _warn_of_loss(lost)
-    if guessed := set().union(*(each.guessed for each in matchings)):
-        event = "an update keeps unknown fields in a copy that may be of another list element"
-        log.warning(event, fields=",".join(sorted(guessed)))
+    without_unknown = set(replaced).difference(old for old, _ in pairs)
+    guess_log(model).check(partial(_Matching.guessed, matchings, new, without_unknown))
     unknown = [field for each in matchings for field in each.unknown]
     if not unknown:
         return data
@@ -337,8 +346,16 @@ class _Matching:
         """The names of the unknown fields whose objects may still exist, but were not found."""
         self.ambiguous: set[str] = set()
         """The names of the unknown fields that may or may not belong to a new element."""
-        self.guessed: set[str] = set()
-        """The names of the unknown fields that were kept in a copy of one of several lookalikes."""
+        self._maybe_lost: set[str] = set()
+        """Like `lost`, if each possible copy has other fields, or belongs to another object."""
+        self._stored: dict[int, tuple[dict[str, Any], dict[str, Any]]] = {}
+        """The ``old`` and ``known`` form of each object that was visited, by `id` of ``known``."""
+        self._copied: set[int] = set()
+        """The `id` of the ``known`` form of each part that was matched with a copy."""
+        self._maybe_copied: set[int] = set()
+        """The `id` of each ``known`` object in such a part, or in a sibling."""
+        self._edited: list[dict[str, Any]] = []
+        """The objects in the new document that were taken for edited copies, and have no id."""
         self._departed: deque[_Departed] = deque()
         self._traced: set[int] = set()
         """The `id` of the ``known`` form of each element whose Python object was followed."""
@@ -377,6 +394,41 @@ class _Matching:
         if any(_names_in(before) - _names_in(read) for before, read in self._departed):
             self._follow_moves()
 
+    def match_sibling(self, new: Any) -> None:
+        """Like `match`, for one of several siblings that a resolver has merged."""
+        self._maybe_copied.update(map(id, _objects_in(self._order.document)))
+        self.match(new, ())
+
+    @staticmethod
+    def guessed(matchings: Sequence[_Matching], new: Any, others: Iterable[bytes]) -> set[str]:
+        """Return the names of the unknown fields that a wrong match may have lost or misplaced.
+
+        ``others`` are the siblings that have no matching, because they have no unknown fields.
+        """
+        names = set().union(*(each._maybe_lost for each in matchings))
+        if any(each._copied for each in matchings):
+            found = set().union(*(each._paired - set(map(id, each._edited)) for each in matchings))
+            maybe_new = [each for each in _objects_in(new) if id(each) not in found]
+            siblings = [list(each._candidates(maybe_new)) for each in matchings]
+            for other in others:
+                with suppress(ValueError):  # It is not standard JSON.
+                    siblings.append(list(map(Candidate, _objects_in(parse_exactly(other)))))
+            names |= guessed_fields(siblings)
+        return {name for name in names if any(each._is_ignored(name) for each in matchings)}
+
+    def _candidates(self, maybe_new: list[dict[str, Any]]) -> Iterator[Candidate]:
+        for each in (*_objects_in(self._order.document), *maybe_new):
+            unknown = self._unknown_in(*self._stored.get(id(each), (each, each)))
+            fields = frozenset((name, _format(owner[name])) for owner, name in unknown)
+            yield Candidate(self._order.fixed_fields(each), fields, id(each) in self._copied)
+
+    def _is_ignored(self, name: str) -> bool:
+        """Return whether ``name`` is an unknown field that the model does not even read."""
+        for old, known in self._stored.values():
+            if name in old and name not in known:
+                return self._order.is_ignored(old, name)
+        return False
+
     def _unmatched_in(self, parts: list[Any]) -> list[dict[str, Any]]:
         """Return the objects in ``parts`` of the new document that are not matched yet."""
         objects = {id(each): each for each in _objects_in(parts)}
@@ -390,6 +442,7 @@ class _Matching:
         """Match a part with the part ``new``, and collect its unknown fields at any depth."""
         if type(old) is type(known) is type(new) is dict:
             self._paired.add(id(new))
+            self._stored[id(known)] = old, known
             # The model also reads a field that was stored by name, but writes it under its alias.
             names = {alias: self._aliases.get(alias) for alias in known if alias not in old}
             old = old | {alias: old[name] for alias, name in names.items() if name in old}
@@ -452,10 +505,17 @@ class _Matching:
         matches = self._matches(elements, new)
         if len(matches) < len(elements):
             elements = self._without_unclear_twins(elements, matches)
-            self._note_lookalikes(elements, matches)
-            matches |= {index: index for index in self._copies(elements, new, matches)}
+            for index in list(self._copies(elements, new, matches)):
+                matches[index] = index
+                if type(new[index]) is dict and new[index].get(ID) is None:
+                    self._edited.append(new[index])
+        is_changed = [read for _, read in elements] != new
         for index, (before, read) in enumerate(elements):
             if index in matches:
+                # The elements of a set cannot be traced, so an unchanged set counts as untouched.
+                may_be_copy = id(read) in self._traced or id(read) in self._maybe_copied
+                if (is_changed or may_be_copy) and id(new[matches[index]]) not in self._claimed:
+                    self._note_copy(read)
                 self._pair(before, read, new[matches[index]], has_moved=has_moved)
             # An object that is now in several places keeps its fields in each of them.
             successors = self._successors.get(id(read), ())
@@ -505,17 +565,10 @@ class _Matching:
                     elements[i] = read, read
         return elements
 
-    def _note_lookalikes(self, elements: list[tuple[Any, Any]], matches: Mapping[int, int]) -> None:
-        """Note the copies that may be edits of a missing element, because it has their strings."""
-        copied = [
-            (index, before, read)
-            for index, (before, read) in enumerate(elements)
-            if id(read) in self._traced and id(read) not in self._successors
-        ]
-        missing = {texts_of(read) for index, _, read in copied if index not in matches}
-        for index, before, read in copied:
-            if index in matches and texts_of(read) in missing:
-                self.guessed |= _names_in(before) - _names_in(read)
+    def _note_copy(self, known: Any) -> None:
+        """Note that ``known`` was matched by content or with an edited copy, not by identity."""
+        self._copied.add(id(known))
+        self._maybe_copied.update(map(id, _objects_in(known)))
 
     def _copies(
         self, elements: list[tuple[Any, Any]], new: list[Any], matches: Mapping[int, int]
@@ -575,6 +628,7 @@ class _Matching:
             index = self._order.index_of(known, group)
             new = None if index is None else group.pop(index)
             if new is not None and id(new) not in self._paired:
+                self._note_copy(known)
                 self._pair(old, known, new, has_moved=True)
                 continue
             unmatched += self._take_apart(old, known)
@@ -584,10 +638,13 @@ class _Matching:
             name for name, owner in doubtful.items() if self._order.is_ignored(owner, name)
         }
         # Without a new object that resembles it, an object has simply been removed.
-        new_names = {name for each in self._unmatched_in(self._arrived) for name in each}
+        new_objects = self._unmatched_in(self._arrived)
+        new_names = {name for each in new_objects for name in each}
         for old, known in unmatched:
             if not new_names.isdisjoint(known):
                 self.lost |= old.keys() - known.keys()
+            elif new_objects or self._edited:  # A model may omit defaults, so names prove nothing.
+                self._maybe_lost |= old.keys() - known.keys()
 
     def _take_apart(self, old: Any, known: Any) -> Iterator[tuple[Any, Any]]:
         """Yield the ``old`` and ``known`` form of each object in a part that was not found.
@@ -596,6 +653,7 @@ class _Matching:
         its own.
         """
         if type(old) is type(known) is dict:
+            self._stored[id(known)] = old, known
             old = self._with_aliases(old, known)
             yield old, known
             for name in known:

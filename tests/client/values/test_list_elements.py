@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo_py import InvalidRequest
+from dynamo_py.client.values.guesses import guess_log
 from dynamo_py.client.values.models import model_codec
 
 pydantic = pytest.importorskip("pydantic")
@@ -41,6 +42,11 @@ class AliasedOrder(pydantic.BaseModel):
 
 TEA = {"sku": "tea", "quantity": 1, "discount": 20}
 JAM = {"sku": "jam", "quantity": 1, "discount": 5}
+
+
+@pytest.fixture(autouse=True)
+def _forget_guesses():
+    guess_log.cache_clear()
 
 
 def edited(model, stored, edit):
@@ -399,7 +405,8 @@ def test_a_copy_keeps_the_fields_if_the_original_moves_to_another_list(quantity,
 
     written = edited(Order, {"lines": [TEA, JAM], "saved": []}, archive)
     assert written == {"lines": [TEA | {"quantity": quantity}, JAM], "saved": [TEA, JAM]}
-    assert not caplog.records
+    assert ("had to guess" in caplog.text) is (quantity == 2)
+    assert "drops fields" not in caplog.text
 
 
 def test_a_new_element_may_take_the_place_of_one_that_has_moved():
@@ -439,4 +446,36 @@ def test_copies_that_may_have_shifted_get_a_warning(caplog, skus, warns):
 
     lines = [{"sku": sku, "quantity": at, "discount": at} for at, sku in enumerate(skus)]
     assert edited(Order, {"lines": lines, "saved": []}, drop_last)["lines"] == lines[:-1]
-    assert ("may be of another list element" in caplog.text) is warns
+    assert ("had to guess" in caplog.text) is warns
+
+
+def test_an_edited_copy_is_logged_once_for_each_model(caplog):
+    for model in (Order, Order, StructOrder):
+        assert edited(model, {"lines": [TEA]}, replace_first)["lines"] == [TEA | {"quantity": 2}]
+    assert [record.facts["fields"] for record in caplog.records] == ["discount"] * 2
+
+
+@pytest.mark.parametrize(("discount", "warns"), [(5, True), (TEA["discount"], False)])
+def test_copies_that_trade_numbers_get_a_warning_if_their_fields_differ(caplog, discount, warns):
+    stored = [TEA, TEA | {"quantity": 2, "discount": discount}]
+    edited(list[Line], stored, put_at(slice(None), [Line("tea", 2), Line("tea", 1)]))
+    assert bool(caplog.records) is warns
+
+
+@dataclass
+class NumberedLine(Line):
+    id: int
+
+
+def test_an_id_or_an_edit_in_place_avoids_the_warning(caplog):
+    stored = [TEA | {"id": 1}, TEA | {"id": 2, "discount": 5}]
+    swapped = [NumberedLine("tea", 1, 2), NumberedLine("tea", 1, 1)]
+    assert edited(list[NumberedLine], stored, put_at(slice(None), swapped)) == stored[::-1]
+    edited(list[NumberedLine], stored[:1], put_at(0, NumberedLine("tea", 2, 1)))
+    edited(Order, {"lines": stored}, add_one)
+    assert not caplog.records
+
+
+def test_a_stored_default_is_no_reason_for_a_warning(caplog):
+    edited(list[WithDefault], [{"sku": "tea", "quantity": 1}], put_at(0, WithDefault("tea", 5)))
+    assert not caplog.records
