@@ -42,6 +42,7 @@ from dynamo_py.causality.data_types import (
     encode_state,
 )
 from dynamo_py.client.data_types import addition
+from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.properties import TTL_S_MAX, TtlLike
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.client.routing.requests import Countdown
@@ -179,7 +180,7 @@ class CacheEntries:
     @_guarded
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, or ``default`` if it has none."""
-        entry = _newest(self._bucket.get(key))
+        entry = self._newest(self._bucket.get(key))
         return default if entry is None else self._value(entry)
 
     def get_many(self, keys: Collection[str]) -> dict[str, Any]:
@@ -192,14 +193,21 @@ class CacheEntries:
         for key, found in self._bucket.get_many(keys).items():
             if isinstance(found, DynamoError):
                 raise found
-            if (entry := _newest(found)) is not None:
+            if (entry := self._newest(found)) is not None:
                 values[key] = self._value(entry)
         return values
 
     @_guarded
     def has(self, key: str) -> bool:
         """Return whether ``key`` has a value."""
-        return _newest(self._bucket.get(key)) is not None
+        return self._newest(self._bucket.get(key)) is not None
+
+    def _newest(self, found: Fetched) -> Sibling | None:
+        """Return the newest sibling, which is the value that readers get, if there is one."""
+        if found.degraded:
+            log_degraded("cache", self._bucket.name.encode(), self._low_level.requests.monotonic())
+        shown = found.siblings if found.chosen is None else found.chosen
+        return max(shown, key=lambda sibling: sibling.timestamp, default=None)
 
     @_guarded
     def set(self, key: str, value: Any, ttl: TtlLike) -> None:
@@ -478,12 +486,6 @@ def _not_repeated(key: str) -> Iterator[None]:
             " since: read it to see whether the increment was counted",
             outcome="unknown",
         ) from None
-
-
-def _newest(found: Fetched) -> Sibling | None:
-    """Return the newest sibling, which is the value that readers get, or None if there is none."""
-    shown = found.siblings if found.chosen is None else found.chosen
-    return max(shown, key=lambda sibling: sibling.timestamp, default=None)
 
 
 def _covers(done: Stored, sibling: RecordSibling) -> bool:

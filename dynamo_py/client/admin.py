@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from hashlib import sha256
 
 from dynamo_py.client import draining, strong
+from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.properties import (
     KEEP,
     BucketProperties,
@@ -547,6 +548,8 @@ class Admin:
         found = await count_buckets(
             self._requests, timeout_s=self._seconds(timeout), names_only=True, on_progress=None
         )
+        if found.uncounted_partitions:
+            log_degraded("bucket names", b"", self._requests.monotonic())
         return sorted(found.by_bucket)
 
     async def drop_bucket(

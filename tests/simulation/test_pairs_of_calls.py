@@ -405,6 +405,9 @@ def test_a_degraded_result_without_a_flag_is_logged_once(monkeypatch):
         for _ in range(2):
             await bucket.counter(KEY).value()
         assert lines == ["counter"]
+        await bucket.ttl(KEY)
+        await SimulatedCache(sim.store, bucket.name).call(lambda entries: entries.has(KEY))
+        assert lines == ["counter", "ttl", "cache"]
 
     Simulation(seed=1, nodes=5, partitions=8).run(main)
 

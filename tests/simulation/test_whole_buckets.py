@@ -11,6 +11,7 @@ import trio
 
 from dynamo_py.backup.cuts import held_cut
 from dynamo_py.causality import decode_record
+from dynamo_py.client.problems import degraded
 from dynamo_py.client.scans.arcs import advance_of
 from dynamo_py.client.scans.partition_walk import PartitionWalk
 from dynamo_py.client.scans.whole_buckets import BucketSize, RecordPages
@@ -60,13 +61,19 @@ def test_the_names_of_buckets_are_found_without_their_keys():
     Simulation(seed=1, nodes=3).run(main)
 
 
-def test_partitions_whose_nodes_are_all_down_are_reported_as_uncounted():
+def test_partitions_whose_nodes_are_all_down_are_reported_as_uncounted(monkeypatch):
+    lines = []
+    monkeypatch.setattr(degraded.log, "warning", lambda _, **facts: lines.append(facts["result"]))
+    degraded._log_once.cache_clear()
+
     async def main(sim: Simulation) -> None:
         for node in (1, 2, 3):
             sim.crash(node)
         await trio.sleep(10)
         found = await sim.store.admin.bucket_sizes()
         assert 0 < found.uncounted_partitions < sim.nodes[4].view.ring.partitions
+        await sim.store.admin.bucket_names()
+        assert lines == ["bucket names"]
 
     Simulation(seed=1, nodes=5).run(main)
 

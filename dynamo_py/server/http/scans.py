@@ -199,6 +199,8 @@ async def _chunks(scan: Scanned, warning: str) -> AsyncIterator[bytes]:
         end = {"error": error.message}
     if isinstance(scan, IndexScan):
         warning = scan.warning
+    if scan.degraded:  # This matters more than advice about the query.
+        warning = "keys may be missing or stale: too few replicas in sync have answered"
     if warning:
         end["warning"] = warning
     # Without its opening brace, this object continues and closes the outer object.

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dyn_cli.data.keys import DEGRADED_READ
 from dyn_cli.framework.command import command
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
 from dyn_cli.framework.key_options import one_key
 from dyn_cli.framework.options import TTL
-from dyn_cli.framework.output import Answer, shown, typed
+from dyn_cli.framework.output import Answer, note, shown, typed
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -64,6 +65,8 @@ async def ttl(store: Store, timeout_s: float, key: bytes, bucket: str) -> Answer
     from dynamo_py.client.updates.expiry import ttl_of
 
     found = await store.bucket(bucket, codec="raw").get(key, timeout=timeout_s)
+    if found.degraded:
+        note(DEGRADED_READ)
     left_s = ttl_of(found)
     text = "never" if left_s is None else str(math.ceil(left_s))
     return _answer(bucket, key, left_s, text, exists=found.exists)

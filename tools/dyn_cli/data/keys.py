@@ -52,6 +52,7 @@ PREVIEW_BYTES = 60
 COUNT_S = GRACE_S / 2
 """Timeout of the extra read with which `put` counts siblings. It may run past ``--timeout``."""
 CONCURRENT = "another client has written the key too"
+DEGRADED_READ = "newer writes may be missing: too few complete replicas have answered"
 
 _ttl = click.option(
     "--ttl",
@@ -119,7 +120,7 @@ def found_document(found: Fetched, values: Iterable[object]) -> dict[str, object
 def _value(bucket: str, key: bytes, found: Fetched, values: tuple[bytes, ...]) -> Iterator[bytes]:
     """Yield the output of `get`. Raises an error if the key is missing or its siblings differ."""
     if found.degraded:
-        note("newer writes may be missing: too few complete replicas have answered")
+        note(DEGRADED_READ)
     if not found.exists:
         raise AnswerIsNo(f"key {typed(key)} not found in bucket {bucket}")
     if len(values) > 1 and not found.are_equal:

@@ -12,6 +12,7 @@ import trio
 from dynamo_py.causality import decode_context, decode_outline
 from dynamo_py.causality.data_types import has_data_type
 from dynamo_py.causality.field_changes import with_baseline
+from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.results import plain_context
 from dynamo_py.client.updates.backoff import pause_s_max
 from dynamo_py.client.updates.by_field.access import KeyAccess
@@ -133,6 +134,8 @@ class Objects(Resource):
             return
         try:
             assert isinstance(reply, Fetched), "the answer to a get"
+            if reply.degraded:
+                log_degraded("HTTP read", key, self.node.environment.clock.monotonic())
             response = self._found(key, reply).response(request, up)
         # Raising here would affect the other requests in the same batch.
         except Exception as error:

@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
+from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.routing.requests import expected
 from dynamo_py.errors import ConditionFailed, NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
@@ -142,7 +143,10 @@ class Resource:
 
     async def get(self, request: HttpRequest, key: bytes) -> Fetched:
         """Read the routing key ``key``, using the quorum in the request's query."""
-        return await self.ask(request, Get(key, read_quorum(request.query), ring=0), Fetched)
+        found = await self.ask(request, Get(key, read_quorum(request.query), ring=0), Fetched)
+        if found.degraded:
+            log_degraded("HTTP read", key, self.node.environment.clock.monotonic())
+        return found
 
     async def put(
         self,

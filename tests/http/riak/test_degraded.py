@@ -1,0 +1,53 @@
+"""A degraded HTTP read leaves a warning, in the response or in the node's log."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo_py.client.problems import degraded
+from dynamo_py.node.node import Node
+from dynamo_py.wire.client.buckets import KeyCounts
+from dynamo_py.wire.client.values import Fetched, ScanPage
+
+
+@pytest.fixture
+def lines(node, monkeypatch):
+    """Make the node's replies degraded, and return the kinds of result that it logs."""
+    take_request = Node.take_request
+
+    def take_degraded(self, message, *, on_reply, **options):
+        def degrade(reply):
+            if isinstance(reply, KeyCounts):
+                reply = replace(reply, complete=False)
+            elif isinstance(reply, Fetched | ScanPage):
+                reply = replace(reply, degraded=True)
+            on_reply(reply)
+
+        take_request(self, message, on_reply=degrade, **options)
+
+    found = []
+    monkeypatch.setattr(Node, "take_request", take_degraded)
+    monkeypatch.setattr(degraded.log, "warning", lambda _, **facts: found.append(facts["result"]))
+    degraded._log_once.cache_clear()
+    return found
+
+
+@pytest.mark.parametrize(
+    ("path", "result"),
+    [
+        ("/buckets/b/keys/k", "HTTP read"),
+        ("/buckets/b/counters/k", "HTTP read"),
+        ("/buckets/b/keys?keys=true", "HTTP list"),
+        ("/buckets?buckets=true", "HTTP list"),
+    ],
+)
+def test_the_node_logs_a_degraded_read(ask, lines, path, result):
+    ask("GET", path)
+    assert set(lines) == {result}
+
+
+def test_a_degraded_scan_has_a_warning(ask, lines):
+    assert "too few replicas" in json.loads(ask("GET", "/buckets/b/keys?limit=5")[1])["warning"]
