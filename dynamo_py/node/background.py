@@ -40,6 +40,7 @@ from dynamo_py.background.purging.tombstones.collector import TombstoneCollector
 from dynamo_py.background.recovery.bootstrap import Bootstrap
 from dynamo_py.background.recovery.discard import discard_all
 from dynamo_py.background.recovery.progress import OwnProgress
+from dynamo_py.background.recovery.revived_proposals import RevivedProposals
 from dynamo_py.background.recovery.rollback_detection import (
     DirectoryState,
     RecoveryActions,
@@ -321,6 +322,7 @@ class Background:
             is_cleared=lambda: self.rollback_detection.remote_check.passed.event.is_set(),
             wall_ms=self.context.clock.wall_ms,
         )
+        revived = RevivedProposals(proposals, copies.replica, peers, self._view)
         self.rollback_detection: RollbackDetection = RollbackDetection(
             DirectoryState(progress, in_sync_replicas, copies.watermarks),
             membership,
@@ -330,6 +332,7 @@ class Background:
                 restart_bootstrap=self._on_rollback,
                 discard=partial(discard_all, copies, proposals, membership.state.partitions),
                 follow_clocks=self._logs.follow_all_clocks,
+                drop_revived_proposals=revived.drop,
             ),
             StoredReports(copies.store, membership),
         )

@@ -177,7 +177,8 @@ def start(make_home, nursery, autojump_clock):
             in_sync_replicas.hold(0, [members.ids[1]])
 
         in_sync_replicas.hold(0, ())
-        actions = RecoveryActions(restart_bootstrap, discard, trio.lowlevel.checkpoint)
+        nothing = trio.lowlevel.checkpoint
+        actions = RecoveryActions(restart_bootstrap, discard, nothing, nothing)
         rollback_detection = detection_of(members, progress, in_sync_replicas, actions)
         if runs:
             nursery.start_soon(rollback_detection.run)

@@ -22,6 +22,7 @@ Detecting a rollback
     rollback_rules       pure: whom to ask, whether enough have answered, and the verdict
     rollback_inquiry     the order in which a starting node waits for answers
     member_answers       sends the requests, and collects the facts
+    revived_proposals    drops the Paxos proposals that a rollback has brought back
     sponsors             the interface to the sponsors, which `purging` implements
 
 Discarding a directory that is older than a purge

@@ -6,7 +6,8 @@ startup, it serves no requests and none of its replicas counts as in sync, until
 
 1. Ask the other nodes for the numbers that they have recorded (`rollback_inquiry`).
 2. If a node has recorded more progress than the directory shows, make all replicas bootstrap again
-   (`bootstrap`), if necessary from another region (`refill`).
+   (`bootstrap`), if necessary from another region (`refill`). If the home region has moved, also
+   drop the Paxos proposals that were never chosen (`revived_proposals`).
 3. If the directory is even older than the last purge in which this node took part
    (`dynamo_py.storage.replica.tombstones.watermarks`), it may hold deleted values that look like
    new writes. Delete its records and hints (`discard`), except for those that would otherwise be
@@ -76,6 +77,8 @@ class RecoveryActions(NamedTuple):
     """`discard_all` for this node's store."""
     follow_clocks: Callable[[], Awaitable[None]]
     """Advances the clock of the change log."""
+    drop_revived_proposals: Callable[[], Awaitable[None]]
+    """`RevivedProposals.drop`."""
 
 
 class RollbackDetection:
@@ -191,6 +194,7 @@ class RollbackDetection:
         if verdict.is_rolled_back:
             # The change log must continue after the cursors that the lost data had issued.
             await self._actions.follow_clocks()
+            await self._actions.drop_revived_proposals()
 
     def _add_remote_sources(self) -> None:
         """Add sources in another region to each partition that may have lost a local majority.

@@ -462,17 +462,20 @@ class Proposals:
 
     def drop(self, partition: int) -> None:
         """Delete a partition's proposals and its seal. Keep its promise, which never decreases."""
-        proposals = self._acceptors[partition].proposals
-        if proposals:
-            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in proposals]
-            # If the commit fails, the node calls `load`.
-            self._store.submit(rows, ignore)
-            for key in proposals:
-                self._overtaken.pop((partition, key), None)
-            proposals.clear()
+        self.drop_keys(partition, list(self._acceptors[partition].proposals))
         if self.seal_of(partition):
             self._store.submit((RowChange(Space.META, partition, _SEAL, None),), ignore)
             self._acceptors[partition].seal = 0
+
+    def drop_keys(self, partition: int, keys: Sequence[bytes]) -> None:
+        """Delete any proposals for ``keys``."""
+        if keys:
+            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in keys]
+            # If the commit fails, the node calls `load`.
+            self._store.submit(rows, ignore)
+            for key in keys:
+                self._overtaken.pop((partition, key), None)
+                self._acceptors[partition].proposals.pop(key, None)
 
     def is_handed_over(self, partition: int) -> bool:
         """Return whether this node has no promise that the partition's primaries may lack."""
