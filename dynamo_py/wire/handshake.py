@@ -87,7 +87,14 @@ def process_name(number: int) -> str:
 
 
 def hello_from_peer(
-    identity: Identity, address: str = "", member: str = "", standing: str = "", watermark: int = 0
+    identity: Identity,
+    address: str = "",
+    member: str = "",
+    standing: str = "",
+    watermark: int = 0,
+    *,
+    progress: int = 0,
+    stranger: tuple[str, str] | None = None,
 ) -> Hello:
     """Return the `Hello` that this node sends when it connects to the node at ``address``.
 
@@ -96,6 +103,7 @@ def hello_from_peer(
     other, and the other node must shut down because its rank is lower. ``watermark`` is this node's
     watermark for ``member``: the member's count of commits at its last tombstone collection or
     withdrawal. A data directory with fewer commits may hold values that have since been deleted.
+    `Terms` describes ``progress`` and ``stranger``.
     """
     return Hello(
         PROTOCOL_VERSION,
@@ -111,6 +119,8 @@ def hello_from_peer(
             process=identity.process,
             standing=standing,
             watermark=watermark,
+            progress=progress,
+            stranger=stranger,
         ),
     )
 

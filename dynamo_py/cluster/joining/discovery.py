@@ -56,6 +56,11 @@ class Discovery:
         """The addresses at which gossip looks for members when no other member is up."""
         return tuple(self._others((*self._seeds.addresses, *self._stored_addresses())))
 
+    @property
+    def seeds(self) -> list[str]:
+        """The addresses of the seeds, except for this node's own."""
+        return list(self._others(self._seeds.addresses))
+
     def _stored_addresses(self) -> list[str]:
         """Return the addresses in the address book, without the removed nodes."""
         stored = self._book.addresses.items()

@@ -173,8 +173,8 @@ class Handshakes:
     def hello(self, address: str) -> Hello:
         """Return the `Hello` that this node sends when it connects to ``address``.
 
-        If a member is expected there, the `Hello` includes its name and its watermark. With them,
-        the receiver can detect that it has lost or rolled back its disk (see `SecondCluster`).
+        If a member is expected there, the `Hello` includes its name, watermark and progress. With
+        them, the receiver can detect that it has lost or rolled back its disk (`SecondCluster`).
         """
         member = self.node_at(address)
         identity, standing = self.identity(), self._removal.standing_for(address)
@@ -184,8 +184,15 @@ class Handshakes:
             # Any node may have that endpoint now, and must not take these facts to be about itself.
             return hello_from_peer(identity)
         name = self._membership.view.name_of(member)
-        watermark = self._second_cluster.watermark_of(member)
-        return hello_from_peer(identity, address, name, standing, watermark)
+        return hello_from_peer(
+            identity,
+            address,
+            name,
+            standing,
+            self._second_cluster.watermark_of(member),
+            progress=self._membership.progress_of(member),
+            stranger=self._second_cluster.stranger,
+        )
 
     def node_at(self, address: str) -> bytes | None:
         """Return the member that is expected to answer at ``address``, or None if unknown."""
@@ -199,6 +206,11 @@ class Handshakes:
         """Return the node that answered the latest handshake at ``address``, or None."""
         node, _ = self._processes.get(address, (None, ""))
         return node
+
+    def member_found_at(self, address: str) -> bytes | None:
+        """Like `last_found_at`, but return None for a node that is not in this node's cluster."""
+        is_same_cluster = self.clusters.get(address) == self._storage.cluster_id
+        return self.last_found_at(address) if is_same_cluster else None
 
     # --- the other side -------------------------------------------------------------------------
 
@@ -221,7 +233,7 @@ class Handshakes:
         if hello.cluster_id != self._storage.cluster_id:
             return
         node = hello.node or b""
-        self._second_cluster.on_member_hello(hello.name, terms)
+        self._second_cluster.on_member_hello(node, hello.name, terms)
         # If both nodes have removed each other, their ranks (`standing`) decide which of them
         # exits.
         self._removal.on_hello(node, terms.standing)
@@ -257,8 +269,8 @@ class Handshakes:
         self._processes[address] = (welcome.node, terms.process)
         self._learn_own_address(terms)
         if self._is_member and welcome.cluster_id == self._storage.cluster_id:
-            # This rejects the link if this node is a founder whose directory was rolled back.
-            self._second_cluster.on_member_welcome()
+            # This rejects the link if this node's machine may have been rolled back.
+            self._second_cluster.on_member_welcome(welcome.node)
             view = self._membership.view
             expected = view.node_at(address)
             if expected not in (None, welcome.node) and welcome.node in view.nodes:
