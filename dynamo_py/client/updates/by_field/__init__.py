@@ -5,6 +5,7 @@
 - `edits` finds the fields that a writer has changed, and keeps the stored text of all others.
 - `puts` decides whether a put has to read the key first.
 - `merges` stores the merged value, so that the siblings do not pile up.
+- `guesses` warns if one of these steps may have lost the content of a field.
 
 A *digest* is the hash of one field's content. A *baseline* holds the digests and change times of
 the fields that a client has read. It travels in the context, so that a put can tell which fields it

@@ -131,6 +131,14 @@ class ValueEdit:
         is_same = self._before.digests[field] == self._digests.get(field)
         return not is_same and self._before.has_note(generated_note(field))
 
+    def resets(self, value: Any) -> list[str]:
+        """Return the fields of the baseline that ``value`` changes to the model's default."""
+        edited = self._changed & self._before.digests.keys() & self._model.declared
+        if not (names := [name for name in self._members if field_id(name) in edited]):
+            return []
+        origins = origins_of(self._codec, value, self._data, self._digests, names)
+        return [name for name in names if origins[name] in (Origin.CONSTANT, Origin.GENERATED)]
+
     @property
     def needs_stored(self) -> bool:
         """Whether the version that was read may have content that the writer's value lacks."""
