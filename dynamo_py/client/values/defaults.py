@@ -14,11 +14,13 @@ from enum import Enum, auto
 from itertools import takewhile
 from typing import Any
 
+import msgspec
+
 from dynamo_py.causality.field_changes import Digests
 from dynamo_py.causality.field_merge import mark_of, members_of, object_of
 from dynamo_py.causality.field_times import field_id
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.client.values.shapes import fields_of_class
+from dynamo_py.client.values.shapes import fields_of_class, is_pydantic_1
 from dynamo_py.errors import InvalidRequest
 
 DRIFT_CHARACTERS = 8
@@ -134,6 +136,27 @@ def _may_change_later(sample: Any, attribute: str, content: Any) -> bool:
         return False
     declared = _declared_defaults(type(sample))
     return attribute in declared and bool(declared[attribute] != getattr(sample, attribute))
+
+
+def fields_with_defaults(value: Any) -> set[str]:
+    """Return the JSON names of the fields for which the class of ``value`` declares a default."""
+    required = _required_fields(type(value))
+    return {name for name, attribute in _attributes_of(value).items() if attribute not in required}
+
+
+def _required_fields(kind: Any) -> set[str]:
+    """Return the Python names of the fields that have neither a default nor a factory."""
+    if described := getattr(kind, "__pydantic_fields__", None):
+        return {name for name, each in described.items() if each.is_required()}
+    if is_pydantic_1(kind):
+        return {name for name, each in kind.__fields__.items() if each.required}
+    if dataclasses.is_dataclass(kind):
+        fields, missing = dataclasses.fields(kind), dataclasses.MISSING
+        return {f.name for f in fields if f.init and f.default is f.default_factory is missing}
+    if issubclass(kind, msgspec.Struct):
+        return {each.name for each in msgspec.structs.fields(kind) if each.required}
+    # This is `attrs.NOTHING`, which is recognized without importing attrs.
+    return {name for name, each in _declared_defaults(kind).items() if repr(each) == "NOTHING"}
 
 
 def _declared_defaults(kind: Any) -> dict[str, object]:

@@ -54,14 +54,20 @@ from dynamo_py.client.updates.by_field.reads import (
     in_own_form,
 )
 from dynamo_py.client.values.codecs import Codec
-from dynamo_py.client.values.defaults import Origin, origins_of, records_passed_fields
+from dynamo_py.client.values.defaults import (
+    Origin,
+    fields_with_defaults,
+    origins_of,
+    records_passed_fields,
+)
 from dynamo_py.errors import ConditionFailed, UnreadableValue
 from dynamo_py.runtime.observability.log import get_logger
 
 log = get_logger("dynamo_py.client.updates.by_field.edits")
 
 DEFAULT_CHECKS_MAX = 64
-"""Maximum number of fields that the creation of a key checks for having their default value."""
+"""Maximum number of new fields for which a creation also checks the required ones, which a
+validator may have filled in. Each required field costs about two attempts to decode the value."""
 READ_AGAIN = "read the key again, and repeat the edit"
 
 Prepared = tuple[bytes, FieldChange | None]
@@ -118,7 +124,8 @@ class ValueEdit:
             if self._is_unseen(each) and (each in model.declared or not model.is_open)
         ]
         if self._is_creation and len(new) > DEFAULT_CHECKS_MAX:
-            return {}
+            optional = fields_with_defaults(value)
+            new = [name for name in new if name in optional]
         origins = origins_of(codec, value, data, digests, new) if new else {}
         # A creator has seen that there is nothing to keep, so a doubt is no reason to reject it.
         chosen = (Origin.SET, Origin.DOUBTFUL) if self._is_creation else (Origin.SET,)
