@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.field_times import (
+    LAST_REPLACED,
     OBJECT_FIELDS_MAX,
     FieldTimes,
     all_changed_at,
@@ -149,6 +150,21 @@ def _joined(versions: Sequence[tuple[Members, FieldTimes]]) -> tuple[Members, Fi
     absent = max(times.absent for times in all_times)
     latest = max(times.latest for times in all_times)
     return {name: text for name, text in merged.items() if text}, FieldTimes(by_id, absent, latest)
+
+
+def doubtful_removals(values: Sequence[Sibling]) -> set[str]:
+    """Return the fields that the merge omits only because a sibling has forgotten its removals.
+
+    That sibling may have removed such a field, or may never have seen it.
+    """
+    if not any(LAST_REPLACED in each.value_fields.get(TIMES_FIELD, b"") for each in values):
+        return set()
+    versions = []
+    for sibling in values:
+        members = members_of(sibling.value or b"") or {}
+        versions.append((members, times_of(sibling, map(field_id, members))))
+    certain = [(each, times._replace(absent=times.of(LAST_REPLACED))) for each, times in versions]
+    return _joined(certain)[0].keys() - _joined(versions)[0].keys()
 
 
 def with_explicit_times(values: Sequence[Sibling]) -> Sequence[Sibling]:

@@ -48,6 +48,12 @@ def field_id(name: str) -> bytes:
     return short_hash(name.encode(errors="surrogatepass"))
 
 
+LAST_REPLACED = field_id("\0last replaced")
+"""The id of a field that no object has. Once removals are forgotten, it keeps the time that
+`FieldTimes.absent` had before, when a write last removed all other fields. Releases 0.5 and 0.6
+take it for the oldest removed field."""
+
+
 class FieldTimes(NamedTuple):
     """The hybrid timestamp of the last change to every possible field of one object."""
 
@@ -80,9 +86,10 @@ class FieldTimes(NamedTuple):
             # field's last change, so that fields which others add concurrently are not removed too.
             by_id |= {each: later(0, self.of(each)) for each in changed - present}
         # Only the most recently removed fields keep their own time. The others share `absent`.
-        removed = sorted((by_id[each], each) for each in by_id.keys() - present)
+        removed = sorted((by_id[each], each) for each in by_id.keys() - present - {LAST_REPLACED})
         absent = self.absent
         for time, each in removed[:-REMOVED_FIELDS_MAX]:
+            by_id.setdefault(LAST_REPLACED, self.absent)
             absent = max(absent, time)
             del by_id[each]
         return FieldTimes(by_id, absent, self.latest)

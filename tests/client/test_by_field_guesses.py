@@ -7,7 +7,8 @@ from dataclasses import dataclass, make_dataclass
 import msgspec
 import pytest
 
-from dynamo_py.client.updates.by_field import guesses
+from dynamo_py.causality.field_times import REMOVED_FIELDS_MAX
+from dynamo_py.client.updates.by_field import guesses, merges
 from dynamo_py.testing import Simulation
 
 pydantic = pytest.importorskip("pydantic", minversion="2")
@@ -80,3 +81,56 @@ def test_the_defaults_of_a_wide_model_do_not_override_a_concurrent_creation(libr
         assert (await wide.get("k")).one() == model(**required, o1=1, o2=2)
 
     run(main)
+
+
+async def add_and_remove(objects, form, removals, step):
+    """Add and remove fields, without seeing the other writes since ``form``."""
+    for first in range(0, removals, step):
+        added = dict.fromkeys(map(str, range(first, first + step)), 0)
+        for value in (added, {}):
+            form = await objects.put("k", value, context=form)
+
+
+@pytest.mark.parametrize(
+    ("removals", "step"), [(REMOVED_FIELDS_MAX, 256), (1280, 256), (1200, 600), (2000, 2000)]
+)
+def test_a_read_warns_if_forgotten_removals_may_have_removed_a_field(removals, step, caplog):
+    async def main(store):
+        objects = store.bucket("b", codec="json", resolver="fields")
+        form = await objects.overwrite("k", {})
+        await objects.put("k", {"live": 1}, context=form)
+        await add_and_remove(objects, form, removals, step)
+        is_lost = (await objects.get("k")).one() == {}
+        assert is_lost == (removals > REMOVED_FIELDS_MAX)
+        assert caplog.text.count("fields=live") == is_lost
+
+    run(main)
+
+
+def test_a_put_warns_before_it_stores_such_a_merge(caplog):
+    async def main(store):
+        objects = store.bucket("b", codec="json", resolver="fields")
+        form = await objects.overwrite("k", {})
+        await objects.put("k", {"live": 1}, context=form)
+        await add_and_remove(objects, form, 1280, 256)
+        for number in range(merges.SIBLINGS_UNMERGED_MAX):
+            await objects.put("k", {"n": number}, context=form)
+
+    run(main)
+    assert "fields=live" in caplog.text
+
+
+def test_many_removals_alone_cause_no_warning(caplog):
+    async def main(store):
+        objects = store.bucket("b", codec="json", resolver="fields")
+        replaced = await objects.overwrite("k", {"replaced": 0})
+        await add_and_remove(objects, await objects.overwrite("k", {}), 2048, 256)
+        await objects.put("k", {"replaced": 0, "a": 1}, context=replaced)
+        await objects.update("k", lambda value: value | {"b": 1})
+        form = await objects.get("k")
+        for value in ({"a": 1}, {"a": 2, "b": 1}):
+            await objects.put("k", value, context=form)
+        assert (await objects.get("k")).one() == {"a": 2}
+
+    run(main)
+    assert "removed fields" not in caplog.text

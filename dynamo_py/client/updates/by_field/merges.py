@@ -21,11 +21,13 @@ from dynamo_py.causality.siblings import TIMES_FIELD
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.updates import backoff
 from dynamo_py.client.updates.by_field.access import KeyAccess
+from dynamo_py.client.updates.by_field.guesses import warn_of_doubtful_removals
 from dynamo_py.client.updates.by_field.reads import digests_of_stored, record_in
 from dynamo_py.client.values.codecs import Codec
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import ConditionFailed, DynamoError, TooManySiblings
 from dynamo_py.wire.client import values as wire
+from dynamo_py.wire.keys import SEPARATOR
 
 SIBLINGS_UNMERGED_MAX = 10
 """Maximum number of siblings that a put leaves without storing their merge. It is below
@@ -94,6 +96,7 @@ def _merge_of(key: KeyAccess, reply: wire.Fetched, codec: Codec) -> wire.Put | N
         return None
     if digests_of_stored(codec, data) is None:
         return None
+    warn_of_doubtful_removals(key.key.partition(SEPARATOR)[2], values, reply.now_ms)
     present = set(map(field_id, members))
     times = encode_times(times_of(merged[0], present), data, present)
     return wire.Put(

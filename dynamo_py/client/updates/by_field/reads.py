@@ -34,6 +34,7 @@ from dynamo_py.causality.field_times import FieldTimes, field_id, times_of
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.results import Context, DeferredContext, Fetched, fetched
 from dynamo_py.client.siblings import without_unreadable_losers
+from dynamo_py.client.updates.by_field.guesses import warn_of_doubtful_removals
 from dynamo_py.client.updates.by_field.model_fields import fields_of_model
 from dynamo_py.client.updates.by_field.notes import noted
 from dynamo_py.client.updates.expiry import ttl_of
@@ -59,6 +60,7 @@ def fetched_by_field(key: str | bytes, reply: wire.Fetched, codec: Codec) -> Fet
     found = None  # Stays None unless the siblings merge into a value that the codec accepts.
     # Fewer values than before mean that the siblings were merged into one.
     if len(merged) < len(values):
+        warn_of_doubtful_removals(key, values, reply.now_ms)
         # If the model rejects the combination, the application has to choose among the siblings.
         with suppress(UnreadableValue):
             found = _with_value(fetched(key, reply, bytes), codec.decode(data), codec)
