@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64encode
+from itertools import permutations
 from unittest.mock import patch
 
 import pytest
@@ -12,9 +13,10 @@ import trio
 
 from backups import back_up, restore
 from dyn_cli.files.saved import saved_key
-from dynamo_py import ConditionFailed, QuorumNotMet, WrongState
+from dynamo_py import ConditionFailed, QuorumNotMet, Store, WrongState
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality.field_changes import split_context
+from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.server.http.riak.objects import Objects
 from dynamo_py.testing import Simulation
@@ -210,3 +212,33 @@ def test_only_the_property_needs_release_0_5_on_every_node():
             await sim.store.admin.set_bucket("b", resolver="fields")
 
     Simulation(seed=1, nodes=2, partitions=4).run(main)
+
+
+def objects_at(sim, number):
+    return objects_of(Store(EmbeddedRequests(sim.nodes[number])))
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_compound_index_finds_a_merge_that_only_one_replica_has_or_is_degraded(is_frozen):
+    async def main(sim):
+        await objects_of(sim.store).ensure_index("a+b")
+        form = await objects_of(sim.store).put("k", {"a": 0, "b": 0}, w="all")
+        await sim.wait_converged()
+        primaries = (await sim.store.admin.explain("b", "k")).primaries
+        first, both, second = (int(name[1:]) for name in primaries)
+        (other,) = sim.nodes.keys() - {first, both, second}
+        reader = objects_at(sim, other)
+        query = reader.find("a+b", (0, 0))
+        assert ([each.key async for each in query], query.degraded) == (["k"], False)
+        sim.network.block(permutations(sim.host(each).machine for each in (first, second)))
+        await objects_at(sim, first).put("k", {"a": 1, "b": 0}, context=form)
+        await objects_at(sim, second).put("k", {"a": 0, "b": 1}, context=form)
+        if is_frozen:
+            sim.pause(both)
+        else:
+            sim.network.slow({(sim.host(both).machine, sim.host(other).machine): 0.05})
+        query = reader.find("a+b", (1, 1))
+        found = [each.key async for each in query]
+        assert (found, query.degraded) == (([], True) if is_frozen else (["k"], False))
+
+    Simulation(seed=1, nodes=4, partitions=8).run(main)

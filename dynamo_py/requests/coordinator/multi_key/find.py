@@ -14,6 +14,9 @@ primary of the key. The coordinator reads all other records with gets.
 Only the coordinator applies the ``where`` of a query, to the merged record. Replicas cannot,
 because each may hold a different sibling. `EMPTY_PAGES_MAX` bounds the work for one reply.
 
+A merge by field can combine two writes, and only one replica may have both. A query of a compound
+index then needs every replica, and its page is degraded if a replica does not answer in time.
+
 While the index is being built, the coordinator waits, because reading the records instead would
 slow down the build. After `BUILD_WAIT_S` it replies with an empty page, and the client asks again.
 
@@ -72,7 +75,7 @@ from dynamo_py.wire.levels import (
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.index import Entries, GetEntries
 from dynamo_py.wire.reasons.advice import advised
-from dynamo_py.wire.terms import HEADER_INDEX, has_quoted_step, is_top_level
+from dynamo_py.wire.terms import HEADER_INDEX, fields_of, has_quoted_step, is_top_level
 
 LIMIT_MAX = 128
 """Maximum number of records in one page."""
@@ -96,6 +99,8 @@ SPARE_S = 1.0
 """How long a node is treated as spare after a query has reached its quorum without it."""
 HEDGE_S = 0.02
 """Minimum time after which a query that has no quorum yet also asks the spare nodes."""
+LAST_REPLICAS_S = 0.25
+"""Maximum time for which a query that needs every replica waits after it has its quorum."""
 EMPTY_PAGES_MAX = 16
 """Maximum number of additional pages read for one reply, as long as no record matches."""
 
@@ -148,6 +153,8 @@ class _Answers:
         """The types of value in the index, for a warning if the query cannot match any of them."""
         self.without_quorum = bitmap_of(range(view.ring.partitions))
         """The partitions that do not have a quorum of replies yet."""
+        self._counted_by_node: dict[bytes, int] = {}
+        """The partitions for which each node's reply has counted."""
         self.building: dict[bytes, tuple[int, int]] = {}
         """The progress of each node that is still building the index."""
         self.decided = trio.Event()
@@ -188,7 +195,8 @@ class _Answers:
             if reply.built < self._view.ring.partitions:
                 self.building[node] = (reply.built, reply.progress)
             # Count the reply, and remove the partitions that now have a quorum from the bitmap.
-            add_vote(self._votes, self._counted(node, reply))
+            counted = self._counted_by_node[node] = self._counted(node, reply)
+            add_vote(self._votes, counted)
             self.without_quorum &= ~self._votes[self._required]
         if not self.silent or not self.without_quorum:
             self.decided.set()
@@ -207,6 +215,19 @@ class _Answers:
                 raise too_few_pages(view, partition, answered, self._required)
             with trio.move_on_at(until_s):
                 await self._changed.wait()
+
+    async def wait_for_all(self, wait_s: float) -> None:
+        """Wait for the silent nodes, for at most ``wait_s``."""
+        with trio.move_on_after(wait_s):
+            while self.silent:
+                await self._changed.wait()
+
+    def lacks_replica(self) -> bool:
+        """Return whether a partition has a quorum of replies, but not those of all primaries."""
+        return any(
+            held & ~self._counted_by_node.get(node, 0) & ~self.without_quorum
+            for node, held in self._view.placement.bitmaps.items()
+        )
 
     def _has_long_term(self, reply: Entries) -> bool:
         """Return whether the page involves a term that release 0.3 truncates, and so misorders."""
@@ -367,6 +388,7 @@ class FindCoordinator:
         covered = KeyRange(is_reversed=asked.reverse).until(end)  # All sources reach this far.
         entries = {entry for source in sources for entry in source.entries if entry in covered}
         is_degraded = any(source.degraded for source in sources)
+        is_degraded |= match.needs_all_replicas and answers.lacks_replica()
         needs = needs_of_get(match.quorum, view.ring.replicas_in_force, view.quorum_max)
         # A record that a read quorum has sent identically does not have to be read with a get.
         agreed = answers.agreed_records(max(needs.answers, needs.primaries))
@@ -535,7 +557,8 @@ class FindCoordinator:
             for node, seen in view.local_nodes.items()
             if view.is_up(node) and seen.is_known_to_support(match.level)
         ]
-        if spare := self._spare.among(view, nodes):
+        spare = [] if match.needs_all_replicas else self._spare.among(view, nodes)
+        if spare:
             answers.ask(self._peers, [n for n in nodes if n not in spare], wait_s=wait_s)
             hedge_s = max(min(HEDGE_S, wait_s / 4), FOLLOW_FACTOR * self._spare.quorum_s)
             with trio.move_on_after(min(hedge_s, wait_s)):
@@ -547,6 +570,8 @@ class FindCoordinator:
             await answers.decided.wait()
         if not answers.without_quorum:
             self._spare.record(answers.unneeded, trio.current_time() - began_s)
+            if match.needs_all_replicas:
+                await answers.wait_for_all(min(LAST_REPLICAS_S, wait_s / 8))
         return answers
 
     async def _read_all(
@@ -608,6 +633,8 @@ class _Match:
         if has_quoted_step(asked.field):
             self.level = LEVEL_WITH_QUOTED_STEPS
         self._resolver = asked.resolver or properties.resolver
+        self.needs_all_replicas = self._resolver == BY_FIELD and len(fields_of(asked.field)) > 1
+        """Whether a matching entry may exist on only one replica, which has merged two writes."""
         self._has_filters = bool(asked.where)
         self._has_one_winner = is_last_write_wins(properties)
         self.quorum = apply_read_defaults(properties, asked.quorum)
