@@ -32,7 +32,14 @@ from dynamo_py.client.values.origins import Move, Origins, leaf_classes
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
-from dynamo_py.client.values.stored_forms import Form, merged_form, with_mark
+from dynamo_py.client.values.stored_forms import (
+    Form,
+    has_bytes_in_pydantic_class,
+    has_undecoded_base64,
+    merged_form,
+    warn_of_undecoded_base64,
+    with_mark,
+)
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.runtime.observability.printable import excerpt
@@ -92,6 +99,8 @@ class _Model:
         self.mark = self._converters.mark
         shape = shape_of(model)
         self._aliases = shape.aliases()
+        self._misread_mark = Form.MSGSPEC.value if has_bytes_in_pydantic_class(shape) else None
+        """The mark of the values whose bytes the model may misread, until it has warned of that."""
         has_sets = any(each.is_a(AbstractSet) for each in shape.all_shapes())
         self._sort_sets = partial(with_sorted_sets, [shape]) if has_sets else None
         # Whether any dataclass in the model has a default, which `_complete` has to fill in.
@@ -110,11 +119,15 @@ class _Model:
 
     def decode(self, data: bytes) -> Any:
         try:
-            return self._load(data)
+            value = self._load(data)
         except Exception as error:  # A validator may raise anything.
             field, reason = explain(error)
             text = f"does not fit {self._name}: {_about(field, reason)}"
             raise UnreadableValue(text, field=field) from error
+        if data[-3:-1] == self._misread_mark and has_undecoded_base64(value, data):
+            self._misread_mark = None
+            warn_of_undecoded_base64(self._name)
+        return value
 
     def encode(self, value: Any) -> bytes:
         refuse_non_value(value)

@@ -14,10 +14,17 @@ Its fields cannot show which library wrote it, because any program may have writ
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from enum import Enum
 
-from dynamo_py.client.values.shapes import TypeShape, is_from_pydantic, is_plain_class
+from dynamo_py.client.values.differences import parts_of
+from dynamo_py.client.values.shapes import (
+    TypeShape,
+    is_from_pydantic,
+    is_plain_class,
+    is_pydantic_1,
+)
 from dynamo_py.runtime.observability.log import get_logger
 
 log = get_logger("dynamo_py.client.values.stored_forms")
@@ -31,6 +38,7 @@ class Form(Enum):
 
 
 _FORMS = {form.value: form for form in Form}
+_BASE64 = re.compile(rb"[A-Za-z0-9+/]+={0,2}")
 
 
 def marked_form(data: bytes) -> Form | None:
@@ -56,6 +64,29 @@ def merged_form(forms: Iterable[Form | None]) -> Form | None:
 def keep_mark(data: bytes, replaced: Sequence[bytes]) -> bytes:
     """Mark the result of an update without a model, which has passed the stored strings on."""
     return with_mark(data, merged_form(map(marked_form, replaced)))
+
+
+def has_bytes_in_pydantic_class(model: TypeShape) -> bool:
+    """Return whether a model has bytes that pydantic reads in its own form, whatever the mark."""
+    classes = (s for s in model.all_shapes() if is_from_pydantic(s.kind) or is_pydantic_1(s.kind))
+    return any(inner.kind is bytes for each in classes for inner in each.all_shapes())
+
+
+def has_undecoded_base64(value: object, data: bytes) -> bool:
+    """Return whether ``value`` has bytes that are a base64 string of the JSON ``data``, as is."""
+    if isinstance(value, bytes):
+        return len(value) % 4 == 0 and bool(_BASE64.fullmatch(value)) and b'"%s"' % value in data
+    parts = value if isinstance(value, set | frozenset) else (parts_of(value) or {}).values()
+    return any(has_undecoded_base64(each, data) for each in parts)
+
+
+def warn_of_undecoded_base64(model: str) -> None:
+    """Warn that a model has read the base64 of msgspec's form as text."""
+    log.warning(
+        "base64 was read as text, because a class with bytes has become a pydantic class: read"
+        " the values with the earlier class, and write them to another bucket",
+        model=model,
+    )
 
 
 def kinds_with_forms(model: TypeShape) -> set[type | None]:
