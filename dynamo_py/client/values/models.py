@@ -19,6 +19,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from dynamo_py.causality.field_changes import Digests, digests_of
+from dynamo_py.client.values.array_structs import is_array_struct, warn_of_longer_arrays
 from dynamo_py.client.values.codecs import Codec, KeepUnknown, refuse_non_value
 from dynamo_py.client.values.converters import Converter, Converters, explain
 from dynamo_py.client.values.differences import (
@@ -101,6 +102,7 @@ class _Model:
         self._aliases = shape.aliases()
         self._misread_mark = Form.MSGSPEC.value if has_bytes_in_pydantic_class(shape) else None
         """The mark of the values whose bytes the model may misread, until it has warned of that."""
+        self._shape_with_arrays = shape if any(map(is_array_struct, shape.all_shapes())) else None
         has_sets = any(each.is_a(AbstractSet) for each in shape.all_shapes())
         self._sort_sets = partial(with_sorted_sets, [shape]) if has_sets else None
         # Whether any dataclass in the model has a default, which `_complete` has to fill in.
@@ -168,6 +170,8 @@ class _Model:
         siblings that the update replaces, which may be in the other library's form. Raises
         `InvalidRequest` only with ``moves``, as `with_unknown_fields` describes.
         """
+        if self._shape_with_arrays is not None:
+            warn_of_longer_arrays(self._shape_with_arrays, replaced)
         form_of = self._converters.form_of
         own = self.mark
         # If the siblings differ in form, only those with unknown fields determine the result's.
