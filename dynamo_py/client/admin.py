@@ -494,8 +494,8 @@ class Admin:
         When the call returns, this store and the nodes of its region use the new properties. The
         call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
         may still use the old ones. Other regions and clients use the new properties shortly
-        afterwards. Concurrent changes are applied one after the other. If they are made on two
-        sides of a network split, all nodes later pick the same winner.
+        afterwards. Concurrent changes are applied one after the other. If members are unreachable,
+        the call warns, because their changes may win.
 
         Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
         the fields that `Bucket.find` can query. Existing values are indexed in the background. The
@@ -516,6 +516,8 @@ class Admin:
             check_inherits_no_ttl(bucket, await self.buckets(timeout=timeout))
             timeout = left()
         done = await self._ask(message, timeout)
+        for warning in done.warnings:
+            log.warning(warning, bucket=bucket)
         # Use the new properties in this store now, without waiting for its next fetch of the ring.
         (entry,) = done.entries
         self._requests.bucket_set(entry)

@@ -430,8 +430,8 @@ class Admin:
         When the call returns, this store and the nodes of its region use the new properties. The
         call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
         may still use the old ones. Other regions and clients use the new properties shortly
-        afterwards. Concurrent changes are applied one after the other. If they are made on two
-        sides of a network split, all nodes later pick the same winner.
+        afterwards. Concurrent changes are applied one after the other. If members are unreachable,
+        the call warns, because their changes may win.
 
         Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
         the fields that `Bucket.find` can query. Existing values are indexed in the background. The

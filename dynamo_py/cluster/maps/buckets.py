@@ -221,13 +221,15 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         version_min: int = 0,
         is_settled: bool = False,
         by_property: bool = False,
+        renews: bool = False,
     ) -> BucketEntry:
         """Return the entry that results from ``change``, or the current entry if nothing changes.
 
         ``replicas`` is the lowest number of replicas of any region. ``within`` holds the key
         prefixes that the requesting user administers. ``is_settled`` says that all members have
         exactly this map. ``now_ms`` dates the changes of indexes, and ``version_min`` is the lowest
-        version for the new entry. ``by_property`` records which properties the change sets. Raises
+        version for the new entry. ``by_property`` records which properties the change sets. With
+        ``renews``, even an unchanged value gets a new version, which wins after a split. Raises
         `InvalidRequest` for an invalid name or value, `ConditionFailed` for another version, and
         `WrongState` if too many buckets have properties.
         """
@@ -246,7 +248,9 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             inherited_codec = self._type_codec(change.bucket)
             properties = _with_codec_for(change.index_change, properties, inherited_codec)
         self._check_codec(change.bucket, properties, history)
-        if properties == before and history == history_before:
+        # Without an entry or `by_property`, a new version would affect more than the named values.
+        is_renewed = renews and by_property and current.version and _names_in(change)
+        if properties == before and history == history_before and not is_renewed:
             return current
 
         if is_settled:
@@ -347,10 +351,14 @@ def _with_versions(
     # Ensuring or dropping an index must not make the other properties win a merge.
     if change == SetBucket(change.bucket, index_change=change.index_change):
         return msgspec.structs.replace(history, by_property=known or history.by_property)
-    names = [name for name in BucketProperties._fields if getattr(change, name) is not None]
-    names += [] if change.indexed is None else ["http"]
-    versions = known.after(names, version) if known else None
+    versions = known.after(_names_in(change), version) if known else None
     return msgspec.structs.replace(history, properties_version=version, by_property=versions)
+
+
+def _names_in(change: SetBucket) -> list[str]:
+    """Return the names of the properties that ``change`` sets."""
+    names = [name for name in BucketProperties._fields if getattr(change, name) is not None]
+    return names if change.indexed is None else [*names, "http"]
 
 
 def _with_codec_for(

@@ -15,6 +15,7 @@ import trio
 from dynamo_py.cluster.changes.replica_count import check_releases, highest_quorum
 from dynamo_py.cluster.maps.index_history import public_entry
 from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import BY_FIELD
 from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.runtime.observability.log import get_logger
@@ -33,6 +34,11 @@ from dynamo_py.wire.levels import (
 )
 from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
 from dynamo_py.wire.terms import has_quoted_step, is_top_level
+
+_UNCONFIRMED = (
+    "some members have not confirmed these properties, and a change that they have accepted may"
+    " override them: check the properties when all members are reachable"
+)
 
 log = get_logger("dynamo_py.server.admin.bucket_requests")
 
@@ -72,7 +78,7 @@ class BucketRequests:
         # a member is silent, because the change is stored.
         deadline_s = trio.current_time() + timeout_s
         membership = self._membership
-        if change.index_change and (membership.is_gossip_direct or not membership.is_converged):
+        if not membership.is_converged or (change.index_change and membership.is_gossip_direct):
             # On an outdated map, the change could seem to be unnecessary. Direct gossip, which
             # reaches only a few partners, cannot rule that out, because it shows no digests just
             # after a start or a network split.
@@ -93,12 +99,13 @@ class BucketRequests:
                 replicas=view.standalone_replicas or highest_quorum(view),
                 within=within,
                 now_ms=now_ms,
-                # The time serves as the version, so that after a split between regions the later
-                # change wins, and not the region that has made more changes.
-                version_min=now_ms if view.remote else 0,
+                # The time serves as the version, so that after a split the later change wins, and
+                # not the side that has made more changes.
+                version_min=now_ms if view.remote or len(view.up) < len(view.nodes) else 0,
                 is_settled=agreement.is_known_to_all and is_compared,
                 by_property=len(view.nodes) > 1
                 and not view.members_last_seen_below(LEVEL_WITH_PROPERTY_VERSIONS),
+                renews=_is_cut_off(view) and not change.keeps_indexes,
             )
             if entry != known.get(change.bucket) and entry.version:
                 await self._state.decide(buckets=[entry])
@@ -106,12 +113,9 @@ class BucketRequests:
             elif change.index_change and agreement.is_converged and is_compared:
                 # Nothing has changed, and the members that are up already have the entry.
                 return Buckets([public_entry(entry)])
-        if entry.version:  # Spread even an unchanged entry, because this may be a retry.
-            view = membership.view
-            has_indexes = change.index_change or change.indexed is not None
-            with trio.move_on_after(max(0.0, deadline_s - trio.current_time()) / 2):
-                await self._spread(entry, view.up if has_indexes else view.local_up)
-        return Buckets([public_entry(entry)])
+        # Spread even an unchanged entry, because this may be a retry.
+        is_confirmed = await self._spread(change, entry, (deadline_s - trio.current_time()) / 2)
+        return Buckets([public_entry(entry)], [] if is_confirmed else [_UNCONFIRMED])
 
     def _check_releases(self, change: SetBucket) -> None:
         """Raise an error if a member's release does not support the change."""
@@ -142,12 +146,26 @@ class BucketRequests:
             if is_asked:
                 view.require_support(level, what, if_unknown=if_unknown)
 
-    async def _spread(self, entry: BucketEntry, members: frozenset[bytes]) -> None:
-        """Wait until ``members`` have ``entry``.
+    async def _spread(self, change: SetBucket, entry: BucketEntry, wait_s: float) -> bool:
+        """Send ``entry`` to other members. Return False if any member is down or silent.
 
-        The client's next request may go to any of them. A member that does not reply in time
-        fetches the entry later, so that it cannot prevent a change.
+        The client's next request may go to any member of this region. A member that does not reply
+        in time fetches the entry later, so that it cannot prevent a change.
         """
         view = self._membership.view
-        news = self._state.bucket_message(entry)
-        await ask_members(self._peers, view, members - {view.me}, news)
+        has_indexes = change.index_change or change.indexed is not None
+        members = set(view.up if has_indexes else view.local_up)
+        # One member of each region shows whether the link to that region works.
+        members.update({view.nodes[node].region: node for node in sorted(view.up)}.values())
+        members.discard(view.me)
+        # An entry that was never stored is not sent, so the message is then empty.
+        state = self._state
+        news = state.bucket_message(entry) if entry.version else state.member_message([])
+        with trio.move_on_after(max(0.0, wait_s)):
+            members.difference_update(await ask_members(self._peers, view, members, news))
+        return not members and len(view.up) == len(view.nodes)
+
+
+def _is_cut_off(view: ClusterView) -> bool:
+    """Return whether this node misses a whole region, or the majority of its own region."""
+    return not view.units.is_majority(view.up) or not all(map(view.is_reachable, view.remote))

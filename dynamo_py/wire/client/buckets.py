@@ -214,7 +214,7 @@ def _prefix(bucket: str) -> bytes:
 
 
 def _visible_buckets(user: str, rights: Rights, asked: Message, answer: Buckets) -> Buckets:
-    return Buckets(entries_for(rights, answer.entries))
+    return Buckets(entries_for(rights, answer.entries), answer.warnings)
 
 
 def _visible_counts(user: str, rights: Rights, asked: CountKeys, answer: KeyCounts) -> KeyCounts:
@@ -247,13 +247,15 @@ def _visible_counts(user: str, rights: Rights, asked: CountKeys, answer: KeyCoun
     return KeyCounts(counts, next_start, further=answer.further)
 
 
-@message(30)
+@message(30, fields_before=(1, 1, 1, 1, 1, 1))
 class Buckets(Message, frozen=True):
     """The reply to `GetBuckets` and `SetBucket`."""
 
     entries: list[BucketEntry]
     """For `GetBuckets`, all buckets that have properties, and possibly buckets whose properties
     have since been unset. For `SetBucket`, only the changed bucket."""
+    warnings: list[str] = []
+    """The risks of a change, which the client should log."""
 
 
 @request(28, changes_state=False, needs=ANY_USER, shows=_visible_buckets)
@@ -295,10 +297,10 @@ class SetBucket(Request[Buckets], frozen=True):
 
     A field that is None leaves its property unchanged, and 0 or an empty string unsets it.
     `BucketProperties` lists the allowed values. The receiving node replies once the change is on
-    its own disk, and the live members of its region have received it. A change of indexes also
-    waits for the other regions. The node waits for at most a second or half of the request's
-    timeout, and releases before 0.5 do not wait. The request is safe to retry. From level 6, the
-    nodes of a healthy cluster apply concurrent changes one after the other.
+    its own disk, and the live members of its region have received it. A change of indexes waits
+    for all regions. The node waits for at most a second or half of the request's timeout, and
+    releases before 0.5 do not wait. The request is safe to retry. From level 6, a healthy cluster
+    applies concurrent changes in turn.
     """
 
     bucket: str

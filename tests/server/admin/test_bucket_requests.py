@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
+from dynamo_py.cluster.failure_units import FailureUnits
 from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.membership import StateAgreement
@@ -43,6 +44,9 @@ class FakeState:
     def bucket_message(self, entry: BucketEntry) -> BucketEntry:
         return entry
 
+    def member_message(self, entries: list[object]) -> list[object]:
+        return entries
+
 
 @pytest.fixture
 def state() -> FakeState:
@@ -57,13 +61,17 @@ async def requests(state, autojump_clock) -> BucketRequests:
         standalone_replicas=0,
         remote={},
         me=b"me",
-        nodes={b"me": None},
+        nodes={b"me": SimpleNamespace(region="")},
+        units=FailureUnits({b"me": ""}, replicas=3),
+        is_reachable=lambda region: True,
+        up={b"me"},
         local_up={b"me"},
         placement_in=lambda region: state.placement,
     )
     membership = SimpleNamespace(
         state=state,
         view=view,
+        is_converged=True,
         agreement=AsyncMock(return_value=StateAgreement(True, True, True)),
         purge_deleted=trio.lowlevel.checkpoint,
     )
