@@ -115,3 +115,17 @@ def test_repeating_a_change_while_one_node_is_down_makes_no_version():
         assert sim.nodes[1].view.buckets.digest == before
 
     three_nodes().run(main)
+
+
+@pytest.mark.parametrize("owner", ["t/b", "t/"])
+def test_replacing_a_codec_warns_because_an_idle_client_still_uses_the_old_one(owner, caplog):
+    async def main(sim):
+        await sim.store.admin.set_bucket(owner, codec="json")
+        assert not warnings_in(caplog)
+        async with sim.client("idle") as idle:
+            await sim.store.admin.set_bucket("t/b", codec="cbor")
+            assert "codec was json" in warnings_in(caplog)
+            await idle.bucket("t/b").put("k", 7)
+        assert (await sim.store.bucket("t/b").get("k")).one() == -24
+
+    three_nodes().run(main)

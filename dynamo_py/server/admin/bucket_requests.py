@@ -13,6 +13,7 @@ from typing import Literal
 import trio
 
 from dynamo_py.cluster.changes.replica_count import check_releases, highest_quorum
+from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.cluster.maps.index_history import public_entry
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
@@ -113,9 +114,10 @@ class BucketRequests:
             elif change.index_change and agreement.is_converged and is_compared:
                 # Nothing has changed, and the members that are up already have the entry.
                 return Buckets([public_entry(entry)])
+        warnings = _codec_warnings(change.bucket, known, self._state.buckets)
         # Spread even an unchanged entry, because this may be a retry.
         is_confirmed = await self._spread(change, entry, (deadline_s - trio.current_time()) / 2)
-        return Buckets([public_entry(entry)], [] if is_confirmed else [_UNCONFIRMED])
+        return Buckets([public_entry(entry)], warnings + ([] if is_confirmed else [_UNCONFIRMED]))
 
     def _check_releases(self, change: SetBucket) -> None:
         """Raise an error if a member's release does not support the change."""
@@ -164,6 +166,18 @@ class BucketRequests:
         with trio.move_on_after(max(0.0, wait_s)):
             members.difference_update(await ask_members(self._peers, view, members, news))
         return not members and len(view.up) == len(view.nodes)
+
+
+def _codec_warnings(bucket: str, before: BucketMap, after: BucketMap) -> list[str]:
+    """Return a warning if a codec was replaced. For example, the JSON 7 is -24 as CBOR."""
+    old = before.properties_of(bucket).codec
+    if old in ("", after.properties_of(bucket).codec):
+        return []
+    return [
+        f"the codec was {old}: stored values are not converted, and running clients use {old} for"
+        " their next requests, so readers may get errors or wrong values: restart the clients, and"
+        " rewrite the values"
+    ]
 
 
 def _is_cut_off(view: ClusterView) -> bool:
