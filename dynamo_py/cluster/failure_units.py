@@ -128,6 +128,9 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
     primaries. Without that machine, the partition could otherwise reach no quorum."""
     has_sister_primaries: bool = False
     """Whether two copies can be on one machine, so that a write has to check `is_one_disk`."""
+    two_machines: Mapping[bytes, str] | None = None
+    """Replaces `machines` if the primaries share two machines. Either machine can then acknowledge
+    a put alone, but the put first waits for the other machine, and is degraded without it."""
 
     @classmethod
     def of(cls, primaries: tuple[bytes, ...], machines: Mapping[bytes, str]) -> ReplicaMachines:
@@ -136,7 +139,7 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
         if max(sizes, default=1) == 1:
             return cls(primaries, machines)
         if len(sizes) < VOTING_MACHINES_MIN:
-            return cls(primaries, {})
+            return cls(primaries, {}, two_machines=machines if len(sizes) == 2 else None)
         return cls(primaries, machines, 2 * max(sizes) >= len(primaries), has_sister_primaries=True)
 
     def is_one_machine(self, nodes: Iterable[bytes]) -> bool:

@@ -252,6 +252,37 @@ def test_one_of_only_two_machines_stays_writable():
     cluster(3, 3).run(main)
 
 
+@pytest.mark.parametrize("sizes", [(2, 2), (3, 1)])
+def test_a_healthy_cluster_of_two_machines_acknowledges_a_put_on_both(sizes):
+    async def main(sim):
+        for k in sim.numbers_on("b"):
+            sim.slow(k, delay_s=0.01)
+        for key in KEYS:
+            stored = await sim.store.bucket("orders").put(key, b"paid")
+            assert (machines_of(sim, stored.acked), stored.degraded) == ({"a", "b"}, False)
+
+    cluster(*sizes).run(main)
+
+
+@pytest.mark.parametrize("is_detected", [False, True])
+def test_a_put_that_reaches_one_of_two_machines_is_degraded(is_detected):
+    async def main(sim):
+        bucket = sim.store.bucket("orders")
+        sim.split(sim.numbers_on("a"), sim.numbers_on("b"))
+        if is_detected:
+            await until(lambda: all(len(node.view.up) == 2 for node in sim.nodes.values()))
+
+        async def put(key):
+            assert (await bucket.put(key, b"paid", timeout=1)).degraded
+
+        async with trio.open_nursery() as nursery:
+            for key in KEYS:
+                nursery.start_soon(put, key)
+        assert not (await bucket.put("single", b"paid", w=1)).degraded
+
+    cluster(2, 2).run(main)
+
+
 @pytest.mark.parametrize("sizes", [(4, 1, 1), (8, 4, 1), (12, 2, 2)])
 def test_the_small_machines_serve_without_the_large_one_after_a_power_failure(sizes):
     async def main(sim):

@@ -243,6 +243,8 @@ class PutGroup(Group):
         self._primaries_asked = {self._view.me}
         self._placement_changed = False
         self._is_sent = False
+        self._is_overdue = False
+        """Whether the replicas have had their time, so that a degraded result is acceptable."""
         self._regions: dict[str, bool] = {}
         """The regions whose majority is still required, each with whether it has failed."""
         self._is_committing = True
@@ -349,6 +351,10 @@ class PutGroup(Group):
 
         A primary that is working through a backlog is checked again after ``budget_s`` seconds.
         """
+        self._is_overdue = True
+        self._decide_if_settled()  # The puts may have been waiting only for a second machine.
+        if self.is_decided:
+            return
         batch, late = self._batch, []
         since_s = batch.monotonic() - budget_s
         for slot in self._tally.unfilled_slots():
@@ -375,6 +381,8 @@ class PutGroup(Group):
             # `_regions` has True for each region that has failed, and False for each that may still
             # confirm. A region that has confirmed is removed.
             is_settled = all(self._regions.values())
+            if self._tally.lacks_second_machine and not self._is_overdue:
+                is_settled &= not self._tally.awaits_any(self._view.up)
         elif self._placement_changed:
             is_settled = True
         else:

@@ -77,8 +77,8 @@ class Stored(Message, frozen=True):
     hinted: list[Hinted]
     """The nodes in ``acked`` that stored the write as a hint for a primary that did not respond."""
     degraded: bool
-    """Whether fewer than W in-sync primaries stored the write. If so, reads may miss it for a
-    while."""
+    """Whether fewer than W in-sync primaries stored the write, or only one of two machines. If so,
+    reads may miss it for a while."""
     siblings: int
     """The number of siblings that the key has after this write, including tombstones."""
     primaries: int

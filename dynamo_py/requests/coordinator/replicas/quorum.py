@@ -163,6 +163,8 @@ class PutTally:
         """Like `filled`, but 1 as long as all copies are on one machine."""
         self.primaries = 0
         """Number of primaries that have stored the record themselves."""
+        self.lacks_second_machine = False
+        """Whether W exceeds 1, but only one of `ReplicaMachines.two_machines` has the record."""
 
     def asked(self, slot: int, node: bytes) -> None:
         """Record that the write was sent to ``node``, to fill ``slot``."""
@@ -181,10 +183,17 @@ class PutTally:
             machines = self._machines
             is_alone = machines.has_sister_primaries and machines.is_one_machine(self.holders())
             self._replicas = 1 if is_alone else self.filled
+            if machines.two_machines and self.needs.answers > 1:
+                used = {machines.two_machines.get(each, each) for each in self.holders()}
+                self.lacks_second_machine = len(used) == 1
 
     def failed(self, slot: int, node: bytes) -> None:
         """Record that ``node`` has not stored the write, as far as is known."""
         self._asked.discard((slot, node))
+
+    def awaits_any(self, nodes: Collection[bytes]) -> bool:
+        """Return whether one of ``nodes`` was sent the write, and has not answered."""
+        return any(node in nodes for _, node in self._asked)
 
     @property
     def is_met(self) -> bool:
@@ -209,13 +218,13 @@ class PutTally:
         return self.primaries + sum(n == self._primaries[slot] for slot, n in awaited) < needed
 
     def is_degraded(self, non_voting: int = 0) -> bool:
-        """Return whether fewer than W primaries that are in sync have stored the record.
+        """Return whether fewer than W in-sync primaries, or only one machine, have the record.
 
         ``non_voting`` is the number of acknowledging primaries that are not in sync. Such a node
         may not have been a primary under an earlier placement, so a reader that still uses that
         placement would not ask it.
         """
-        return self.primaries - non_voting < self.needs.answers
+        return self.primaries - non_voting < self.needs.answers or self.lacks_second_machine
 
     @property
     def shortfall(self) -> str:
