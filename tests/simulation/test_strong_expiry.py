@@ -138,6 +138,22 @@ def test_a_listing_shows_a_value_that_has_expired_only_on_its_own_node(is_missin
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.parametrize("slow", [1, 2, 3])
+def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow):
+    async def main(sim):
+        seats, view = await seats_with_index(sim), sim.nodes[slow].view
+        routes = {key: view.route(view.partition_of(routing_key(SEATS, key))) for key in "abcdefgh"}
+        key = next(key for key, route in routes.items() if route.primaries[0] == view.me)
+        hold = await seats.put(key, HOLD, ttl=TTL_S)
+        await jump(sim, {slow}, -SKEW_S)
+        await trio.sleep(TTL_S + 2)
+        async with sim.store.snapshot(SEATS) as snapshot:
+            await seats.put(key, "sold", context=hold)
+            assert (await snapshot.bucket(SEATS).get(key)).one() == HOLD
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
 async def scanned(seats, **options):
     scan = seats.scan(values=True, **options)
     values = [found.one() async for found in scan]

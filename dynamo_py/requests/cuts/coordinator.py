@@ -21,6 +21,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import (
     DynamoError,
@@ -85,8 +86,6 @@ OPENING_SHARE = 0.9
 """The share of its time for which a snapshot waits, so that its error still reaches the client."""
 FORWARD_SHARE, FORWARD_S_MAX = 0.6, 5.0
 """The share of its time for which a forwarded request waits for the other node, and the maximum."""
-CLOCK_LAG_MS_MAX = 1000
-"""Maximum time by which a node's slow clock may move the time of a snapshot back."""
 
 _Replies = dict[bytes, SnapshotStatus]
 
@@ -307,8 +306,10 @@ class CutCoordinator:
             ready = {node: status for node, status in ready.items() if status.can_settle}
         _check_majorities(view, ready)
         time_ms = self._clock.wall_ms()
-        if order.is_exact:  # A value counts as expired only if it has expired on all nodes.
-            time_ms = max(time_ms - CLOCK_LAG_MS_MAX, min(at.now_ms for at in ready.values()))
+        if order.is_exact:
+            # A value counts as expired only if it has expired on all nodes, because a slower
+            # coordinator could still renew it. A node corrects a lag of more than `TOLERATED_MS`.
+            time_ms = max(time_ms - TOLERATED_MS, min(at.now_ms for at in ready.values()))
         # The latest time in any node's change log. Each node promises to log later changes after
         # it.
         return CutId(nonce, time_ms, max(status.log_time for status in ready.values())), ready
