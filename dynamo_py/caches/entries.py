@@ -43,6 +43,7 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.client.data_types import addition
 from dynamo_py.client.problems.degraded import log_degraded
+from dynamo_py.client.problems.races import log_race
 from dynamo_py.client.properties import TTL_S_MAX, TtlLike
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.client.routing.requests import Countdown
@@ -76,6 +77,10 @@ longer must have another cause."""
 RETRYING_S_MAX = 60.0
 """Maximum time for which a write is retried while other clients keep changing its key, unless
 the store has its own timeout."""
+UNORDERED = (
+    "a cache call was not atomic, because a node is unreachable or the cluster has several regions:"
+    " another client may have got the same result. If that matters, use a lock or a strong bucket"
+)
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -252,18 +257,21 @@ class CacheEntries:
 
         If several clients add the same key concurrently, at least one gets True, and nearly always
         exactly one. A second client can also get True if it writes through another node that has
-        not yet received the first write.
+        not yet received the first write. One of the two then logs a warning.
         """
 
         def add(held: HeldValue) -> bool:
             if held.winner is not None:
                 return False
-            done = self._put(key, held, value, ttl, if_absent=True)
+            put = partial(self._put, key, held, value, ttl, if_absent=True)
+            done = self._at_arbiter("add", key, put)
             found = self._held(key)
             winner = found.winner
             # Without a second sibling, no concurrent write competes with this one.
             if len(found.record.siblings) < 2 or winner is None:
                 return True
+            if len(found.record.values(found.now_ms)) > 1:
+                self._log_unordered("add")
             # Another client has written concurrently. This call has succeeded only if its own
             # value is the one that readers get.
             return _covers(done, winner)
@@ -368,7 +376,7 @@ class CacheEntries:
     @_guarded
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""
-        return bool(self._bucket.delete(key).acked)
+        return bool(self._at_arbiter("delete", key, partial(self._bucket.delete, key)).acked)
 
     def delete_many(self, keys: Collection[str]) -> None:
         """Delete many keys. If some fail, raise `SomeFailed` after deleting the others."""
@@ -441,6 +449,24 @@ class CacheEntries:
                     unchanged_left = Countdown(requests, UNCHANGED_S_MAX)
                 elif not unchanged_left():
                     raise
+
+    def _at_arbiter(self, call: str, key: str, write: Callable[[], Stored]) -> Stored:
+        """Run a conditional ``write``, and warn if another node may have accepted a competing one.
+
+        Each region has its own arbiter. Within a region, one of two arbiters is not the key's first
+        primary. A degraded write may be missed by the arbiter's successor.
+        """
+        requests, routing = self._low_level.requests, routing_key(self._bucket.name, key)
+        # The first primary may return, or fail, during the write.
+        was_skipped = requests.skips_first_primary(routing)
+        done = write()
+        is_skipped = was_skipped or requests.skips_first_primary(routing)
+        if done.acked and (is_skipped or done.degraded or requests.has_other_regions):
+            self._log_unordered(call)
+        return done
+
+    def _log_unordered(self, call: str) -> None:
+        log_race(UNORDERED, call, self._bucket.name, self._low_level.requests.monotonic())
 
     def _held(self, key: str | bytes) -> HeldValue:
         return HeldValue.of(self._low_level.get(routing_key(self._bucket.name, key)))

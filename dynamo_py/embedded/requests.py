@@ -120,6 +120,11 @@ class EmbeddedRequests:
         """Return an empty address, because the embedded node coordinates all requests."""
         return ""
 
+    def skips_first_primary(self, key: bytes) -> bool:
+        """See `Requests.skips_first_primary`."""
+        view = self._node.view
+        return not view.is_up(view.route(view.partition_of(key)).primaries[0])
+
     def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
         """Do nothing, because only the clients of a cluster send reports."""
 

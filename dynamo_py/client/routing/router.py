@@ -189,6 +189,10 @@ class Routing:
         up_count = sum(address not in self._down for address in primaries)
         return self.order(partition)[:up_count]
 
+    def first_primary(self, partition: int) -> str | None:
+        """Return the address of the partition's usual arbiter, even if it is marked as down."""
+        return next(self._addresses_of(self._lists.of_partition(partition).primaries), None)
+
     def arbiters(self, partition: int) -> Iterator[str]:
         """Return the primaries that are not marked as down, in an order that all clients
         agree on."""

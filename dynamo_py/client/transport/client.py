@@ -130,6 +130,14 @@ class StoreClient(Generic[R]):
         order = self._router.order(partition, self.monotonic())
         return self._router.arbiter_first(partition, order)[0]
 
+    def skips_first_primary(self, key: bytes) -> bool:
+        """See `Requests.skips_first_primary`."""
+        routing = self._router.routing
+        if routing is None or routing.is_single_node:
+            return False
+        partition = routing.partition_of(key)
+        return self.coordinator_of(partition) != routing.first_primary(partition)
+
     async def pause(self, seconds_max: float) -> None:
         """See `Requests.pause`."""
         await self.runtime.sleep(self.runtime.random.uniform(0, seconds_max))

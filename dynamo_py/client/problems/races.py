@@ -1,0 +1,20 @@
+"""Logs the successful calls that no single node has put in order with other clients' writes."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from dynamo_py.client.problems.degraded import INTERVAL_S, LINES_MAX
+from dynamo_py.runtime.observability.log import get_logger
+
+log = get_logger("dynamo_py.client.problems.races")
+
+
+def log_race(event: str, call: str, bucket: str, now_s: float) -> None:
+    """Warn about a kind of ``call`` in a bucket, at most once in each `INTERVAL_S`."""
+    _log_once(event, call, bucket, now_s // INTERVAL_S)
+
+
+@lru_cache(maxsize=LINES_MAX)
+def _log_once(event: str, call: str, bucket: str, _interval: float) -> None:
+    log.warning(event, call=call, bucket=bucket)

@@ -1,0 +1,118 @@
+"""A cache call whose answer may be wrong logs a warning, but never in a healthy region."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import trio
+
+from dynamo_py.client.problems import degraded, races
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.keys import routing_key
+from tests.helpers.simulated_caches import SimulatedCache
+
+CALLS = {
+    "add": (None, lambda cache: cache.add("k", "mine", None)),
+    "delete": ("old", lambda cache: cache.delete("k")),
+}
+"""The key's first value, and a call whose result only one client should get."""
+
+
+@pytest.fixture
+def warned(caplog):
+    """Return a function that lists the facts of the clients' warnings."""
+    races._log_once.cache_clear()
+    degraded._log_once.cache_clear()
+    return lambda: [r.facts for r in caplog.records if r.name.startswith("dynamo_py.client.")]
+
+
+def primaries(sim) -> list[int]:
+    view = sim.nodes[1].view
+    numbers = {node.view.me: k for k, node in sim.nodes.items()}
+    return [numbers[n] for n in view.route(view.partition_of(routing_key("b", "k"))).primaries]
+
+
+@asynccontextmanager
+async def two_caches(sim, first_value, regions=(None, None)):
+    async with AsyncExitStack() as stack:
+        clients = [sim.client(name, region=at) for name, at in zip("xy", regions, strict=True)]
+        caches = [SimulatedCache(await stack.enter_async_context(each), "b") for each in clients]
+        if first_value is not None:
+            await caches[0].call(lambda cache: cache.set("k", first_value, None))
+        await trio.sleep(1)
+        yield caches
+
+
+async def race(caches, call) -> list:
+    results = []
+
+    async def run(cache):
+        results.append(await cache.call(call))
+
+    async with trio.open_nursery() as nursery:
+        for cache in caches:
+            nursery.start_soon(run, cache)
+    return results
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_healthy_cluster_orders_the_calls_without_a_warning(name, warned):
+    first_value, call = CALLS[name]
+
+    async def main(sim):
+        for _ in range(5):
+            async with two_caches(sim, first_value) as caches:
+                assert len(set(await race(caches, call))) == 2
+                await caches[0].call(lambda cache: cache.clear())
+
+    Simulation(nodes=4, partitions=4).run(main)
+    assert warned() == []
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_two_clients_that_win_during_a_split_are_warned(name, warned):
+    first_value, call = CALLS[name]
+
+    async def main(sim):
+        first, *others = primaries(sim)
+        near = [first, min(sim.nodes.keys() - {first, *others})]
+        far = sim.nodes.keys() - near
+        async with two_caches(sim, first_value) as (x, y):
+            sim.split(near, far)
+            for client, unreachable in (("x", far), ("y", near)):
+                sim.network.block((client, f"n{k}") for k in unreachable)
+            await trio.sleep(20)
+            one, other = await x.call(call), await y.call(call)
+            assert one and one == other
+
+    Simulation(nodes=5, partitions=4).run(main)
+    assert {"call": name, "bucket": "b"} in warned()
+
+
+@pytest.mark.parametrize("down_s", [0, 20])
+@pytest.mark.parametrize("name", CALLS)
+def test_a_call_that_misses_the_first_primary_warns_although_it_has_a_quorum(name, down_s, warned):
+    first_value, call = CALLS[name]
+
+    async def main(sim):
+        async with two_caches(sim, first_value) as (x, _):
+            sim.pause(primaries(sim)[0])
+            await trio.sleep(down_s)
+            assert await x.call(call)
+
+    Simulation(nodes=3, partitions=4).run(main)
+    assert warned() == [{"call": name, "bucket": "b"}]
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_two_clients_that_win_in_different_regions_cause_one_warning(name, warned):
+    first_value, call = CALLS[name]
+
+    async def main(sim):
+        async with two_caches(sim, first_value, ("eu", "us")) as caches:
+            one, other = await race(caches, call)
+            assert one and one == other
+
+    Simulation(regions={"eu": 1, "us": 1}, partitions=4).run(main)
+    assert warned() == [{"call": name, "bucket": "b"}]
