@@ -307,8 +307,9 @@ class CacheEntries:
                 value = self._value_in(held, winner)
                 if not is_number(value):
                     total: int = value + amount
+                    put = partial(self._put, key, held, total, left_s, **kept)
                     with _not_repeated(key):
-                        self._put(key, held, total, left_s, **kept)
+                        self._at_arbiter("increment", key, put)
                     return total
                 # Convert the plain integer to a counter, and add to it below.
                 self._write(key, held, held.as_counter(value), left_s, **kept)
@@ -400,18 +401,22 @@ class CacheEntries:
         keys = filterfalse(keep, scanned) if keep else scanned
         while batch := list(islice(keys, CLEAR_BATCH_KEYS)):
             self._bucket.delete_many(batch)
+        name, requests = self._bucket.name, self._low_level.requests
+        if scanned.degraded:
+            log_degraded("clear", bucket_prefix(name), requests.monotonic())
         if keep:
             return
         # A scan skips expired values, which a concurrent `touch` may revive, so delete them too.
         # That needs a majority of replicas, and nodes of release 0.2 or later. Without them the
         # call still succeeds, except that a bucket with ``w="everywhere"`` reports a missed quorum.
-        name = self._bucket.name
-        is_everywhere = self._low_level.requests.properties_of(name).w == EVERYWHERE
-        ignored = (WrongState,) if is_everywhere else (QuorumNotMet, WrongState)
-        with suppress(*ignored):
-            self._low_level.delete_keys(
-                bucket_prefix(name) + prefix, until=timestamp_at(started_ms) - 1
-            )
+        try:
+            with suppress(WrongState):
+                until = timestamp_at(started_ms) - 1
+                self._low_level.delete_keys(bucket_prefix(name) + prefix, until=until)
+        except QuorumNotMet:
+            if requests.properties_of(name).w == EVERYWHERE:
+                raise
+            log_degraded("clear", bucket_prefix(name), requests.monotonic())
 
     def _value(self, entry: Sibling) -> Any:
         return entry.value if entry.type else self._loads(entry.value)

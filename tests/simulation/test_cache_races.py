@@ -15,6 +15,7 @@ from tests.helpers.simulated_caches import SimulatedCache
 CALLS = {
     "add": (None, lambda cache: cache.add("k", "mine", None)),
     "delete": ("old", lambda cache: cache.delete("k")),
+    "increment": (0.5, lambda cache: cache.count("k", 1)),
 }
 """The key's first value, and a call whose result only one client should get."""
 
@@ -75,6 +76,7 @@ def test_two_clients_that_win_during_a_split_are_warned(name, warned):
     first_value, call = CALLS[name]
 
     async def main(sim):
+        await sim.store.admin.set_bucket("b", r=1)
         first, *others = primaries(sim)
         near = [first, min(sim.nodes.keys() - {first, *others})]
         far = sim.nodes.keys() - near
@@ -116,3 +118,24 @@ def test_two_clients_that_win_in_different_regions_cause_one_warning(name, warne
 
     Simulation(regions={"eu": 1, "us": 1}, partitions=4).run(main)
     assert warned() == [{"call": name, "bucket": "b"}]
+
+
+def test_a_clear_that_misses_a_touched_value_warns(warned):
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", resolver="last_write_wins", r=1, w=1)
+        far = primaries(sim)[:2]
+        near = sim.nodes.keys() - far
+        async with two_caches(sim, None) as (x, y):
+            await x.call(lambda cache: cache.set("k", "old", 60))
+            await trio.sleep(1)
+            sim.split(near, far)
+            for client, unreachable in (("x", far), ("y", near)):
+                sim.network.block((client, f"n{k}") for k in unreachable)
+            await trio.sleep(20)
+            assert await y.call(lambda cache: cache.touch("k", 1000))
+            await trio.sleep(45)
+            await x.call(lambda cache: cache.clear())
+            assert await y.call(lambda cache: cache.has("k"))
+
+    Simulation(nodes=3, partitions=4).run(main)
+    assert {"result": "clear", "bucket": "b"} in warned()
