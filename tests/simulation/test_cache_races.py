@@ -139,3 +139,16 @@ def test_a_clear_that_misses_a_touched_value_warns(warned):
 
     Simulation(nodes=3, partitions=4).run(main)
     assert {"result": "clear", "bucket": "b"} in warned()
+
+
+def test_two_deletes_that_win_at_a_slow_arbiter_cause_a_warning(warned):
+    first_value, call = CALLS["delete"]
+
+    async def main(sim):
+        first, *others = primaries(sim)
+        async with two_caches(sim, first_value) as caches:
+            sim.network.slow({(f"n{first}", f"n{k}"): 0.3 for k in others})
+            assert await race(caches, call) == [True, True]
+
+    Simulation(nodes=3, partitions=4).run(main)
+    assert warned() == [{"call": "delete", "bucket": "b"}]

@@ -20,16 +20,22 @@ from msgspec.structs import replace
 from dynamo_py.causality import EMPTY, Sibling, decode_context, decode_outline, encode_context
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.write_ids import CHANGE
+from dynamo_py.client.problems.races import log_race
 from dynamo_py.client.routing.everywhere import confirm_key
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.errors import ConditionFailed, DynamoError, ProtocolError, with_final_outcome
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.values import EVERYWHERE, Fetched, Get, Put, Quorum, Stored, repeated
+from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
 
 READ_PAUSES_S_MAX = (0.0, 0.02, 0.2)
 """Maximum pause before each read after a conflict. A read can miss the conflicting write while the
 arbiter is still replicating it."""
+UNSEEN_CONFLICT = (
+    "a delete has raced with a write that is slow to reach the replicas: another client may also"
+    " have been told that it deleted the key"
+)
 _MET_OTHERWISE = (0, 1, EVERYWHERE)
 """Values of W that need no repetition. The read has found one replica with the tombstone, and
 `confirm_key` waits for the regions. Without a quorum, deleting a deleted key stays as cheap as a
@@ -83,6 +89,9 @@ async def delete_after_conflict(
             break
     if record.vector.descends(seen.vector) and all(each.value is None for each in record.siblings):
         return found
+    if not concurrent:
+        bucket = put.key.partition(SEPARATOR)[0].decode(errors="replace")
+        log_race(UNSEEN_CONFLICT, "delete", bucket, requests.monotonic())
     if put.replaces_all or not concurrent or any(map(_is_derived, concurrent)):
         put = replace(put, context=encode_context(seen.merge(record.context())), replaces_all=True)
     return await requests.writes.put(requests.ask, replace(put, if_unchanged=False), left())
