@@ -76,7 +76,6 @@ def test_two_clients_that_win_during_a_split_are_warned(name, warned):
     first_value, call = CALLS[name]
 
     async def main(sim):
-        await sim.store.admin.set_bucket("b", r=1)
         first, *others = primaries(sim)
         near = [first, min(sim.nodes.keys() - {first, *others})]
         far = sim.nodes.keys() - near
@@ -88,7 +87,7 @@ def test_two_clients_that_win_during_a_split_are_warned(name, warned):
             one, other = await x.call(call), await y.call(call)
             assert one and one == other
 
-    Simulation(nodes=5, partitions=4).run(main)
+    Simulation(nodes=5, partitions=16).run(main)
     assert {"call": name, "bucket": "b"} in warned()
 
 
@@ -145,10 +144,9 @@ def test_two_deletes_that_win_at_a_slow_arbiter_cause_a_warning(warned):
     first_value, call = CALLS["delete"]
 
     async def main(sim):
-        first, *others = primaries(sim)
         async with two_caches(sim, first_value) as caches:
-            sim.network.slow({(f"n{first}", f"n{k}"): 0.3 for k in others})
+            sim.slow(primaries(sim)[0], delay_s=0.3)
             assert await race(caches, call) == [True, True]
 
-    Simulation(nodes=3, partitions=4).run(main)
+    Simulation(nodes=4, partitions=4).run(main)
     assert warned() == [{"call": "delete", "bucket": "b"}]
