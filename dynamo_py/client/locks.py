@@ -193,6 +193,7 @@ class Lease:
         """The context for the next write. Once the lock is held, it only ever covers this lease's
         own claims, so that a concurrent renewal or release cannot replace another holder."""
         self._ends_s = 0.0
+        """The end of the lease, on a clock that also runs while this machine is suspended."""
         self._write_s = 0.0
         """How long the last write of a claim took, whether it succeeded or failed."""
         self._is_lost = self._is_loss_reported = False
@@ -230,7 +231,7 @@ class Lease:
         program may have taken it."""
         if self._is_releasing or self._is_lost:
             return 0.0
-        return max(0.0, self._ends_s - self._requests.monotonic())
+        return max(0.0, self._ends_s - self._requests.uptime_s())
 
     @reported("lock", _report)
     async def renew(self, *, timeout: float = DEFAULT_S) -> None:
@@ -426,7 +427,7 @@ class Lease:
         describe an earlier attempt. The lock is only known to be held if less than ``ttl`` has
         passed since the put was first sent.
         """
-        sent_s = self._requests.monotonic()
+        sent_s = self._requests.uptime_s()
         try:
             # Set an explicit ttl, so that a default ttl for all strong buckets cannot expire the
             # key.
@@ -438,7 +439,7 @@ class Lease:
                 timeout=timeout_s,
             )
         finally:
-            self._write_s = self._requests.monotonic() - sent_s
+            self._write_s = self._requests.uptime_s() - sent_s
         # The fencing token is the number that consensus has given to this write.
         number = decode_context(stored.context.data).vector.number
         if not number:  # Release 0.3 replies like this to the retry of a replaced write.

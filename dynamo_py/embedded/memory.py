@@ -98,6 +98,9 @@ class _ClientClock:
     def monotonic(self) -> float:
         return self._clock.monotonic() + self._clock.ahead_s
 
+    def uptime_s(self) -> float:
+        return self._clock.uptime_s() + self._clock.ahead_s
+
     def wall_ms(self) -> int:
         return self._clock.wall_ms()
 

@@ -20,7 +20,7 @@ from dynamo_py.embedded.inline.sources import RecordSource
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, WrongState, with_cause
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
-from dynamo_py.runtime.environment import Clock
+from dynamo_py.runtime.environment import MachineClock
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
@@ -47,12 +47,14 @@ class EmbeddedRequests:
         self.runtime = TrioTasks(lambda: node.nursery)
         self.in_parallel = self.runtime.in_parallel
         self.monotonic = node.environment.clock.monotonic
+        self.uptime_s = node.environment.clock.uptime_s
         self.is_closed = False
         """Whether the node has stopped. If so, every request fails immediately."""
 
-    def follow(self, clock: Clock) -> None:
+    def follow(self, clock: MachineClock) -> None:
         """Use the clock of an in-memory node, which jumps. Write ids contain its time."""
         self.monotonic = clock.monotonic
+        self.uptime_s = clock.uptime_s
         self.writes = Writes(self.write_id, clock.monotonic, self.runtime.wakeup)
         self.writes.lanes.observe_time(clock.wall_ms())
 

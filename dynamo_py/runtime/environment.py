@@ -35,6 +35,14 @@ class Clock(Protocol):
         ...
 
 
+class MachineClock(Clock, Protocol):
+    """A machine's own clocks."""
+
+    def uptime_s(self) -> float:
+        """Like `monotonic`, but from another moment, and including any time spent suspended."""
+        ...
+
+
 class Certificate(NamedTuple):
     """The identity of a connection's other side, taken from a certificate that a trusted CA
     signed."""
@@ -313,7 +321,7 @@ async def as_given(address: str) -> Sequence[str]:
 class ClockAndRandom(msgspec.Struct, frozen=True):
     """The clock and the random generator of a node or a client."""
 
-    clock: Clock
+    clock: MachineClock
     random: random.Random
     """The root random generator. Each component of a node seeds its own generator from it, so that
     the numbers that one component draws do not affect any other component."""

@@ -299,6 +299,8 @@ class MemoryRequests:
     def monotonic(self) -> float:
         return trio.current_time()
 
+    uptime_s = monotonic
+
     async def pause(self, seconds_max: float) -> None:
         await trio.sleep(seconds_max)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from datetime import timedelta
 
 import pytest
@@ -453,3 +454,16 @@ def test_ctrl_c_during_a_late_answer_leaves_the_lock_free(address, name, monkeyp
         with pytest.raises(KeyboardInterrupt):
             store.lock(name).__enter__()
         assert not store.bucket(LOCKS).get(name)
+
+
+def test_a_lease_runs_out_while_the_machine_is_suspended(monkeypatch):
+    clock_gettime = time.clock_gettime
+
+    def after_suspend(clock_id: int) -> float:
+        return clock_gettime(clock_id) + TTL_S * (clock_id == time.CLOCK_BOOTTIME)
+
+    with sync.open_store("memory:") as store, store.lock("nightly", ttl=TTL_S) as lease:
+        monkeypatch.setattr(time, "clock_gettime", after_suspend)
+        assert lease.left == 0
+        lease.renew()
+        assert 0 < lease.left <= TTL_S

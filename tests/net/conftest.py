@@ -197,6 +197,8 @@ class TrioClock:
     def monotonic(self) -> float:
         return trio.current_time()
 
+    uptime_s = monotonic
+
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + int(trio.current_time() * 1000)
 

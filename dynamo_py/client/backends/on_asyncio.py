@@ -94,6 +94,7 @@ class AsyncioRuntime:
     ) -> None:
         """See `AsyncioLinks` for ``look_up`` and ``connect``."""
         self.monotonic: Callable[[], float] = environment.clock.monotonic
+        self.uptime_s: Callable[[], float] = environment.clock.uptime_s
         self.wall_ms: Callable[[], int] = environment.clock.wall_ms
         self.random = environment.random
         self.stats = of_this_event_loop(environment.random)

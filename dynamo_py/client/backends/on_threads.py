@@ -105,6 +105,7 @@ class ThreadRuntime:
         """Whether this process was forked, and has not yet asked for the ring itself."""
         self._environment = environment()
         self.monotonic: Callable[[], float] = self._environment.clock.monotonic
+        self.uptime_s: Callable[[], float] = self._environment.clock.uptime_s
         self.wall_ms: Callable[[], int] = self._environment.clock.wall_ms
         self.stats = new_stats(self._environment.random)
         self._process = process_id()

@@ -36,6 +36,7 @@ class TrioRuntime(TrioTasks):
         super().__init__(lambda: self._background)
         self._environment = environment
         self.monotonic: Callable[[], float] = environment.clock.monotonic
+        self.uptime_s: Callable[[], float] = environment.clock.uptime_s
         self.wall_ms: Callable[[], int] = environment.clock.wall_ms
         self.random = environment.random
         self.stats = stats or NodeStats(self.random.randbytes(16))

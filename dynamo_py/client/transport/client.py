@@ -43,6 +43,7 @@ class StoreClient(Generic[R]):
         self.get_each = path.get_each
         self.ask_at = dispatcher.ask_at
         self.monotonic = runtime.monotonic
+        self.uptime_s = runtime.uptime_s
         self.in_parallel = runtime.in_parallel
         self.writes = session.writes
         self.write_id = session.write_id

@@ -30,6 +30,7 @@ class ClientRuntime(TaskRuntime, Protocol):
     """Provides links, and the means to wait. `dynamo_py.client.backends` has the three runtimes."""
 
     monotonic: Callable[[], float]
+    uptime_s: Callable[[], float]
     wall_ms: Callable[[], int]
     stats: NodeStats
     has_event_loop: bool

@@ -11,6 +11,8 @@ from types import BuiltinFunctionType
 
 from dynamo_py.runtime.environment import ClockAndRandom
 
+_UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS has no BOOTTIME.
+
 
 def clock_and_random() -> ClockAndRandom:
     """Return the real clock, and the operating system's random generator."""
@@ -25,8 +27,7 @@ def new_token() -> str:
 
 def uptime_ms() -> int:
     """Return the time since the machine started, including any time that it was suspended."""
-    clock_id = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS has no BOOTTIME.
-    return time.clock_gettime_ns(clock_id) // 1_000_000
+    return time.clock_gettime_ns(_UPTIME_CLOCK) // 1_000_000
 
 
 class RealClock:
@@ -43,6 +44,10 @@ class RealClock:
 
     sleep: staticmethod[[float], None] = staticmethod(time.sleep)
     """Blocks the calling thread for some seconds."""
+
+    def uptime_s(self) -> float:
+        """See `MachineClock.uptime_s`."""
+        return time.clock_gettime(_UPTIME_CLOCK)
 
     def wall_ms(self) -> int:
         """Return the milliseconds since 1970."""

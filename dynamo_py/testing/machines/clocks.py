@@ -22,7 +22,7 @@ READING_S = 1e-8
 class SimulatedClock:
     """The monotonic clock and the wall clock of one simulated host.
 
-    This implements `dynamo_py.runtime.environment.Clock`.
+    This implements `dynamo_py.runtime.environment.MachineClock`.
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -41,6 +41,10 @@ class SimulatedClock:
         """Return the seconds on this host's monotonic clock, which never goes backwards."""
         self._elapsed += READING_S
         return self._elapsed + (self._now() - self._since) * self._rate
+
+    def uptime_s(self) -> float:
+        """Return `monotonic`, which keeps running while a simulated host is paused."""
+        return self.monotonic()
 
     def wall_ms(self) -> int:
         """Return the milliseconds since 1970 according to this host's wall clock."""

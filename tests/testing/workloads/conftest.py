@@ -71,6 +71,8 @@ class Spoiled:
     def monotonic(self) -> float:
         return self._honest.monotonic()
 
+    uptime_s = monotonic
+
     async def pause(self, seconds_max: float) -> None:
         await self._honest.pause(seconds_max)
 
