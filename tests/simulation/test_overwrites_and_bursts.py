@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record, timestamp_at
+from dynamo_py.client.problems import races
 from dynamo_py.requests.coordinator.get import GetCoordinator
 from dynamo_py.runtime.callbacks import ignore
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -108,6 +109,29 @@ def test_an_overwrite_whose_reply_is_lost_does_not_undo_later_writes(caller, mon
         assert (await bucket.get("k", r=3)).one() == b"third"
 
     Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_an_overwrite_with_an_outdated_ring_keeps_a_put_that_has_followed_it(monkeypatch, caplog):
+    async def main(sim):
+        bucket, ask = sim.store.bucket("b"), sim.store._requests.ask
+
+        async def overtaken_ask(message, *, timeout_s):
+            reply = await ask(message, timeout_s=timeout_s)
+            if isinstance(message, Put) and message.replaces_all and not message.context:
+                assert (await bucket.get("k")).one() == b"first"
+                await bucket.put("k", b"second")
+                return replace(reply, has_replaced_all=False)  # As if a replica was out of date.
+            return reply
+
+        monkeypatch.setattr(type(sim.store._requests), "is_single_node", True)
+        with patch.object(sim.store._requests, "ask", overtaken_ask):
+            done = await bucket.overwrite("k", b"first")
+        assert (await bucket.get("k", r=3)).values == (b"first", b"second")
+        assert done.siblings_count == 2
+
+    races._log_once.cache_clear()
+    Simulation(nodes=3, partitions=4).run(main)
+    assert "call=overwrite bucket=b" in caplog.text
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -7,13 +7,13 @@ the client knows of only one node. The caches also skip it in a cluster with one
     put      The replicas that acknowledge the put also report whether they have siblings. They are
              a majority, so if none has any, the put has replaced every acknowledged write.
     read     Otherwise, or if a node is too old to report that, read the key.
-    repeat   If the put may have missed a value, write again with the context of that read. The
-             missed value could otherwise win, because its coordinator's clock may have been ahead.
-             Only a cache repeats a put that has been replaced.
+    repeat   If the put may have missed a value, a cache writes again with the context of that read.
+             The value could otherwise win, because its coordinator's clock may have been ahead.
 
 A missed value looks the same as a sibling that arrived after the put, so the repetition can undo
 a later write. That write overlaps the call, and a cache accepts either order.
 Other callers are promised that a write is applied once, which is why they read first in a cluster.
+If their ring was outdated, they keep the sibling and log a warning.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline, encode_context
+from dynamo_py.client.problems.races import log_race
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.client.updates.expiry import Lifetime
 from dynamo_py.errors import (
@@ -34,9 +35,14 @@ from dynamo_py.errors import (
 )
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
+from dynamo_py.wire.keys import SEPARATOR
 
 CONDITIONAL_PUTS_MAX = 3
 """Maximum number of tries of the repetition, each of which fails only if the key has changed."""
+KEPT_SIBLING = (
+    "an overwrite has left another value as a sibling, because that value may be newer: read the"
+    " key, or overwrite it again"
+)
 
 
 async def overwrite_unread(
@@ -80,21 +86,33 @@ async def overwrite_unread(
     if not done.degraded and (done.has_replaced_all or is_only_replica):
         return done
     try:
-        return await _replace_missed(requests, put, done, left, is_cache=is_cache)
+        return await (_replace_missed if is_cache else _report_missed)(requests, put, done, left)
     except DynamoError as error:
         raise after_earlier_step(error) from None
 
 
-async def _replace_missed(
-    requests: Requests, put: Put, done: Stored, left: Countdown, *, is_cache: bool
-) -> Stored:
+async def _read(requests: Requests, put: Put, left: Countdown) -> Record:
+    found = await ask_for(requests, Get(put.key, Quorum(), put.ring, bare=True), timeout_s=left())
+    return EMPTY if found.record is None else decode_outline(found.record)
+
+
+async def _report_missed(requests: Requests, put: Put, done: Stored, left: Countdown) -> Stored:
+    """Read the key, and warn if the write ``done`` may have missed a value."""
+    record = await _read(requests, put, left)
+    if not _may_have_missed(done, record):
+        return done
+    bucket = put.key.partition(SEPARATOR)[0].decode(errors="replace")
+    log_race(KEPT_SIBLING, "overwrite", bucket, requests.monotonic())
+    others = record.siblings_surviving(decode_context(done.context))
+    return replace(done, siblings=1 + len(others))
+
+
+async def _replace_missed(requests: Requests, put: Put, done: Stored, left: Countdown) -> Stored:
     """Read the key, and repeat ``put`` if the write ``done`` may have missed a value."""
     for _ in range(CONDITIONAL_PUTS_MAX):
-        get = Get(put.key, Quorum(), put.ring, bare=True)
-        found = await ask_for(requests, get, timeout_s=left())
-        record = EMPTY if found.record is None else decode_outline(found.record)
-        # A cache's put may be replaced by another unread put, which has missed the same value.
-        if not (_needs_repeating(done, record) or (is_cache and len(record.siblings) > 1)):
+        record = await _read(requests, put, left)
+        # The put may have been replaced by another unread put, which has missed the same value.
+        if not (_may_have_missed(done, record) or len(record.siblings) > 1):
             break
         put = replace(put, context=encode_context(record.context()), if_unchanged=True)
         with suppress(ConditionFailed):
@@ -102,7 +120,7 @@ async def _replace_missed(
     return done
 
 
-def _needs_repeating(done: Stored, record: Record) -> bool:
+def _may_have_missed(done: Stored, record: Record) -> bool:
     """Return whether ``record`` has another value, and has not replaced the write ``done``."""
     written = decode_context(done.context)
     others = record.siblings_surviving(written)
