@@ -240,3 +240,16 @@ def test_restored_copies_take_different_ids_before_they_connect(monotonic_s, pau
         return lanes.next_id(lane, is_change=False), lanes.next_strong_id(lane, b"key")
 
     assert len({*first_ids(1), *first_ids(2)}) == 4
+
+
+def test_copies_of_an_old_image_share_no_lane_even_if_the_monotonic_clock_has_run() -> None:
+    def first_id(copy: int) -> bytes:
+        rng, clock = random.Random(0), Clock()
+        lanes = Lanes(lambda: rng.randbytes(16), clock, lambda: NOW_MS + int(1000 * clock()))
+        lane = lanes.enter(b"key")
+        lanes.next_id(lane, is_change=False)
+        rng.seed(copy)
+        clock.now_s += 301
+        return lanes.next_id(lane, is_change=False)
+
+    assert len(names(first_id(1), first_id(2))) == 2
