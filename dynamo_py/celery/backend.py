@@ -334,10 +334,19 @@ class ResultBackend(KeyValueStoreBackend):
         chord = self._retried(lambda: self._chord(request.group))
         # The tasks that release 0.5 has sent do not name their run.
         run = _options(request.chord).get(RUN_OPTION, chord.found.run)
-        if chord.found.claim or run != chord.found.run:
+        if run != chord.found.run:
             return
         # The chord keeps its own copy, because the task's result may be ignored, or expire first.
         key = _part_key(chord, request.id)
+        if chord.found.claim:
+            # The claimant deletes that copy only after it has sent the callback.
+            if self._retried(lambda: self.get(key)) is not None:
+                log.warning(
+                    "Another worker has not finished the chord %s. If it has died before sending"
+                    " the callback, the callback is lost: send the chord again",
+                    request.group,
+                )
+            return
         part = {"status": state, "result": self.encode_result(result, state)}
         self._retried(lambda: self._write_for_chord(key, part, state))
         summary = self._retried(lambda: chord.mark_returned(str(request.id), request.group_index))

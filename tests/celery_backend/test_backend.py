@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import count
@@ -134,6 +135,20 @@ def test_a_redelivered_task_neither_hastens_nor_repeats_the_callback(app, node, 
     finish(app, 1)
     assert sent == [[0, 1]]
     assert (len(keys(node)), len(keys(node, "strong/celery"))) == (2, 1)
+
+
+def test_a_redelivered_task_warns_only_if_the_callback_may_be_lost(app, sent, monkeypatch, caplog):
+    for group in "gh":
+        app.backend.set_chord_size(group, 1)
+    finish(app, 0, "g")
+    with monkeypatch.context() as patched:
+        patched.setattr(celery.canvas.Signature, "delay", lambda *_: sys.exit())
+        with pytest.raises(SystemExit):
+            finish(app, 0, "h")
+    finish(app, 0, "g")
+    finish(app, 0, "h")
+    assert sent == [[0]]
+    assert [each.args for each in caplog.records if "callback is lost" in each.msg] == [("h",)]
 
 
 def start(app, size, callback_id="callback"):
