@@ -85,7 +85,8 @@ def test_two_clients_that_win_during_a_split_are_warned(name, warned):
                 sim.network.block((client, f"n{k}") for k in unreachable)
             await trio.sleep(20)
             one, other = await x.call(call), await y.call(call)
-            assert one and one == other
+            assert one
+            assert one == other
 
     Simulation(nodes=5, partitions=16).run(main)
     assert {"call": name, "bucket": "b"} in warned()
@@ -113,7 +114,8 @@ def test_two_clients_that_win_in_different_regions_cause_one_warning(name, warne
     async def main(sim):
         async with two_caches(sim, first_value, ("eu", "us")) as caches:
             one, other = await race(caches, call)
-            assert one and one == other
+            assert one
+            assert one == other
 
     Simulation(regions={"eu": 1, "us": 1}, partitions=4).run(main)
     assert warned() == [{"call": name, "bucket": "b"}]
