@@ -330,14 +330,17 @@ class CacheEntries:
     def _add(self, key: str, change: Operation, ttl: TtlLike, expiry_seen: int) -> int:
         """Send the addition ``change``, and return the counter's new value."""
         with _not_repeated(key):
-            return self._low_level.put(
+            done = self._low_level.put(
                 routing_key(self._bucket.name, key),
                 encode_change(change),
                 b"",
                 data_type=COUNTER,
                 expiry_seen=expiry_seen if ttl else None,
                 **lifetime_of(ttl)._asdict(),
-            ).amount
+            )
+        if done.degraded:
+            log_degraded("cache", self._bucket.name.encode(), self._low_level.requests.monotonic())
+        return done.amount
 
     @_guarded
     def touch(self, key: str, ttl: TtlLike) -> bool:
@@ -466,8 +469,10 @@ class CacheEntries:
         was_skipped = requests.skips_first_primary(routing)
         done = write()
         is_skipped = was_skipped or requests.skips_first_primary(routing)
-        if done.acked and (is_skipped or done.degraded or requests.has_other_regions):
+        if done.acked and (is_skipped or done.degraded):
             self._log_unordered(call)
+        elif done.acked and requests.has_other_regions:  # This is permanent, so warn only once.
+            log_race(UNORDERED, call, self._bucket.name, now_s=0)
         return done
 
     def _log_unordered(self, call: str) -> None:

@@ -6,7 +6,8 @@ clock. None of it does any I/O.
     version_vector, siblings                 start here: dots, and `Record.merge`
     minter, write_ids, attempts, hlc         issue dots; write ids and their attempts; timestamps
     visibility, intents                      the values that readers see; unfinished transactions
-    data_types, excerpts, resets             CRDT merges: counters, sets and maps; their deletes
+    data_types, excerpts                     CRDT merges: counters, sets and maps
+    resets, removals                         deletes of CRDTs that race with changes
     field_changes, field_times, field_merge  merging by field
     codec, bare_records                      the encoding of records and contexts
 """

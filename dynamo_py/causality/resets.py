@@ -13,7 +13,7 @@ That is not always possible. The actor's part is then marked as *suspect*, so th
 - The tombstone is *blind*, which means that it has no resets. Its node did not have exactly the
   deleted versions, or runs an older release.
 - The actor has changed a counter in a map. Resets for each field would keep the names of deleted
-  fields, without a bound.
+  fields, without a bound. For the same reason, `removals` can only detect a similar race.
 - The version was assigned as a whole, by a cache's `set` or a restore, and the delete has not seen
   that. Its parts only make sense together.
 
@@ -36,6 +36,14 @@ from dynamo_py.causality.data_types import (
     data_type_of,
     decode_state,
     encode_state,
+)
+from dynamo_py.causality.removals import (
+    Removal,
+    Removals,
+    has_undone_entry,
+    merged_removals,
+    missed_removals,
+    undone_in,
 )
 from dynamo_py.causality.siblings import RESETS_FIELD, Sibling, SiblingWithFields, with_field
 from dynamo_py.errors import UNREADABLE, ProtocolError
@@ -66,6 +74,8 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
     """The time of the latest delete or overwrite that has left no resets."""
     assigned_at: int = 0
     """The time at which the state was last assigned as a whole."""
+    removals: dict[int, Removal] = {}
+    """The latest removals of counters from a map."""
 
     def merge(self, other: Resets) -> Resets:
         """Return the newer reset of each actor, and the later times."""
@@ -74,6 +84,7 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
             self.actors | newer,
             max(self.blind_at, other.blind_at),
             max(self.assigned_at, other.assigned_at),
+            merged_removals(self.removals, other.removals),
         )
 
     def of(self, actor: int) -> Reset:
@@ -82,14 +93,21 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def has_suspects(self) -> bool:
-        """Whether any actor is suspect. This is a quick test that needs no state."""
-        return any(each.is_suspect for each in self.actors.values())
+        """Whether `is_suspect` can be true. This is a quick test that needs no state."""
+        is_undone = any(each.is_undone for each in self.removals.values())
+        return is_undone or any(each.is_suspect for each in self.actors.values())
 
     def is_suspect(self, state: TypeState) -> bool:
         """Return whether ``state`` may contain deleted changes."""
-        return self.has_suspects and any(
-            part.has_entries and self.of(actor).is_suspect for actor, part in state.parts.items()
-        )
+        if not self.has_suspects:
+            return False
+        filled = [actor for actor, part in state.parts.items() if part.has_entries]
+        has_suspect_part = any(self.of(actor).is_suspect for actor in filled)
+        return has_suspect_part or has_undone_entry(state, self.removals)
+
+    def with_removals(self, removals: Removals) -> Resets:
+        """Return these resets with further ``removals``."""
+        return replace(self, removals=merged_removals(self.removals, removals))
 
     def with_series_ended(self, now: int) -> Resets:
         """Return the resets for a state that has lost some actors' latest totals at ``now``."""
@@ -125,7 +143,7 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
                 actors[actor] = Reset(part.seen)
         # Without their resets, the deletes of the other idle actors become blind.
         forgotten = [each.at + 1 for each, _ in idle[IDLE_ACTORS_MAX:]]
-        return Resets(actors, max([self.blind_at, *forgotten]), self.assigned_at)
+        return replace(self, actors=actors, blind_at=max([self.blind_at, *forgotten]))
 
     def after_assignment(self, old: TypeState, new: TypeState, now: int) -> Resets:
         """Return the resets after a client has replaced the state ``old`` with ``new``."""
@@ -137,7 +155,7 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
                 # other parts, so it is only as reliable as they are.
                 at = reset.at if reset.at < part.seen else 0
                 actors[actor] = Reset(at, actor == ASSIGNING_ACTOR and self.is_suspect(old))
-        return Resets(actors, self.blind_at, max(now, self.assigned_at + 1))
+        return replace(self, actors=actors, assigned_at=max(now, self.assigned_at + 1))
 
 
 _NO_RESET = Reset()
@@ -202,7 +220,8 @@ def _version_after(version: Sibling, others: Iterable[Resets]) -> Sibling:
 
 def _has_missed(own: Resets, other: Resets) -> bool:
     is_newer = any(each.at > own.of(actor).at for actor, each in other.actors.items())
-    return is_newer or other.blind_at > own.blind_at
+    is_blind = other.blind_at > own.blind_at
+    return is_newer or is_blind or bool(missed_removals(own.removals, other.removals))
 
 
 def _state_after(state: TypeState, own: Resets, other: Resets) -> tuple[TypeState, Resets]:
@@ -227,7 +246,9 @@ def _state_after(state: TypeState, own: Resets, other: Resets) -> tuple[TypeStat
         if has_missed_blind and since < other.blind_at:
             reset = replace(reset, is_suspect=True)
         actors[actor] = reset
-    return TypeState(parts), Resets(actors, blind_at, own.assigned_at)
+    if missed := missed_removals(own.removals, other.removals):
+        own = own.with_removals(undone_in(state, missed))
+    return TypeState(parts), replace(own, actors=actors, blind_at=blind_at)
 
 
 def _part_after(part: ActorEntries, reset: Reset, newer: Reset) -> tuple[ActorEntries, bool]:

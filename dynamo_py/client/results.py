@@ -202,8 +202,8 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     hinted: tuple[Hinted, ...]
     """The nodes that keep the write on behalf of other nodes that did not reply."""
     degraded: bool
-    """Whether fewer in-sync primaries stored the write than the write quorum ``w``. If so, reads
-    may miss it until the hints have been delivered."""
+    """Whether fewer in-sync primaries stored the write than the write quorum ``w``, or only one
+    of two machines did. If so, reads may miss it until it has reached the other replicas."""
     siblings_count: int
     """The number of siblings that the key has after this write, including tombstones. More than 1
     means a conflict."""

@@ -1453,9 +1453,9 @@ class Bucket(Generic[V]):
 
         Without a context, the call reads the key first and deletes the values that it finds. A
         value that another client puts concurrently can survive. Any other concurrent write takes
-        effect either before or after the delete. In a strong bucket, a delete without a context is
-        unconditional, so its ``acked`` is never empty, and a delete with an outdated context raises
-        `ConditionFailed`.
+        effect either before or after the delete, or else readers log a warning. In a strong bucket,
+        a delete without a context is unconditional, so its ``acked`` is never empty, and a delete
+        with an outdated context raises `ConditionFailed`.
 
         ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
         returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome

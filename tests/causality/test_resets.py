@@ -216,3 +216,40 @@ def test_an_older_client_gets_the_corrected_value_without_the_resets():
     sent = without_resets(encode_record(one.record))
     assert RESETS_FIELD.encode() not in sent
     assert merged_state(decode_record(sent).siblings, "counter").amount() == 4
+
+
+def remove_counter(world, one, other):
+    """Remove one of the map's two counters, which has the even or the odd additions."""
+    parity = world.random.randrange(2)
+    one.write(b"", encode_change(Operation(frozenset({f"field {parity}"}))), data_type="map")
+    one.deleted |= {number for number in one.heard if number % 2 == parity}
+
+
+def test_a_counter_that_was_removed_from_a_map_returns_only_in_a_suspect_value():
+    for seed in range(100):
+        for replica in steps_of(seed, "map", remove_counter):
+            alive = replica.heard - replica.deleted
+            assert replica.counted >= alive, seed
+            assert replica.counted == alive or replica.is_suspect, seed
+
+
+def test_a_removal_is_suspect_only_if_it_raced_with_the_same_counter_and_until_it_is_repeated():
+    one, other, _ = World(0, "map").replicas
+    one.add(), one.add()
+    other.receive(one)
+
+    def remove(name):
+        other.write(b"", encode_change(Operation(frozenset({name}))), data_type="map")
+
+    remove("field 1")
+    one.add()
+    other.receive(one)
+    assert (other.counted, other.is_suspect) == ({0, 2}, False)
+    one.receive(other)
+    remove("field 0")
+    one.add(), one.add()
+    other.receive(one)
+    assert (other.counted, other.is_suspect) == ({0, 2, 3, 4}, True)
+    remove("field 0")
+    other.add(), other.add()
+    assert (other.counted, other.is_suspect) == ({3, 5, 6}, False)

@@ -148,7 +148,13 @@ def test_two_deletes_that_win_at_a_slow_arbiter_cause_a_warning(warned):
     async def main(sim):
         async with two_caches(sim, first_value) as caches:
             sim.slow(primaries(sim)[0], delay_s=0.3)
-            assert await race(caches, call) == [True, True]
+            return sum(await race(caches, call))
 
-    Simulation(nodes=4, partitions=4).run(main)
-    assert warned() == [{"call": "delete", "bucket": "b"}]
+    winners = set()
+    for seed in range(8):  # The timing decides whether both win.
+        races._log_once.cache_clear()
+        before = len(warned())
+        count = Simulation(seed=seed, nodes=4, partitions=4).run(main)
+        assert count == 1 or warned()[before:] == [{"call": "delete", "bucket": "b"}]
+        winners.add(count)
+    assert 2 in winners

@@ -116,8 +116,11 @@ class BucketRequests:
                 return Buckets([public_entry(entry)])
         warnings = _codec_warnings(change.bucket, known, self._state.buckets)
         # Spread even an unchanged entry, because this may be a retry.
-        is_confirmed = await self._spread(change, entry, (deadline_s - trio.current_time()) / 2)
-        return Buckets([public_entry(entry)], warnings + ([] if is_confirmed else [_UNCONFIRMED]))
+        if not await self._spread(change, entry, (deadline_s - trio.current_time()) / 2):
+            warnings.append(_UNCONFIRMED)
+        for warning in warnings:  # Only the Python client logs the reply's warnings.
+            log.warning(warning, bucket=change.bucket)
+        return Buckets([public_entry(entry)], warnings)
 
     def _check_releases(self, change: SetBucket) -> None:
         """Raise an error if a member's release does not support the change."""

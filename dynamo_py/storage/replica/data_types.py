@@ -27,6 +27,7 @@ from dynamo_py.causality.data_types import (
     merged_state,
 )
 from dynamo_py.causality.excerpts import excerpt_for, with_excerpt
+from dynamo_py.causality.removals import removals_by
 from dynamo_py.causality.resets import Resets, is_tracked, merged_resets, reconciled
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
@@ -136,6 +137,9 @@ class TypeDraft:
                 f"a {self.data_type} has at most {STATE_BYTES_MAX} bytes, and this change would"
                 f" make {size_bytes}: {advice}spread it over several keys"
             )
+        if operation.dropped:
+            removals = removals_by(operation, self._state, self._actor, now)
+            self.resets = self.resets.with_removals(removals)
         self._state, self._changed_at, self._size_bytes = state, now, size_bytes
         self.resets = self.resets.after_change(self._actor, self._filled_at, now)
         self._filled_at = now
@@ -151,8 +155,8 @@ class TypeDraft:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether the value may include deleted contents."""
-        return self.resets.is_suspect(self._whole)
+        """Whether `amount` may include deleted additions."""
+        return self.data_type == COUNTER and self.resets.is_suspect(self._whole)
 
     @property
     def latest_change(self) -> LatestChange:

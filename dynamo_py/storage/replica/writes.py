@@ -172,7 +172,7 @@ class ChangeGroup(msgspec.Struct, gc=False):
     last_id: bytes = b""
     """The id of the write to which `Written.context` belongs."""
     is_suspect: bool = False
-    """Whether the value may include deleted contents."""
+    """Whether the amounts may include deleted additions."""
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):

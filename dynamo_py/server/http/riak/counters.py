@@ -30,7 +30,8 @@ class CounterRoutes(Resource):
     @route("GET", PATH, {200: COUNT}, query=READ)
     async def get_counter(self, request: HttpRequest) -> HttpResponse:
         """Get the value of a counter."""
-        state = state_in(await self.get(request, self._key(request)), _COUNTER)
+        key = self._key(request)
+        state = state_in(key, await self.get(request, key), _COUNTER)
         if state is None:
             raise HttpError(404, "not found")
         return _number(state.amount())

@@ -7,6 +7,7 @@ from urllib.parse import quote
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import TypeState, data_type_of, encode_change, merged_state
 from dynamo_py.causality.visibility import live_values
+from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.server.http.protocol.exchange import (
@@ -33,6 +34,7 @@ from dynamo_py.server.http.serving.parameters import check_choices, is_chosen, l
 from dynamo_py.server.http.serving.resource import Resource, route
 from dynamo_py.server.http.serving.rights import check_key
 from dynamo_py.server.http.serving.sub_path import public_path
+from dynamo_py.storage.replica.conflicts import shown_key
 from dynamo_py.wire.client.values import Fetched
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.limits import check_change_size
@@ -55,7 +57,7 @@ class DataTypeRoutes(Resource):
         """Get a counter, set or map."""
         data_type, key = self._type_and_key(request)
         check_choices(request.query)
-        state = state_in(await self.get(request, key), IN_STORE[data_type])
+        state = state_in(key, await self.get(request, key), IN_STORE[data_type])
         if state is None:
             return json_response({"type": data_type, "error": "notfound"}, 404)
         return json_response(document_of(state, data_type, has_context=_has_context(request)))
@@ -127,21 +129,23 @@ class DataTypeRoutes(Resource):
         if data_type == "counter":
             return json_response({"type": data_type, "value": stored.amount})
         try:
-            state = state_in(await self.get(request, key), in_store) or TypeState()
+            state = state_in(key, await self.get(request, key), in_store) or TypeState()
         except DynamoError:
             # The change has been applied. An error would make the client apply it again.
             return HttpResponse(204)
         return json_response(document_of(state, data_type, has_context=_has_context(request)))
 
 
-def state_in(fetched: Fetched, data_type: str) -> TypeState | None:
+def state_in(key: bytes, fetched: Fetched, data_type: str) -> TypeState | None:
     """Return the merged counter, set or map in a get's reply, or None if the key has no value.
 
     Raises `WrongState` if the key holds a different kind of value.
     """
     if fetched.record is None:
         return None
-    values = live_values(decode_record(fetched.record), fetched.now_ms)
+    record = decode_record(fetched.record)
+    check_for_undone_delete(shown_key(key), record, fetched.now_ms)
+    values = live_values(record, fetched.now_ms)
     for sibling in values:
         found = data_type_of(sibling)
         if found != data_type:

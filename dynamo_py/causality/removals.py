@@ -1,0 +1,81 @@
+"""Detects that the removal of a map's counter was undone by a concurrent addition. Pure.
+
+An actor's entry for a counter is its running total. If another node removes the counter while the
+actor adds to it, the new entry survives, and still includes the removed amount. The value cannot
+be corrected, but `dynamo_py.causality.resets` keeps the latest removals, so that readers can warn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import mmh3
+import msgspec
+
+from dynamo_py.causality.data_types import Operation, TypeState
+
+REMOVALS_MAX = 64
+"""Maximum number of removals that a map remembers."""
+
+
+class Removal(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
+    """The removal of one actor's entry for a counter. Of two removals, the greater one is newer."""
+
+    entry_at: int = 0
+    """The time of the removed entry."""
+    is_undone: bool = False
+    at: int = 0
+    """The time of the removal."""
+
+
+Removals = Mapping[int, Removal]
+"""Removals by a hash of the actor and the counter's name, so that no removed name is kept."""
+_NONE = Removal()
+
+
+def removals_by(change: Operation, state: TypeState, actor: int, now: int) -> Removals:
+    """Return the removals that ``actor`` makes by applying ``change`` to ``state``."""
+    rest = state.changed(Operation(change.dropped, seen=change.seen), actor, now)
+    return {
+        _id_of(owner, name): Removal(part.amounts[name][0], at=now)
+        for owner, part in state.parts.items()
+        for name in sorted(part.amounts.keys() - rest.parts[owner].amounts.keys())
+    }
+
+
+def merged_removals(mine: Removals, theirs: Removals) -> dict[int, Removal]:
+    """Return the newer removal of each entry. Beyond `REMOVALS_MAX`, forget the oldest."""
+    merged = {**mine, **{key: max(each, mine.get(key, _NONE)) for key, each in theirs.items()}}
+    ranked = sorted(merged, key=lambda key: (merged[key].is_undone, merged[key].at))
+    return {key: merged[key] for key in ranked[-REMOVALS_MAX:]}
+
+
+def missed_removals(own: Removals, other: Removals) -> Removals:
+    """Return the removals in ``other`` that are neither in ``own``, nor were forgotten there."""
+    is_full = len(own) >= REMOVALS_MAX
+    since = min((each.at for each in own.values() if is_full and not each.is_undone), default=0)
+    return {
+        key: each
+        for key, each in other.items()
+        if each.entry_at > own.get(key, _NONE).entry_at and each.at > since
+    }
+
+
+def undone_in(state: TypeState, missed: Removals) -> Removals:
+    """Return those ``missed`` removals whose counter has had a later addition in ``state``."""
+    return {
+        key: Removal(removal.entry_at, is_undone=True, at=removal.at)
+        for actor, part in state.parts.items()
+        for name, (time, _) in part.amounts.items()
+        if (removal := missed.get(key := _id_of(actor, name))) and time > removal.entry_at
+    }
+
+
+def has_undone_entry(state: TypeState, removals: Removals) -> bool:
+    """Return whether ``state`` still has an entry that has undone its removal."""
+    undone = {key: each for key, each in removals.items() if each.is_undone}
+    return bool(undone and undone_in(state, undone))
+
+
+def _id_of(actor: int, name: str) -> int:
+    return mmh3.hash64(f"{actor} {name}".encode(errors="surrogatepass"))[0]
