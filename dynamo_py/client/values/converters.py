@@ -34,7 +34,7 @@ from dynamo_py.client.values.constraints import (
 )
 from dynamo_py.client.values.differences import are_alike
 from dynamo_py.client.values.exact_numbers import load_pydantic_1
-from dynamo_py.client.values.pydantic_models import dump_and_load
+from dynamo_py.client.values.pydantic_models import dump_and_load, stores_bytes_as_text
 from dynamo_py.client.values.shapes import (
     annotations_of,
     is_from_pydantic,
@@ -43,7 +43,13 @@ from dynamo_py.client.values.shapes import (
     pydantic_decorators,
     shape_of,
 )
-from dynamo_py.client.values.stored_forms import Form, kinds_with_forms, marked_form
+from dynamo_py.client.values.stored_forms import (
+    Form,
+    has_bytes,
+    has_bytes_in_pydantic_class,
+    kinds_with_forms,
+    marked_form,
+)
 from dynamo_py.runtime.observability.log import get_logger
 
 log = get_logger("dynamo_py.client.values.converters")
@@ -91,9 +97,26 @@ class Converters:
         # Bytes always need a mark. Durations need one only in pydantic's form, because both
         # libraries can read msgspec's.
         is_marked = bytes in kinds or (timedelta in kinds and self._form is Form.PYDANTIC)
-        self.mark = self._form if is_marked else None
+        self.mark = self._form if is_marked else self._form_of_bytes()
         """The form with which the model's values are marked, if they need a mark."""
         self._other: Converter | None = None
+
+    def _form_of_bytes(self) -> Form | None:
+        """Return the form that all bytes of the model have, or None if there is no such form."""
+        if not has_bytes(self._shape):
+            return None
+        if is_pydantic_1(self._model):
+            return None if bytes in self._model.__config__.json_encoders else Form.PYDANTIC
+        is_usual = self._form is Form.MSGSPEC or stores_bytes_as_text(self._model)
+        return self._form if is_usual else None
+
+    def misread_form(self) -> Form | None:
+        """Return the form, if any, whose bytes the model would read as if they had its own form."""
+        if has_bytes_in_pydantic_class(self._shape):
+            return Form.MSGSPEC
+        if self._has_forms or self.mark is None:
+            return None
+        return Form.PYDANTIC if self.mark is Form.MSGSPEC else Form.MSGSPEC
 
     def form_of(self, data: bytes) -> Form | None:
         """Return the form of a stored value, or None if there is no reason to mark it."""

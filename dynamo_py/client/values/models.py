@@ -33,14 +33,7 @@ from dynamo_py.client.values.origins import Move, Origins, leaf_classes
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
-from dynamo_py.client.values.stored_forms import (
-    Form,
-    has_bytes_in_pydantic_class,
-    has_undecoded_base64,
-    merged_form,
-    warn_of_undecoded_base64,
-    with_mark,
-)
+from dynamo_py.client.values.stored_forms import Form, merged_form, warn_if_misread, with_mark
 from dynamo_py.client.values.unknown_fields import with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.runtime.observability.printable import excerpt
@@ -100,7 +93,8 @@ class _Model:
         self.mark = self._converters.mark
         shape = shape_of(model)
         self._aliases = shape.aliases()
-        self._misread_mark = Form.MSGSPEC.value if has_bytes_in_pydantic_class(shape) else None
+        misread = self._converters.misread_form()
+        self._misread_mark = misread.value if misread else None
         """The mark of the values whose bytes the model may misread, until it has warned of that."""
         self._shape_with_arrays = shape if any(map(is_array_struct, shape.all_shapes())) else None
         has_sets = any(each.is_a(AbstractSet) for each in shape.all_shapes())
@@ -126,9 +120,8 @@ class _Model:
             field, reason = explain(error)
             text = f"does not fit {self._name}: {_about(field, reason)}"
             raise UnreadableValue(text, field=field) from error
-        if data[-3:-1] == self._misread_mark and has_undecoded_base64(value, data):
+        if data[-3:-1] == self._misread_mark and warn_if_misread(self._name, value, data):
             self._misread_mark = None
-            warn_of_undecoded_base64(self._name)
         return value
 
     def encode(self, value: Any) -> bytes:

@@ -68,6 +68,18 @@ def dump_and_load(
     return dump, load
 
 
+def stores_bytes_as_text(model: Any) -> bool:
+    """Return whether no serializer or setting changes how pydantic stores the model's bytes."""
+    import pydantic
+
+    customized = [
+        each
+        for each in _schemas_in(pydantic.TypeAdapter(model).core_schema)
+        if "serialization" in each or each.get("config", {}).get("ser_json_bytes", "utf8") != "utf8"
+    ]
+    return all(each["type"] != "bytes" for each in _schemas_in(customized))
+
+
 def _is_sql_table(model: object) -> bool:
     return hasattr(model, "__sqlmodel_relationships__") and hasattr(model, "__table__")
 

@@ -1,4 +1,4 @@
-"""Records which library's form a value of a plain dataclass or TypedDict has.
+"""Records which library's form a model's value has.
 
 One field with a pydantic type makes pydantic convert the whole class. msgspec stores bytes as
 base64 and pydantic as text, and ``"abcd"`` is valid in both forms. msgspec also cannot read the
@@ -7,6 +7,9 @@ years in pydantic's durations. A reader therefore has to know which library wrot
 The JSON itself cannot change, because clients of release 0.4 expect the form of their own library.
 The form is instead marked by two whitespace characters before the last bracket, which every JSON
 parser ignores. A client of release 0.4 drops the mark when it writes its own form.
+
+Only a plain dataclass or TypedDict can be read in either form. Other classes with bytes mark their
+values too, and warn if they read the other form.
 
 A value without a mark is read as release 0.4 reads it, in the form of the reader's own library.
 Its fields cannot show which library wrote it, because any program may have written them.
@@ -66,10 +69,15 @@ def keep_mark(data: bytes, replaced: Sequence[bytes]) -> bytes:
     return with_mark(data, merged_form(map(marked_form, replaced)))
 
 
+def has_bytes(model: TypeShape) -> bool:
+    """Return whether a model has bytes at any depth."""
+    return any(each.kind is bytes for each in model.all_shapes())
+
+
 def has_bytes_in_pydantic_class(model: TypeShape) -> bool:
     """Return whether a model has bytes that pydantic reads in its own form, whatever the mark."""
     classes = (s for s in model.all_shapes() if is_from_pydantic(s.kind) or is_pydantic_1(s.kind))
-    return any(inner.kind is bytes for each in classes for inner in each.all_shapes())
+    return any(map(has_bytes, classes))
 
 
 def has_undecoded_base64(value: object, data: bytes) -> bool:
@@ -80,13 +88,20 @@ def has_undecoded_base64(value: object, data: bytes) -> bool:
     return any(has_undecoded_base64(each, data) for each in parts)
 
 
-def warn_of_undecoded_base64(model: str) -> None:
-    """Warn that a model has read the base64 of msgspec's form as text."""
-    log.warning(
-        "base64 was read as text, because a class with bytes has become a pydantic class: read"
-        " the values with the earlier class, and write them to another bucket",
-        model=model,
-    )
+def warn_if_misread(model: str, value: object, data: bytes) -> bool:
+    """Warn if ``value`` has wrong bytes, because its model cannot read the form of ``data``.
+
+    Returns whether it has warned.
+    """
+    if marked_form(data) is Form.PYDANTIC:
+        cause = "text was read as base64, because a class with bytes no longer uses pydantic"
+    elif has_undecoded_base64(value, data):
+        cause = "base64 was read as text, because a class with bytes has become a pydantic class"
+    else:
+        return False
+    advice = "read the values with the earlier class, and write them to another bucket"
+    log.warning(f"{cause}: {advice}", model=model)
+    return True
 
 
 def kinds_with_forms(model: TypeShape) -> set[type | None]:
