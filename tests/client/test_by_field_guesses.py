@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
+from uuid import uuid4
 
 import msgspec
 import pytest
@@ -54,6 +55,50 @@ def test_a_put_without_hashes_warns_if_a_default_replaces_a_value(reader, value,
 
     run(main)
     assert caplog.text.count("resets a field to its default") == warnings
+
+
+@dataclass
+class WithId:
+    title: str
+    due: str = field(default_factory=lambda: uuid4().hex)
+
+
+@pytest.mark.parametrize("inner", [New, WithId])
+@pytest.mark.parametrize(
+    ("kind", "wrap"),
+    [
+        (lambda inner: inner, lambda task: task),
+        (lambda inner: list[inner], lambda task: [task]),
+        (lambda inner: dict[str, list[inner]], lambda task: {"a": [task, task]}),
+    ],
+)
+@pytest.mark.parametrize(("due", "warnings"), [((), 1), (("Friday",), 0), (("Monday",), 0)])
+def test_a_put_without_hashes_warns_if_a_default_replaces_a_nested_value(
+    inner, kind, wrap, due, warnings, caplog
+):
+    old, new = (make_dataclass("Plan", [("tasks", kind(each))]) for each in (Old, inner))
+
+    async def main(store):
+        plans, value = store.bucket("b", model=new, resolver="fields"), new(wrap(inner("b", *due)))
+        await plans.overwrite("k", new(wrap(inner("a", "Friday"))))
+        await plans.put("k", value, context=await store.bucket("b", model=old).get("k"))
+        assert (await plans.get("k")).one() == value
+
+    run(main)
+    assert caplog.text.count("resets a field to its default") == warnings
+
+
+def test_new_and_moved_elements_with_defaults_cause_no_warning(caplog):
+    model = make_dataclass("Plan", [("tasks", list[New])])
+
+    async def main(store):
+        plans = store.bucket("b", model=model, resolver="fields")
+        await plans.overwrite("k", model([New("a", "Friday"), New("b")]))
+        form = await store.bucket("b", model=model).get("k")
+        await plans.put("k", model([New("c"), New("b"), New("a", "Friday")]), context=form)
+
+    run(main)
+    assert "resets a field" not in caplog.text
 
 
 def wide_model(library):

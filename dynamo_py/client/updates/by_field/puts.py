@@ -102,7 +102,8 @@ async def prepared_put(
     if (edit := await key.compute(partial(edit_of, codec, before, value, data))) is None:
         return PreparedPut(data, context, None)
     if reply is not None:  # The baseline is recovered, so it assumes the writer's model.
-        for name in await key.compute(partial(edit.resets, value)):
+        stored = await key.compute(partial(stored_version, reply, codec))
+        for name in await key.compute(partial(edit.resets, value, stored)):
             warn_of_reset(name, reply.now_ms)
     elif edit.needs_stored:
         reply = await key.read()
