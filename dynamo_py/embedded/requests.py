@@ -125,7 +125,10 @@ class EmbeddedRequests:
     def skips_first_primary(self, key: bytes) -> bool:
         """See `Requests.skips_first_primary`."""
         view = self._node.view
-        return not view.is_up(view.route(view.partition_of(key)).primaries[0])
+        first = view.route(view.partition_of(key)).primaries[0]
+        if first == view.me:
+            return False
+        return not (view.is_up(first) and self._node.links.is_reachable(view.address_of(first)))
 
     def report_failure(self, operation: str, scope: bytes, error: DynamoError) -> None:
         """Do nothing, because only the clients of a cluster send reports."""

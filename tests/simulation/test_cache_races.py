@@ -7,7 +7,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 import trio
 
+from dynamo_py.client.bucket import Store
 from dynamo_py.client.problems import degraded, races
+from dynamo_py.client.transport.ordering import NodeOrder
+from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
 from tests.helpers.simulated_caches import SimulatedCache
@@ -101,6 +104,43 @@ def test_a_call_that_misses_the_first_primary_warns_although_it_has_a_quorum(nam
         async with two_caches(sim, first_value) as (x, _):
             sim.pause(primaries(sim)[0])
             await trio.sleep(down_s)
+            assert await x.call(call)
+
+    Simulation(nodes=3, partitions=4).run(main)
+    assert warned() == [{"call": name, "bucket": "b"}]
+
+
+@pytest.mark.parametrize("fault", [None, "pause", "crash"])
+@pytest.mark.parametrize("name", CALLS)
+def test_a_member_warns_if_it_forwards_a_call_past_the_first_primary(name, fault, warned):
+    first_value, call = CALLS[name]
+
+    async def main(sim):
+        first, _, last = primaries(sim)
+        cache = SimulatedCache(Store(EmbeddedRequests(sim.nodes[last])), "b")
+        if first_value is not None:
+            await cache.call(lambda cache: cache.set("k", first_value, None))
+        await trio.sleep(1)
+        if fault:
+            getattr(sim, fault)(first)
+            await trio.sleep(0.01)
+        assert await cache.call(call)
+
+    Simulation(nodes=3, partitions=4).run(main)
+    assert warned() == ([{"call": name, "bucket": "b"}] if fault else [])
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_client_warns_if_its_detour_gets_no_answer_from_the_first_primary(
+    name, warned, monkeypatch
+):
+    first_value, call = CALLS[name]
+
+    async def main(sim):
+        first, _, last = primaries(sim)
+        async with two_caches(sim, first_value) as (x, _):
+            monkeypatch.setattr(NodeOrder, "order", lambda *_: [sim.host(last).config.listen])
+            sim.pause(first)
             assert await x.call(call)
 
     Simulation(nodes=3, partitions=4).run(main)
