@@ -115,6 +115,7 @@ async def _send(
         # After a retryable error, `ask_for` has already tried all nodes, so the error is final.
         # Any other error may concern only the batch, so its values are sent individually.
         return [failed(value, error, is_final=error.retryable) for value in values]
+    requests.writes.lanes.has_paused = False
     failures = map(to_error, reply.failures)  # One for each value that was not stored, in order.
     outcomes: list[Stored | DynamoError | Attempted | None] = []
     for value, stored in zip(values, reply.stored, strict=True):

@@ -10,6 +10,7 @@ import math
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 
+from dynamo_py.client.problems.races import log_race
 from dynamo_py.client.routing.attempts import (
     are_final,
     as_attempt,
@@ -39,8 +40,9 @@ from dynamo_py.errors import (
 )
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.token_bucket import TokenBucket
-from dynamo_py.wire.client.values import AskRoom, Get, Put
+from dynamo_py.wire.client.values import AskRoom, Get, OverwriteMany, Put
 from dynamo_py.wire.key_requests import BULK
+from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import DECLARED, Message
 from dynamo_py.wire.reasons.compat import has_cause, is_unknown_message, lacks_everywhere
 from dynamo_py.wire.reasons.kinds import Cause
@@ -60,6 +62,10 @@ UPLOAD_S_MAX = 120.0
 SLOW_LINK_S = Patience(600)
 """Replaces a `Patience` while a node reports a slow link to its replicas. Gradual growth would add
 a copy of the records to that link's queue with each attempt."""
+SHARED_LANE = (
+    "a write is retried after a pause and a new connection, and may be applied twice if this"
+    " process was restored from a memory image: in that case, open the store after the restore"
+)
 
 
 @dataclass(slots=True)
@@ -187,7 +193,7 @@ class Retrier:
                 raise self.concluded(failure, message, unknown_attempts) from failure.__cause__
             errors.append(failure)
             most_informative = more_informative(most_informative, failure)
-            unknown_attempts += failure.outcome == "unknown"
+            unknown_attempts += self._note_outcome(address, message, failure, started)
             may_wait = address not in missed.awaited
             if is_early := may_wait and self._dials.was_too_early(address, message, failure):
                 await self._dials.wait(address, timeout_s, deadline)
@@ -217,6 +223,20 @@ class Retrier:
             else:
                 self._router.answered(address)
                 return reply
+
+    def _note_outcome(
+        self, address: str, message: Message, failure: DynamoError, started: float
+    ) -> bool:
+        """Return whether a failed attempt may have been applied. Warn if nodes may forget it."""
+        if failure.outcome != "unknown":
+            return False
+        key = message.first_key if isinstance(message, OverwriteMany) else None
+        if isinstance(message, Put) and not message.is_decided:
+            key = message.key
+        if key and self._session.writes.lanes.may_be_shared(address, started):
+            bucket = key.partition(SEPARATOR)[0].decode(errors="replace")
+            log_race(SHARED_LANE, "put", bucket, self._monotonic())
+        return True
 
     def _around_missing_links(
         self, missed: _MissedLinks, address: str, untried: list[str], now: float
