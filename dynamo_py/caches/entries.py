@@ -78,8 +78,8 @@ RETRYING_S_MAX = 60.0
 """Maximum time for which a write is retried while other clients keep changing its key, unless
 the store has its own timeout."""
 UNORDERED = (
-    "a cache call was not atomic, because a node is unreachable or the cluster has several regions:"
-    " another client may have got the same result. If that matters, use a lock or a strong bucket"
+    "a cache call may not be atomic, because a node is unreachable or the cluster has several"
+    " regions: if two clients must not get the same result, use a lock or a strong bucket"
 )
 
 T = TypeVar("T")
@@ -209,8 +209,7 @@ class CacheEntries:
 
     def _newest(self, found: Fetched) -> Sibling | None:
         """Return the newest sibling, which is the value that readers get, if there is one."""
-        if found.degraded:
-            log_degraded("cache", self._bucket.name.encode(), self._low_level.requests.monotonic())
+        self._warn_if(found.degraded)
         shown = found.siblings if found.chosen is None else found.chosen
         return max(shown, key=lambda sibling: sibling.timestamp, default=None)
 
@@ -338,8 +337,7 @@ class CacheEntries:
                 expiry_seen=expiry_seen if ttl else None,
                 **lifetime_of(ttl)._asdict(),
             )
-        if done.degraded:
-            log_degraded("cache", self._bucket.name.encode(), self._low_level.requests.monotonic())
+        self._warn_if(done.degraded)
         return done.amount
 
     @_guarded
@@ -387,7 +385,7 @@ class CacheEntries:
         self._write_many(keys, partial(self._delete_many, keys))
 
     def _delete_many(self, keys: Collection[str]) -> None:
-        self._bucket.delete_many(keys)
+        self._warn_if(any(each.degraded for each in self._bucket.delete_many(keys).values()))
 
     @_guarded
     def clear(self, prefix: bytes = b"", keep: Callable[[str | bytes], bool] | None = None) -> None:
@@ -478,13 +476,20 @@ class CacheEntries:
             self._log_unordered(call)
         elif done.acked and requests.has_other_regions:  # This is permanent, so warn only once.
             log_race(UNORDERED, call, self._bucket.name, now_s=0)
+        self._warn_if(done.degraded and not done.acked)  # A delete may have missed the value.
         return done
+
+    def _warn_if(self, is_degraded: bool) -> None:
+        if is_degraded:
+            log_degraded("cache", self._bucket.name.encode(), self._low_level.requests.monotonic())
 
     def _log_unordered(self, call: str) -> None:
         log_race(UNORDERED, call, self._bucket.name, self._low_level.requests.monotonic())
 
     def _held(self, key: str | bytes) -> HeldValue:
-        return HeldValue.of(self._low_level.get(routing_key(self._bucket.name, key)))
+        found = self._low_level.get(routing_key(self._bucket.name, key))
+        self._warn_if(found.degraded)
+        return HeldValue.of(found)
 
     def _value_in(self, held: HeldValue, sibling: RecordSibling) -> Any:
         is_counter = data_type_of(sibling) == COUNTER

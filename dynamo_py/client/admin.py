@@ -495,7 +495,7 @@ class Admin:
         call waits at most a second for each node, or less if ``timeout`` is short, so a slow node
         may still use the old ones. Other regions and clients use the new properties shortly
         afterwards. Concurrent changes are applied one after the other. If members are unreachable,
-        the call warns, because their changes may win.
+        the call warns, because their change may later win on all nodes.
 
         Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
         the fields that `Bucket.find` can query. Existing values are indexed in the background. The

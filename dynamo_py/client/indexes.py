@@ -5,6 +5,7 @@ from __future__ import annotations
 from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
 from dynamo_py.config import BUCKET_CODECS
 from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.client.buckets import (
     BucketProperties,
@@ -15,6 +16,8 @@ from dynamo_py.wire.client.buckets import (
     properties_in,
     type_of,
 )
+
+log = get_logger("dynamo_py.client.indexes")
 
 
 async def change_index(
@@ -33,6 +36,8 @@ async def change_index(
     except (PermissionDenied, ProtocolError) as error:
         refusal = error
     else:
+        for warning in done.warnings:
+            log.warning(warning, bucket=bucket)
         requests.bucket_set(done.entries[0])
         return
     # The user is no admin, or the nodes are too old for this request. That is no error if an

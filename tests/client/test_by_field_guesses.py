@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, make_dataclass
-from uuid import uuid4
+from dataclasses import dataclass, make_dataclass
 
 import msgspec
 import pytest
@@ -40,12 +39,10 @@ class New:
     ("reader", "value", "warnings"),
     [
         ({"model": Old}, New("b"), 1),
-        ({"model": New}, New("b", "Friday"), 0),
-        ({"model": New}, New("b", "Monday"), 0),
         ({"model": New, "resolver": "fields"}, New("b"), 0),
     ],
 )
-def test_a_put_without_hashes_warns_if_a_default_replaces_a_value(reader, value, warnings, caplog):
+def test_a_put_without_hashes_warns_once_that_it_may_reset_a_field(reader, value, warnings, caplog):
     async def main(store):
         tasks = store.bucket("b", model=New, resolver="fields")
         for _ in range(2):
@@ -54,51 +51,7 @@ def test_a_put_without_hashes_warns_if_a_default_replaces_a_value(reader, value,
             assert (await tasks.get("k")).one() == value
 
     run(main)
-    assert caplog.text.count("resets a field to its default") == warnings
-
-
-@dataclass
-class WithId:
-    title: str
-    due: str = field(default_factory=lambda: uuid4().hex)
-
-
-@pytest.mark.parametrize("inner", [New, WithId])
-@pytest.mark.parametrize(
-    ("kind", "wrap"),
-    [
-        (lambda inner: inner, lambda task: task),
-        (lambda inner: list[inner], lambda task: [task]),
-        (lambda inner: dict[str, list[inner]], lambda task: {"a": [task, task]}),
-    ],
-)
-@pytest.mark.parametrize(("due", "warnings"), [((), 1), (("Friday",), 0), (("Monday",), 0)])
-def test_a_put_without_hashes_warns_if_a_default_replaces_a_nested_value(
-    inner, kind, wrap, due, warnings, caplog
-):
-    old, new = (make_dataclass("Plan", [("tasks", kind(each))]) for each in (Old, inner))
-
-    async def main(store):
-        plans, value = store.bucket("b", model=new, resolver="fields"), new(wrap(inner("b", *due)))
-        await plans.overwrite("k", new(wrap(inner("a", "Friday"))))
-        await plans.put("k", value, context=await store.bucket("b", model=old).get("k"))
-        assert (await plans.get("k")).one() == value
-
-    run(main)
-    assert caplog.text.count("resets a field to its default") == warnings
-
-
-def test_new_and_moved_elements_with_defaults_cause_no_warning(caplog):
-    model = make_dataclass("Plan", [("tasks", list[New])])
-
-    async def main(store):
-        plans = store.bucket("b", model=model, resolver="fields")
-        await plans.overwrite("k", model([New("a", "Friday"), New("b")]))
-        form = await store.bucket("b", model=model).get("k")
-        await plans.put("k", model([New("c"), New("b"), New("a", "Friday")]), context=form)
-
-    run(main)
-    assert "resets a field" not in caplog.text
+    assert caplog.text.count("is reset to its default") == warnings
 
 
 def wide_model(library):

@@ -129,3 +129,12 @@ def test_replacing_a_codec_warns_because_an_idle_client_still_uses_the_old_one(o
         assert (await sim.store.bucket("t/b").get("k")).one() == -24
 
     three_nodes().run(main)
+
+
+def test_dropping_a_bucket_is_no_change_of_its_codec(caplog):
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", codec="json")
+        await sim.store.admin.drop_bucket("b")
+
+    Simulation(nodes=3, partitions=4).run(main)
+    assert "the codec was" not in caplog.text

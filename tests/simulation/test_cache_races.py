@@ -198,3 +198,23 @@ def test_two_deletes_that_win_at_a_slow_arbiter_cause_a_warning(warned):
         assert count == 1 or warned()[before:] == [{"call": "delete", "bucket": "b"}]
         winners.add(count)
     assert 2 in winners
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda cache: cache.delete("k"),
+        lambda cache: cache.delete_many(["k"]),
+        lambda cache: cache.touch("k", 60),
+    ],
+)
+def test_a_call_warns_if_most_primaries_of_its_key_are_down(call, warned):
+    async def main(sim):
+        async with two_caches(sim, "old") as caches:
+            for number in primaries(sim)[:2]:
+                sim.crash(number)
+            await sim.wait_converged()
+            await caches[0].call(call)
+
+    Simulation(nodes=5, partitions=4).run(main)
+    assert warned()

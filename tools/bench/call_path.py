@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
-from statistics import median_low
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -49,10 +48,10 @@ TAIL_S = 0.02
 TOGETHER = 32
 """Number of concurrent requests in the rows that measure batches."""
 BUDGET = {
-    "put": 723,
+    "put": 720,
     "get": 262,
     "overwrite": 727,
-    "put with a ttl": 737,
+    "put with a ttl": 735,
     "concurrent puts": 4149,
     "concurrent gets": 2763,
 }
@@ -72,8 +71,8 @@ class CallPath(NamedTuple):
     functions: list[CodeType]
     """The functions that ran for every request, in the order of their first calls."""
     calls: int
-    """The sum of each function's median number of calls for one request. Background work adds calls
-    to some requests, and messages that happen to arrive together save some."""
+    """The sum of each function's lowest number of calls for one request. Background work and the
+    timing of messages add calls to some requests."""
 
 
 def file_of(function: CodeType) -> str:
@@ -120,7 +119,7 @@ async def path_of(request: Callable[[str], Awaitable[object]]) -> CallPath:
             await trio.sleep(TAIL_S)
         runs.append(functions)
     always = [each for each in runs[0] if all(each in run for run in runs)]
-    return CallPath(always, sum(median_low(run[each] for run in runs) for each in always))
+    return CallPath(always, sum(min(run[each] for run in runs) for each in always))
 
 
 async def _together(request: Callable[[str], Awaitable[object]], key: str) -> None:

@@ -27,6 +27,7 @@ from dynamo_py.causality.data_types import EXPIRE
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client import strong
+from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.routing.requests import expected
@@ -103,6 +104,8 @@ async def _change_ordinary(
     """Implement `change_expiry` for an ordinary bucket: read the key, and retry after conflicts."""
     get = wire.Get(put.key, wire.Quorum(), put.ring, bare=True)
     found = expected(wire.Fetched, await ask(get, timeout_s=left()), get)
+    if found.degraded:
+        log_degraded("expire", put.key, found.now_ms / 1000)
     started_ms = found.now_ms
     # The context of all reads so far. The change applies to the values that it covers.
     seen = NOTHING_SEEN

@@ -5,7 +5,6 @@ converters, pydantic_models                 choose and use pydantic or msgspec
 constraints, stored_forms, plain_classes    bridge the differences between the two libraries
 differences, exact_numbers, unknown_fields  keep a typed bucket from losing data
 defaults, origins, replacements, guesses    tell an edit from a default or a new list element
-nested_defaults                             finds the nested fields that a write resets
 array_structs                               warns if an update shortens a struct's array
 pickling                                    sends models to worker processes
 """

@@ -78,7 +78,7 @@ def origins_of(
         samples = first.get(name), second.get(name)
         if samples[0] == samples[1] and not _may_change_later(sample, attribute, samples[0]):
             return Origin.SET
-        if resembles(own[name], *samples):
+        if _resembles(own[name], *samples):
             return Origin.PASSED if attribute in passed else Origin.GENERATED
         return Origin.SET if attribute in passed else Origin.DOUBTFUL
 
@@ -96,7 +96,7 @@ def _attributes_of(value: Any) -> dict[str, str]:
     return {each.json_name: each.attribute for each in fields_of_class(kind) or ()}
 
 
-def resembles(content: Any, first: Any, second: Any) -> bool:
+def _resembles(content: Any, first: Any, second: Any) -> bool:
     """Return whether ``content`` differs from two samples only as they differ from each other."""
     if first == second:
         return bool(content == first)
@@ -104,10 +104,10 @@ def resembles(content: Any, first: Any, second: Any) -> bool:
         return False
     if isinstance(content, dict):
         is_same_class = content.keys() == first.keys() == second.keys()
-        return is_same_class and all(resembles(content[n], first[n], second[n]) for n in content)
+        return is_same_class and all(_resembles(content[n], first[n], second[n]) for n in content)
     if isinstance(content, list):
         is_as_long = len(content) == len(first) == len(second)
-        return is_as_long and all(map(resembles, content, first, second))
+        return is_as_long and all(map(_resembles, content, first, second))
     if isinstance(content, str) and len(content) not in (len(first), len(second)):
         return False
     pairs = zip(str(first), str(second), strict=False)

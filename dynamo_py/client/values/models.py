@@ -163,8 +163,6 @@ class _Model:
         siblings that the update replaces, which may be in the other library's form. Raises
         `InvalidRequest` only with ``moves``, as `with_unknown_fields` describes.
         """
-        if self._shape_with_arrays is not None:
-            warn_of_longer_arrays(self._shape_with_arrays, replaced)
         form_of = self._converters.form_of
         own = self.mark
         # If the siblings differ in form, only those with unknown fields determine the result's.
@@ -205,7 +203,10 @@ class _Model:
                 return False
 
         def round_trip(stored: bytes) -> bytes:
-            return with_mark(dump(self._complete(self._load(stored))), form)
+            known = with_mark(dump(self._complete(self._load(stored))), form)
+            if self._shape_with_arrays is not None and known != stored:
+                warn_of_longer_arrays(self._shape_with_arrays, [stored])
+            return known
 
         kept = with_unknown_fields(
             data, replaced, round_trip, are_read_alike, self._aliases, moves, self._full_name

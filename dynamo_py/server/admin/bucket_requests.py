@@ -23,7 +23,7 @@ from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.server.admin.all_members import ask_members
 from dynamo_py.server.admin.change_order import InTurn
 from dynamo_py.server.dispatch import ClientHandlers
-from dynamo_py.wire.client.buckets import BucketEntry, Buckets, GetBuckets, SetBucket
+from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketEntry, Buckets, GetBuckets, SetBucket
 from dynamo_py.wire.client.values import EVERYWHERE
 from dynamo_py.wire.levels import (
     LEVEL_WITH_CONDITIONS,
@@ -174,7 +174,8 @@ class BucketRequests:
 def _codec_warnings(bucket: str, before: BucketMap, after: BucketMap) -> list[str]:
     """Return a warning if a codec was replaced. For example, the JSON 7 is -24 as CBOR."""
     old = before.properties_of(bucket).codec
-    if old in ("", after.properties_of(bucket).codec):
+    new = after.properties_of(bucket)
+    if old in ("", new.codec) or new == NO_PROPERTIES:  # A drop of the bucket unsets everything.
         return []
     return [
         f"the codec was {old}: stored values are not converted, and running clients use {old} for"

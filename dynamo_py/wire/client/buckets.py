@@ -297,10 +297,10 @@ class SetBucket(Request[Buckets], frozen=True):
 
     A field that is None leaves its property unchanged, and 0 or an empty string unsets it.
     `BucketProperties` lists the allowed values. The receiving node replies once the change is on
-    its own disk, and the live members of its region have received it. A change of indexes waits
-    for all regions. The node waits for at most a second or half of the request's timeout, and
-    releases before 0.5 do not wait. The request is safe to retry. From level 6, a healthy cluster
-    applies concurrent changes in turn.
+    its own disk, and the live members of its region and one of each other region have received it.
+    A change of indexes waits for all members. The node waits for at most a second or half of the
+    request's timeout, and releases before 0.5 do not wait. The request is safe to retry. From level
+    6, a healthy cluster applies concurrent changes in turn.
     """
 
     bucket: str

@@ -60,7 +60,6 @@ from dynamo_py.client.values.defaults import (
     origins_of,
     records_passed_fields,
 )
-from dynamo_py.client.values.nested_defaults import nested_resets
 from dynamo_py.errors import ConditionFailed, UnreadableValue
 from dynamo_py.runtime.observability.log import get_logger
 
@@ -138,20 +137,6 @@ class ValueEdit:
             return True
         is_same = self._before.digests[field] == self._digests.get(field)
         return not is_same and self._before.has_note(generated_note(field))
-
-    def resets(self, value: Any, stored: StoredVersion | None) -> list[str]:
-        """Return the ``stored`` fields, at any depth, that ``value`` changes to their defaults."""
-        codec, model = self._codec, self._model
-        if codec.model is None:
-            return []
-        edited = [n for n in self._members if self._is_shown(n) and field_id(n) in self._changed]
-        declared = [name for name in edited if field_id(name) in model.declared]
-        origins = origins_of(codec, value, self._data, self._digests, declared)
-        reset = [name for name in declared if origins[name] in (Origin.CONSTANT, Origin.GENERATED)]
-        nested = [name for name in edited if name not in reset and model.note_of(field_id(name))]
-        if nested and stored:
-            reset += nested_resets(codec, self._data, stored.data, nested)
-        return reset
 
     @property
     def needs_stored(self) -> bool:

@@ -10,6 +10,7 @@ from dynamo_py.causality.field_merge import doubtful_removals
 from dynamo_py.causality.field_times import REMOVED_FIELDS_MAX
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.observability.printable import excerpt
+from dynamo_py.wire.keys import SEPARATOR
 
 INTERVAL_MS = 60_000
 """Length of the intervals in which a process logs each line only once."""
@@ -21,13 +22,13 @@ NAMES_CHARACTERS_MAX = 1000
 log = get_logger("dynamo_py.client.updates.by_field.guesses")
 
 
-def warn_of_reset(field: str, now_ms: int) -> None:
-    """Warn that a put replaces a stored field by a default, which may be no edit."""
+def warn_of_missing_hashes(routing_key: bytes) -> None:
+    """Warn once for each bucket that a put has to assume that its own model has read the key."""
     _warn_once(
-        "a put resets a field to its default, which is wrong if the model that read the key lacked"
-        ' the field: use the context of a read with resolver="fields"',
-        now_ms // INTERVAL_MS,
-        field=field,
+        "a put's context has no hashes, so a field that the reading model lacked is reset to its"
+        ' default: use the context of a read with resolver="fields"',
+        0,
+        bucket=routing_key.partition(SEPARATOR)[0].decode(errors="replace"),
     )
 
 

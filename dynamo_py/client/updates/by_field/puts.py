@@ -25,7 +25,7 @@ from dynamo_py.causality.field_merge import members_of
 from dynamo_py.causality.field_times import all_changed_at
 from dynamo_py.client.updates.by_field.access import KeyAccess
 from dynamo_py.client.updates.by_field.edits import READ_AGAIN, ValueEdit, edit_of
-from dynamo_py.client.updates.by_field.guesses import warn_of_reset
+from dynamo_py.client.updates.by_field.guesses import warn_of_missing_hashes
 from dynamo_py.client.updates.by_field.reads import (
     StoredVersion,
     digests_of_stored,
@@ -97,17 +97,15 @@ async def prepared_put(
     if before is None and context:
         reply = await key.read()
         before = await key.compute(partial(recovered_baseline, context, reply, codec))
+        if codec.model is not None:
+            warn_of_missing_hashes(key.key)
     elif before is None:
         before = await _baseline_of_creation(key)
     if (edit := await key.compute(partial(edit_of, codec, before, value, data))) is None:
         return PreparedPut(data, context, None)
-    if reply is not None:  # The baseline is recovered, so it assumes the writer's model.
-        stored = await key.compute(partial(stored_version, reply, codec))
-        for name in await key.compute(partial(edit.resets, value, stored)):
-            warn_of_reset(name, reply.now_ms)
-    elif edit.needs_stored:
+    if reply is None and edit.needs_stored:
         reply = await key.read()
-    elif context and edit.prefers_stored:
+    elif reply is None and context and edit.prefers_stored:
         with suppress(DynamoError):  # Without it, the put loses nothing that its context covers.
             reply = await key.read(is_optional=True)
     return await key.compute(partial(_prepared, edit, before, context, reply, codec))
