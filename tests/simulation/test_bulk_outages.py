@@ -62,7 +62,7 @@ def test_get_many_reads_the_keys_that_have_spent_their_timeouts_on_one_failover(
         assert [each for each in found.values() if isinstance(each, DynamoError)] == []
         assert {key: each.one() for key, each in found.items()} == values
 
-    Simulation(nodes=3, partitions=8, seed=2).run(main)
+    Simulation(nodes=3, partitions=8, seed=3).run(main)
 
 
 def test_keys_are_retried_although_only_a_hung_node_is_not_avoided(monkeypatch):
