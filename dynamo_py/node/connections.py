@@ -206,7 +206,8 @@ class Connections:
             self.security.mark_as_peer_port(listening)
         checks = HandshakeChecks(
             check_connection=check,
-            on_hello=self.handshakes.on_hello,
+            # A `Hello` can stop this node, so it counts only at the port that checks for members.
+            on_hello=ignore if role == CLIENT else self.handshakes.on_hello,
             is_removed=self.removal.is_removed,
             log_in=log_in,
         )

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import dynamo_py
-from dynamo_py.cluster.joining.strangers import Strangers
+from dynamo_py.cluster.joining.second_cluster import SecondCluster
 from dynamo_py.net.links.handshake import hello_frame
 from dynamo_py.node import connections
 from dynamo_py.wire.client.buckets import CountKeys
@@ -93,7 +93,7 @@ def request(message: Message) -> bytes:
 
 async def test_no_message_of_a_client_or_a_peer_ends_a_node(node, monkeypatch):
     # A peer would otherwise show this single node that its directory was rolled back.
-    monkeypatch.setattr(Strangers, "must_reject", lambda self, node: False)
+    monkeypatch.setattr(SecondCluster, "_predates_members", lambda self: False)
     client = hello_from_client(None, "x")
     cluster_id = node.node._storage.cluster_id
     peer = hello_from_peer(Identity(b"2" * 16, "n2", "dynamo", cluster_id))

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 import dynamo_py
-from dynamo_py.cluster.joining.strangers import Strangers
+from dynamo_py.cluster.joining.second_cluster import SecondCluster
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.handshake import hello_frame
@@ -75,7 +75,7 @@ async def test_a_message_of_another_node_that_meets_a_bug_ends_its_connection(
 ):
     node = embedded.node
     # A peer would otherwise show this single node that its directory was rolled back.
-    monkeypatch.setattr(Strangers, "must_reject", lambda self, node: False)
+    monkeypatch.setattr(SecondCluster, "_predates_members", lambda self: False)
     monkeypatch.setattr(node.background, "blocked_transfers", fail)
     host, port = node.addresses["peer"].split(":")
     hello = hello_from_peer(Identity(b"2" * 16, "n2", "dynamo", node._storage.cluster_id))

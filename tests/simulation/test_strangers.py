@@ -5,12 +5,18 @@ The *stranger* is a member that the machine's directories do not list.
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 import trio
 from msgspec.structs import replace
 
+from dynamo_py.errors import DynamoError
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.simulation import seed_of
+from dynamo_py.wire.handshake import PEER, PROTOCOL_VERSION
+from dynamo_py.wire.levels import encode_terms
+from dynamo_py.wire.messages import Hello
 from tests.simulation.test_inherited_watermarks import KEYS, is_serving, returned_keys, until
 from tests.simulation.test_retries import embedded
 
@@ -101,19 +107,23 @@ def test_all_sisters_stop_if_their_directories_predate_the_other_machines(sister
     Simulation(machines={"a": sisters}, partitions=8, forget_after_s=2.0).run(main)
 
 
-def test_rolled_back_sisters_exchange_nothing_while_one_of_them_is_down():
+@pytest.mark.parametrize("delay_s", [0, 20])
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_no_deleted_key_returns_if_one_sister_starts_empty_with_a_seed(seed, delay_s):
     async def main(sim):
         snapshots = await snapshot_with_keys(sim)
         await add_machines(sim, "b", "c")
         await change_keys(sim)
         roll_back(sim, snapshots)
-        sim.crash(3)
-        await trio.sleep(20)
-        assert len(sim.nodes[1].view.nodes) == len(sim.nodes[2].view.nodes) == 3
-        sim.restart(3)
-        await assert_stops_and_rejoins_empty(sim, [1, 2, 3])
+        sim.crash(1)
+        await trio.sleep(delay_s)
+        sim.host(1).disk.wipe()
+        sim.host(1).config = replace(sim.host(1).config, seeds=(seed_of(sim.host(4).config),))
+        sim.restart(1)
+        await trio.sleep(60)
+        await assert_keys_are_current(sim)
 
-    Simulation(machines={"a": 3}, partitions=8, forget_after_s=2.0).run(main)
+    Simulation(seed, machines={"a": 3}, partitions=8, forget_after_s=2.0).run(main)
 
 
 @pytest.mark.parametrize(("sisters", "seed"), [(1, 1), (1, 2), (2, 1)])
@@ -199,7 +209,7 @@ async def assert_all_serve(sim, numbers):
 
 @pytest.mark.parametrize("machine", ["a", "b"])
 @pytest.mark.parametrize("fault", ["crash", "pause", "split", "slow"])
-def test_sisters_that_have_missed_a_join_wait_for_the_sister_that_has_admitted_it(machine, fault):
+def test_sisters_that_have_missed_a_join_keep_running(machine, fault):
     async def main(sim):
         sim.crash(2), sim.crash(3)
         await join_through_node_1(sim, machine)
@@ -222,7 +232,7 @@ def test_sisters_that_have_missed_a_join_wait_for_the_sister_that_has_admitted_i
     Simulation(machines={"a": 3}, partitions=8).run(main)
 
 
-def test_a_sister_that_only_another_sister_knows_is_asked_too():
+def test_a_node_keeps_running_if_it_has_missed_two_joins():
     async def main(sim):
         sim.crash(2)
         await join_through_node_1(sim, "a")
@@ -258,6 +268,45 @@ def test_a_node_is_accepted_after_the_only_member_that_knew_it_was_removed(machi
         await assert_all_serve(sim, [*others, k])
 
     Simulation(machines=machines, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_a_sister_rejoins_if_the_sister_that_has_admitted_two_machines_is_lost(is_wiped):
+    async def main(sim):
+        await sim.store.bucket("b").overwrite_many(dict.fromkeys(KEYS, b"old"))
+        sim.crash(2)
+        await join_through_node_1(sim, "b"), await join_through_node_1(sim, "c")
+        await trio.sleep(10)
+        sim.crash(1)
+        sim.restart(2)
+        if is_wiped:
+            sim.host(1).disk.wipe()
+            seeds = tuple(seed_of(sim.host(k).config) for k in (2, 3, 4))
+            sim.host(1).config = replace(sim.host(1).config, seeds=seeds)
+            sim.restart(1)
+        await trio.sleep(60)
+        assert len(sim.nodes) == 3 + is_wiped
+        assert len(sim.nodes[2].view.nodes) == 4
+        assert await returned_keys(sim) == list(KEYS)
+
+    Simulation(machines={"a": 2}, partitions=8).run(main)
+
+
+def test_a_peers_hello_at_the_client_port_cannot_stop_a_node(monkeypatch):
+    async def main(sim):
+        terms = encode_terms(member="n1", peer_address="other:1")
+        hello = Hello(PROTOCOL_VERSION, PEER, "dynamo", b"c" * 16, b"n" * 16, "other", terms)
+        with monkeypatch.context() as patch:
+            for module in list(sys.modules.values()):
+                if "hello_from_client" in getattr(module, "__dict__", ()):
+                    patch.setattr(module, "hello_from_client", lambda *_, **__: hello)
+            with pytest.raises(DynamoError):
+                async with sim.client("other") as store:
+                    await store.bucket("b").get("k")
+        await trio.sleep(5)
+        assert sim.nodes.keys() == {1}
+
+    Simulation(nodes=1, partitions=8).run(main)
 
 
 def test_a_seed_at_which_nothing_listens_does_not_delay_a_start():

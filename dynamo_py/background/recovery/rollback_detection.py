@@ -148,6 +148,11 @@ class RollbackDetection:
         if not self._replicas.is_suspended:
             self._stored_reports.submit_all()
 
+    async def finds_rollback(self) -> bool:
+        """Wait until the check has ended, and return whether it has found a rollback."""
+        await self.confirmed.wait()
+        return self.was_rolled_back
+
     async def _check_directory(self) -> None:
         """Repeat the steps until no late reply has changed the verdict, and store the result."""
         while True:

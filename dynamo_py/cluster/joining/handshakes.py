@@ -191,7 +191,6 @@ class Handshakes:
             standing,
             self._second_cluster.watermark_of(member),
             progress=self._membership.progress_of(member),
-            stranger=self._second_cluster.stranger,
         )
 
     def node_at(self, address: str) -> bytes | None:
@@ -269,8 +268,8 @@ class Handshakes:
         self._processes[address] = (welcome.node, terms.process)
         self._learn_own_address(terms)
         if self._is_member and welcome.cluster_id == self._storage.cluster_id:
-            # This rejects the link if this node's machine may have been rolled back.
-            self._second_cluster.on_member_welcome(welcome.node)
+            # This rejects the link if this node is a founder whose directory was rolled back.
+            self._second_cluster.on_member_welcome()
             view = self._membership.view
             expected = view.node_at(address)
             if expected not in (None, welcome.node) and welcome.node in view.nodes:

@@ -11,28 +11,25 @@ see their writes. Any data that they have already written stays in the data dire
 without a peer port may still serve that directory, because clients of the original cluster cannot
 mistake such a node for a member.
 
-A machine that is rolled back to a time when it was the only machine acts as a second cluster too,
-because it knows no other machine that it could ask about a rollback. Its nodes stop in the same way
-once a member connects (see `strangers`). They must not rejoin, because they count their outdated
-replicas as in sync, have forgotten their Paxos promises, and may hold values that the cluster has
-deleted.
+A founder whose directory is rolled back to before the first join acts as a second cluster too,
+because it knows no member that it could ask about a rollback. It stops in the same way as soon as a
+member connects. It must not rejoin, because it counts its outdated replicas as in sync, has
+forgotten its Paxos promises, and may hold values that the cluster has deleted. The same holds for
+all nodes of a machine that is rolled back to a time when it was the only machine (`strangers`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 
 import msgspec
 import trio
 
-from dynamo_py.cluster.joining.strangers import Call, Strangers
+from dynamo_py.cluster.joining.strangers import Strangers
 from dynamo_py.cluster.state import save_row
-from dynamo_py.cluster.view import ClusterView, NodeView
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
-from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
-from dynamo_py.net.links.links import Links
-from dynamo_py.runtime.fan_out import fan_out
+from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.observability.shell import command, quoted
 from dynamo_py.storage.engine import Space
@@ -46,8 +43,6 @@ _ROLLED_BACK = b"predates_members"
 """These two are the keys of the rows that mark a store, one for each cause."""
 REPORTED_MAX = 100
 """Maximum number of members of other clusters that are reported in the log."""
-WARN_S = 1.0
-"""Maximum time for which a rolled-back node tries to warn its sisters before it exits."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(tuple[str, str])
@@ -66,7 +61,6 @@ class SecondCluster:
         view: Callable[[], ClusterView],
         watermark_of: Callable[[bytes], int],
         strangers: Strangers,
-        links: Links,
     ) -> None:
         self.watermark_of = watermark_of
         """Returns a member's watermark. A rolled-back founder before release 0.7 checks its own."""
@@ -74,7 +68,6 @@ class SecondCluster:
         self._store = store
         self._view = view
         self._strangers = strangers
-        self._links = links
         self._evidence: tuple[bytes, str, str] | None = None
         """The cause, and the name and peer address of the member that has revealed it."""
         self._detected = trio.Event()
@@ -89,12 +82,10 @@ class SecondCluster:
         either the two clusters have the same name on purpose, or an operator has to decide what to
         do. The same holds if the sender is a sister, which may itself be in the second cluster.
         """
-        view, terms = self._view(), decode_terms(hello.proof)
-        if terms.stranger and hello.node in view.nodes and self._strangers.knows_one_machine:
-            self._stop(_ROLLED_BACK, *terms.stranger)  # This is a sister's warning.
         if hello.cluster != self._config.cluster or hello.cluster_id is None:
             return
         # `terms.member` is the name of the member that the sender expects at this node's address.
+        view, terms = self._view(), decode_terms(hello.proof)
         is_expected = terms.member == self._config.name
         if hello.cluster_id == view.cluster_id or not is_expected or self._detected.is_set():
             return
@@ -113,28 +104,32 @@ class SecondCluster:
         self._stop(_WIPED, hello.name, terms.peer_address)
 
     def on_member_hello(self, node: bytes, name: str, terms: Terms) -> None:
-        """Check a `Hello` with this node's cluster id. Raises `NodeUnavailable` to reject it."""
-        if self._strangers.must_reject(node):
-            self._strangers.on_call(Call(node, name, terms))
-        self.on_member_welcome(node)
+        """Check a `Hello` with this node's cluster id. Raises `DynamoError` to reject it.
 
-    def on_member_welcome(self, node: bytes) -> None:
+        If this node knows no other member, the `Hello` shows that its directory was rolled back.
+        """
+        view = self._view()
+        # A sender without terms, such as release 0.1, names neither its process nor a member.
+        is_meant_for_me = terms.member == view.name_of(view.me) or not terms.process
+        if self._predates_members() and is_meant_for_me:
+            self._stop(_ROLLED_BACK, name, terms.peer_address)
+            raise _error(self._config, _ROLLED_BACK, name, terms.peer_address)
+        self.on_member_welcome()
+        self._strangers.on_hello(node, name, terms)
+
+    def on_member_welcome(self) -> None:
         """Check a `Welcome` with this node's cluster id. Raises `NodeUnavailable` to reject it."""
-        if self._strangers.must_reject(node):
-            raise NodeUnavailable("this node does not know that member yet")
+        if self._predates_members():
+            raise NodeUnavailable("this directory predates all other members")
 
-    @property
-    def stranger(self) -> tuple[str, str] | None:
-        """The name and peer address of the member that has revealed a rollback, if any."""
-        if self._evidence is None:
-            return None
-        cause, name, address = self._evidence
-        return (name, address) if cause == _ROLLED_BACK else None
+    def _predates_members(self) -> bool:
+        """Return whether this node's state dates from before any other member joined."""
+        # Only the founder can admit the second member, and it stores that before it replies.
+        return len(self._view().members.entries) == 1
 
-    async def watch_strangers(self) -> None:
-        """Wait until a stranger reveals a rollback, and then make `run` stop this node."""
-        call = await self._strangers.wait_for_evidence()
-        self._stop(_ROLLED_BACK, call.name, call.terms.peer_address)
+    async def watch_strangers(self, finds_rollback: Callable[[], Awaitable[bool]]) -> None:
+        """Make `run` stop this node once `Strangers.wait_for_evidence` has returned."""
+        self._stop(_ROLLED_BACK, *await self._strangers.wait_for_evidence(finds_rollback))
 
     def _stop(self, cause: bytes, name: str, address: str) -> None:
         self._evidence = self._evidence or (cause, name, address)
@@ -149,15 +144,7 @@ class SecondCluster:
         error = _error(self._config, cause, name, address)
         event = "second cluster founded" if cause == _WIPED else "rolled back to before all joins"
         log.error(event, reason=error.message)
-        if cause == _ROLLED_BACK:
-            with trio.move_on_after(WARN_S):
-                await fan_out(self._warn, self._strangers.sisters())
         raise error
-
-    async def _warn(self, sister: NodeView) -> None:
-        """Send a `Hello`, which now names the `stranger`. The sister cannot ask this node later."""
-        with suppress(DynamoError):
-            await self._links.check_reachable(sister.peer_address)
 
 
 def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
@@ -174,13 +161,15 @@ def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
 
 def _error(config: NodeConfig, cause: bytes, name: str, address: str) -> WrongState:
     if cause == _ROLLED_BACK:
-        has_sisters = config.machine or config.processes > 1
-        member = f"machine {config.machine or config.name}" if has_sisters else config.name
+        member, remedy = config.name, "it on an empty directory"
+        if config.machine or config.processes > 1:
+            member = f"machine {config.machine or config.name}"
+            remedy = "all nodes of the machine on empty directories"
         return _with_old_data(
             config,
             f"{config.data_dir} is from a time when {member} was the only member, but {name}"
             " has joined since, so it is an old copy."
-            f" Start it on an empty directory with --seed {quoted(address)}. You can still"
+            f" Start {remedy} with --seed {quoted(address)}. You can still"
             " read this one by ",
         )
     return _with_old_data(
