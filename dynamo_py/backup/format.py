@@ -18,9 +18,11 @@ from typing import Annotated, Any
 
 import msgspec
 
-from dynamo_py.causality import Sibling, decode_record
+from dynamo_py.causality import EMPTY, Sibling, decode_record
 from dynamo_py.causality.field_merge import with_explicit_times
+from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import EXPIRY_FIELD
+from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import UNREADABLE, WrongState
 from dynamo_py.wire.client.buckets import INITIAL_PROPERTIES, type_of
@@ -374,6 +376,10 @@ def bytes_of(data: Data) -> bytes:
 def row_of(routing_key: bytes, record: bytes) -> BackupRow:
     """Convert a node's encoded record to a backup row. An empty record is a deleted key."""
     bucket, _, key = routing_key.partition(SEPARATOR)
+    held = decode_record(record) if record else EMPTY
+    check_for_undone_delete(key, held, now_ms=0)
+    # The row has no resets, so apply them now. At time 0, no value has expired.
+    saved = msgspec.structs.replace(held, siblings=reconciled(held.siblings)).values(0)
     values = [
         Value(
             data_of(sibling.value or b""),
@@ -381,8 +387,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
             sibling.expires_ms,
             {name: data_of(content) for name, content in _saved_fields(sibling).items()},
         )
-        # At time 0, no value has expired, so `values(0)` omits only the tombstones.
-        for sibling in with_explicit_times(decode_record(record).values(0) if record else ())
+        for sibling in with_explicit_times(saved)
     ]
     return BackupRow(bucket.decode(), data_of(key), values)
 

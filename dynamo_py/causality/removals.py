@@ -35,12 +35,15 @@ _NONE = Removal()
 
 def removals_by(change: Operation, state: TypeState, actor: int, now: int) -> Removals:
     """Return the removals that ``actor`` makes by applying ``change`` to ``state``."""
-    rest = state.changed(Operation(change.dropped, seen=change.seen), actor, now)
-    return {
-        _id_of(owner, name): Removal(part.amounts[name][0], at=now)
-        for owner, part in state.parts.items()
-        for name in sorted(part.amounts.keys() - rest.parts[owner].amounts.keys())
-    }
+    rest = state.changed(Operation(change.dropped), actor, now)
+    removals = {}
+    for owner, part in state.parts.items():
+        seen_at = part.seen if change.seen is None else change.seen.get(owner, 0)
+        for name in sorted(part.amounts.keys() - rest.parts[owner].amounts.keys()):
+            # An entry survives if it has changed since the read of the removing client.
+            time = part.amounts[name][0]
+            removals[_id_of(owner, name)] = Removal(min(time, seen_at), time > seen_at, now)
+    return removals
 
 
 def merged_removals(mine: Removals, theirs: Removals) -> dict[int, Removal]:
@@ -61,20 +64,18 @@ def missed_removals(own: Removals, other: Removals) -> Removals:
     }
 
 
-def undone_in(state: TypeState, missed: Removals) -> Removals:
-    """Return those ``missed`` removals whose counter has had a later addition in ``state``."""
+def undone_in(state: TypeState, missed: Removals, resets_at: Mapping[int, int]) -> Removals:
+    """Return those ``missed`` removals whose counter has had a later addition in ``state``.
+
+    ``resets_at`` has the time of each actor's reset, after which its totals have started again.
+    """
     return {
         key: Removal(removal.entry_at, is_undone=True, at=removal.at)
         for actor, part in state.parts.items()
         for name, (time, _) in part.amounts.items()
-        if (removal := missed.get(key := _id_of(actor, name))) and time > removal.entry_at
+        if (removal := missed.get(key := _id_of(actor, name)))
+        and resets_at[actor] < removal.entry_at < time
     }
-
-
-def has_undone_entry(state: TypeState, removals: Removals) -> bool:
-    """Return whether ``state`` still has an entry that has undone its removal."""
-    undone = {key: each for key, each in removals.items() if each.is_undone}
-    return bool(undone and undone_in(state, undone))
 
 
 def _id_of(actor: int, name: str) -> int:

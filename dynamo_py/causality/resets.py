@@ -10,8 +10,8 @@ each version that has missed them: it removes the deleted entries, and subtracts
 
 That is not always possible. The actor's part is then marked as *suspect*, so that readers can warn:
 
-- The tombstone is *blind*, which means that it has no resets. Its node did not have exactly the
-  deleted versions, or runs an older release.
+- The delete is *blind*, which means that only its time is known. Its node did not have exactly the
+  deleted versions or runs an older release, or a plain value has replaced the CRDT.
 - The actor has changed a counter in a map. Resets for each field would keep the names of deleted
   fields, without a bound. For the same reason, `removals` can only detect a similar race.
 - The version was assigned as a whole, by a cache's `set` or a restore, and the delete has not seen
@@ -40,7 +40,6 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.causality.removals import (
     Removal,
     Removals,
-    has_undone_entry,
     merged_removals,
     missed_removals,
     undone_in,
@@ -103,16 +102,18 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
             return False
         filled = [actor for actor, part in state.parts.items() if part.has_entries]
         has_suspect_part = any(self.of(actor).is_suspect for actor in filled)
-        return has_suspect_part or has_undone_entry(state, self.removals)
+        undone = {key: each for key, each in self.removals.items() if each.is_undone}
+        resets_at = {actor: self.of(actor).at for actor in filled}
+        return has_suspect_part or bool(undone_in(state, undone, resets_at))
 
     def with_removals(self, removals: Removals) -> Resets:
         """Return these resets with further ``removals``."""
         return replace(self, removals=merged_removals(self.removals, removals))
 
-    def with_series_ended(self, now: int) -> Resets:
-        """Return the resets for a state that has lost some actors' latest totals at ``now``."""
-        actors = {actor: replace(each, series=now) for actor, each in self.actors.items()}
-        return replace(self, actors=actors)
+    def with_series_ended(self, actors: Iterable[int], now: int) -> Resets:
+        """Return the resets for a state that has lost the latest totals of ``actors``."""
+        ended = {actor: replace(self.of(actor), series=now) for actor in actors}
+        return replace(self, actors=self.actors | ended)
 
     def after_change(self, actor: int, before: int, now: int) -> Resets:
         """Return the resets after ``actor`` has made a change at the time ``now``.
@@ -143,7 +144,7 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
                 actors[actor] = Reset(part.seen)
         # Without their resets, the deletes of the other idle actors become blind.
         forgotten = [each.at + 1 for each, _ in idle[IDLE_ACTORS_MAX:]]
-        return replace(self, actors=actors, blind_at=max([self.blind_at, *forgotten]))
+        return Resets(actors, max([self.blind_at, *forgotten]), self.assigned_at)
 
     def after_assignment(self, old: TypeState, new: TypeState, now: int) -> Resets:
         """Return the resets after a client has replaced the state ``old`` with ``new``."""
@@ -194,12 +195,10 @@ def is_tracked(sibling: Sibling) -> bool:
 
 def reconciled(siblings: tuple[Sibling, ...]) -> tuple[Sibling, ...]:
     """Return ``siblings``, after applying the resets of each to the CRDT versions among them."""
-    # A concurrent plain value deletes nothing, because readers get it as a sibling.
-    related = [each for each in siblings if each.value is None or data_type_of(each)]
-    is_same = len(set(map(_stored_in, related))) < 2 and all(map(data_type_of, related))
-    if is_same or not any(map(data_type_of, related)):
+    types = set(map(data_type_of, siblings))
+    if types == {""} or ("" not in types and len(set(map(_stored_in, siblings))) == 1):
         return siblings
-    others = list(map(resets_of, related))
+    others = list(map(resets_of, siblings))
     return tuple(_version_after(each, others) if data_type_of(each) else each for each in siblings)
 
 
@@ -228,15 +227,19 @@ def _state_after(state: TypeState, own: Resets, other: Resets) -> tuple[TypeStat
     """Apply the deletes in ``other`` to ``state``, whose resets are ``own``."""
     parts, actors = dict(state.parts), dict(own.actors)
     filled = [actor for actor, part in parts.items() if part.has_entries]
-    is_behind = any(other.of(actor).at > own.of(actor).at for actor in filled)
-    must_stay_whole = is_behind and own.assigned_at > other.assigned_at
+    is_assigned_since = own.assigned_at > other.assigned_at
+    assigned, deleted_at = own.of(ASSIGNING_ACTOR), other.of(ASSIGNING_ACTOR).at
+    if is_assigned_since and assigned.at < deleted_at < state.seen(ASSIGNING_ACTOR):
+        # The delete has removed an earlier assignment, which this version has replaced anyway.
+        actors[ASSIGNING_ACTOR] = replace(assigned, at=deleted_at)
+    behind = {actor for actor in filled if other.of(actor).at > actors.get(actor, _NO_RESET).at}
     has_missed_blind = other.blind_at > own.blind_at
     blind_at = max(own.blind_at, other.blind_at)
     for actor in filled:
-        reset, newer = own.of(actor), other.of(actor)
-        if must_stay_whole:
+        reset, newer = actors.get(actor, _NO_RESET), other.of(actor)
+        if behind and is_assigned_since:  # The version must stay whole.
             reset = Reset(max(reset.at, newer.at), is_suspect=True)
-        elif newer.at > reset.at:
+        elif actor in behind:
             parts[actor], is_exact = _part_after(parts[actor], reset, newer)
             # The new reset clears a suspicion only if it reaches past the blind deletes.
             is_suspect = newer.is_suspect or (reset.is_suspect and newer.at < blind_at)
@@ -247,7 +250,8 @@ def _state_after(state: TypeState, own: Resets, other: Resets) -> tuple[TypeStat
             reset = replace(reset, is_suspect=True)
         actors[actor] = reset
     if missed := missed_removals(own.removals, other.removals):
-        own = own.with_removals(undone_in(state, missed))
+        resets_at = {actor: own.of(actor).at for actor in filled}
+        own = own.with_removals(undone_in(state, missed, resets_at))
     return TypeState(parts), replace(own, actors=actors, blind_at=blind_at)
 
 

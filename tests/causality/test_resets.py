@@ -10,12 +10,14 @@ import random
 
 import pytest
 
+from dynamo_py.backup.format import bytes_of, row_of
 from dynamo_py.caches.numbers import HeldValue
 from dynamo_py.causality import EMPTY, HybridClock, Minter, decode_record, encode_record
 from dynamo_py.causality.codec import without_resets
 from dynamo_py.causality.data_types import (
     TYPE_FIELD,
     Operation,
+    decode_state,
     encode_change,
     encode_state,
     merged_state,
@@ -23,7 +25,9 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.causality.resets import IDLE_ACTORS_MAX, merged_resets
 from dynamo_py.causality.siblings import RESETS_FIELD
 from dynamo_py.causality.visibility import live_values
+from dynamo_py.server.http.riak.found import RiakObject
 from dynamo_py.storage.replica.writes import RecordMaker, Write
+from dynamo_py.wire.client.buckets import NO_PROPERTIES
 
 EVENTS = 30
 """Event number n adds 4**n, so a total shows how often each event counts."""
@@ -206,12 +210,70 @@ def test_a_tombstone_keeps_neither_members_nor_the_names_of_fields():
     assert b"field" not in encode_record(one.record)
 
 
-def test_an_older_client_gets_the_corrected_value_without_the_resets():
-    one, other, _ = World(0, "counter").replicas
+def added_during_a_delete(kind="counter"):
+    """Return a replica that has added 1 and then 4, and one that has deleted only the 1."""
+    one, other, _ = World(0, kind).replicas
     one.add()
     other.receive(one)
     other.delete()
     one.add()
+    return one, other
+
+
+def test_a_backup_has_the_corrected_value():
+    one, other = added_during_a_delete()
+    one.receive(other)
+    (saved,) = row_of(b"b\0k", encode_record(one.record)).values
+    assert decode_state(bytes_of(saved.value)).amount() == 4
+
+
+def test_the_etag_changes_when_a_tombstone_corrects_the_value():
+    one, other = added_during_a_delete()
+    before = RiakObject(encode_record(one.record), 0, NO_PROPERTIES).tag
+    one.receive(other)
+    assert RiakObject(encode_record(one.record), 0, NO_PROPERTIES).tag != before
+
+
+def test_a_value_is_suspect_if_a_plain_value_has_replaced_the_tombstone():
+    one, other = added_during_a_delete()
+    other.write(other.record.context(), b"plain")
+    one.receive(other)
+    assert one.is_suspect
+
+
+def test_a_repeated_delete_with_an_old_context_does_not_make_a_new_value_suspect():
+    one, *_ = World(0, "counter").replicas
+    one.add()
+    context = one.record.context()
+    one.write(context, None)
+    one.add()
+    one.write(context, None)
+    assert (one.counted, one.is_suspect) == ({1}, False)
+
+
+def test_a_removal_with_an_outdated_context_is_suspect_until_the_map_is_deleted():
+    one, *_ = World(0, "map").replicas
+    one.add()
+    removal = Operation(frozenset({"field 0"}), seen=one.state.seen_times)
+    one.add(), one.add()
+    one.write(b"", encode_change(removal), data_type="map")
+    assert (one.counted, one.is_suspect) == ({0, 1, 2}, True)
+    one.delete()
+    one.add(), one.add()
+    assert not one.is_suspect
+
+
+def test_a_tombstone_that_has_missed_its_purge_does_not_make_a_new_assignment_suspect():
+    one, other, _ = World(0, "counter").replicas
+    one.assign()
+    one.delete()
+    other.assign()
+    other.receive(one)
+    assert (other.counted, other.is_suspect) == ({1}, False)
+
+
+def test_an_older_client_gets_the_corrected_value_without_the_resets():
+    one, other = added_during_a_delete()
     one.receive(other)
     sent = without_resets(encode_record(one.record))
     assert RESETS_FIELD.encode() not in sent

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_py.causality import Record
+from dynamo_py.causality import Record, Sibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.resets import merged_resets
 from dynamo_py.causality.visibility import live_values
@@ -19,8 +19,13 @@ _logged: dict[str, int] = {}
 
 def check_for_undone_delete(key: str | bytes, record: Record, now_ms: int) -> None:
     """Log a warning if the values of ``record`` may contain deleted contents."""
-    kind = _suspect_kind(record, now_ms)
-    if kind and _logged.get(kind) != now_ms // INTERVAL_MS:
+    if kind := suspect_kind(record, now_ms):
+        log_undone_delete(key, kind, now_ms)
+
+
+def log_undone_delete(key: str | bytes, kind: str, now_ms: int) -> None:
+    """Warn about ``key``, for which `suspect_kind` has returned ``kind``."""
+    if _logged.get(kind) != now_ms // INTERVAL_MS:
         _logged[kind] = now_ms // INTERVAL_MS
         log.warning(
             "a value was changed while it was being deleted, and may include deleted contents:"
@@ -30,8 +35,10 @@ def check_for_undone_delete(key: str | bytes, record: Record, now_ms: int) -> No
         )
 
 
-def _suspect_kind(record: Record, now_ms: int) -> str:
+def suspect_kind(record: Record, now_ms: int) -> str:
     """Return the suspect value's data type, "update" for a plain value, or "" if there is none."""
+    if len(record.siblings) == 1 and type(record.siblings[0]) is Sibling:  # The usual case.
+        return ""
     resets = merged_resets(record.siblings)
     has_tombstone = len(record.siblings) > 1 and any(s.value is None for s in record.siblings)
     if not (has_tombstone or resets.has_suspects):

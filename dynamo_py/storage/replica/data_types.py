@@ -96,7 +96,10 @@ class TypeDraft:
         self.resets = merged_resets(held.siblings)
         """The deletes that the value has taken into account."""
         if alive and len(held.siblings) > 1 and held.has_expired_value(now_ms):
-            self.resets = self.resets.with_series_ended(later(0, held.timestamp()))
+            # The latest total of an actor may be in an expired version.
+            latest = merged_state(held.siblings, data_type)
+            behind = [each for each in state.parts if state.seen(each) < latest.seen(each)]
+            self.resets = self.resets.with_series_ended(behind, later(0, held.timestamp()))
         self._start_from(state)
         self._size_bytes = stored_bytes
         if stored_bytes >= EXCERPT_FROM_BYTES and data_type != COUNTER:
@@ -239,11 +242,12 @@ def joined(
 
 
 def resets_for_tombstone(held: Record, context: Context) -> Resets | None:
-    """Return the resets for a delete, or None unless ``held`` has exactly the deleted CRDT."""
-    if not (any(map(is_tracked, held.siblings)) and held.vector.descends(context.vector)):
+    """Return the resets for a delete, or None if ``held`` shows no sign of a CRDT."""
+    if not any(map(is_tracked, held.siblings)):
         return None
-    if any(each.value is not None for each in held.siblings_surviving(context)):
-        return None
+    has_newer_value = any(each.value is not None for each in held.siblings_surviving(context))
+    if has_newer_value or not held.vector.descends(context.vector):
+        return Resets(blind_at=later(0, context.timestamp))
     # Expired versions count too, because their contents may be alive in a concurrent version.
     states = [each.value or b"" for each in reconciled(held.siblings) if data_type_of(each)]
     try:

@@ -42,6 +42,7 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.causality.field_merge import merged_by_field, with_explicit_times
 from dynamo_py.causality.visibility import live_values
+from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
 from dynamo_py.client.values.codecs import codec_named, value_of
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
@@ -156,7 +157,9 @@ def saved_key(
     bucket, _, key = routing_key.partition(SEPARATOR)
     # Merge concurrent states of a counter, set or map now, because their exported form lacks the
     # information needed to merge them.
-    live = live_values(decode_record(record), now_ms)
+    held = decode_record(record)
+    check_for_undone_delete(key, held, now_ms)
+    live = live_values(held, now_ms)
     values = with_explicit_times(merged_by_field(live) if is_by_field else live)
     siblings = with_merged_states([saved_value(each) for each in values])
 

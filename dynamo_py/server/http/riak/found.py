@@ -19,6 +19,7 @@ from dynamo_py.causality.field_changes import baseline_of, digests_of, with_base
 from dynamo_py.causality.field_merge import merged_by_field
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.visibility import visible_values
+from dynamo_py.client.problems.undone_deletes import suspect_kind
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
@@ -81,6 +82,8 @@ class RiakObject:
         """``stored`` is the key's encoded record, or None if there is no record."""
         record = Record() if stored is None else decode_record(stored)
         siblings = visible_values(record, now_ms, is_last_write_wins(properties))
+        self.suspect_kind = suspect_kind(record, now_ms)
+        """The kind of value if it may include deleted contents, and otherwise an empty string."""
         self.expires = any(sibling.expires_ms for sibling in record.siblings)
         """Whether a sibling has an expiry time, so that the visible values depend on ``now_ms``."""
         self.is_deleted = bool(record.siblings) and not siblings
@@ -107,9 +110,10 @@ class RiakObject:
             self.values += _merged(siblings, now_ms)
         else:
             self.values = [_value_of(siblings[0], now_ms, properties)] if siblings else []
-        if len(siblings) < count_before_merge:
-            # An older sibling that arrives late also changes the merged value, so the ETag must
-            # depend on all siblings.
+        is_crdt = len(self.values) == 1 and any(map(_data_type_of, siblings))
+        if len(siblings) < count_before_merge or (is_crdt and len(record.siblings) > 1):
+            # An older sibling that arrives late also changes the merged value, and so does a
+            # tombstone beside a CRDT. The ETag must therefore depend on all siblings.
             self.values = [msgspec.structs.replace(self.values[0], tag=self._tag_of_all())]
 
     def _tag_of_all(self) -> str:
