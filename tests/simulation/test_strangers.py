@@ -287,7 +287,9 @@ def test_a_sister_rejoins_if_the_sister_that_has_admitted_two_machines_is_lost(i
         await trio.sleep(60)
         assert len(sim.nodes) == 3 + is_wiped
         assert len(sim.nodes[2].view.nodes) == 4
-        assert await returned_keys(sim) == list(KEYS)
+        async with sim.client("checker") as store:
+            results = await store.bucket("b").get_many(KEYS)
+        assert all(results[key].values == (b"old",) for key in KEYS)
 
     Simulation(machines={"a": 2}, partitions=8).run(main)
 
