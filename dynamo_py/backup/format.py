@@ -22,7 +22,7 @@ from dynamo_py.causality import EMPTY, Sibling, decode_record
 from dynamo_py.causality.field_merge import with_explicit_times
 from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import EXPIRY_FIELD
-from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
+from dynamo_py.client.problems.undone_deletes import suspect_kind, warn_of_undone_delete
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import UNREADABLE, WrongState
 from dynamo_py.wire.client.buckets import INITIAL_PROPERTIES, type_of
@@ -377,7 +377,8 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
     """Convert a node's encoded record to a backup row. An empty record is a deleted key."""
     bucket, _, key = routing_key.partition(SEPARATOR)
     held = decode_record(record) if record else EMPTY
-    check_for_undone_delete(key, held, now_ms=0)
+    if kind := suspect_kind(held, now_ms=0):
+        warn_of_undone_delete(key, kind)
     # The row has no resets, so apply them now. At time 0, no value has expired.
     saved = msgspec.structs.replace(held, siblings=reconciled(held.siblings)).values(0)
     values = [

@@ -152,7 +152,7 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
         for actor, part in new.parts.items():
             reset = self.of(actor)
             if part != old.parts.get(actor):
-                # A restore may bring deleted entries back on purpose. A cache's part cancels the
+                # A put may bring deleted entries back on purpose. A cache's part cancels the
                 # other parts, so it is only as reliable as they are.
                 at = reset.at if reset.at < part.seen else 0
                 actors[actor] = Reset(at, actor == ASSIGNING_ACTOR and self.is_suspect(old))

@@ -227,6 +227,19 @@ def test_a_backup_has_the_corrected_value():
     assert decode_state(bytes_of(saved.value)).amount() == 4
 
 
+@pytest.mark.parametrize("kind", ["counter", "set", "map"])
+def test_no_version_of_a_restored_value_loses_contents_to_an_earlier_delete(kind):
+    one, other, _ = World(0, kind).replicas
+    one.add(), other.add()
+    one.receive(other)
+    first, second = one.record.siblings
+    one.delete()
+    sibling = Write(None, second.value, b"2" * 16, False, 0, fields=second.value_fields)
+    one.write(one.record.context(), first.value, fields=first.value_fields, siblings=(sibling,))
+    one.add()
+    assert (one.counted, one.is_suspect) == ({0, 1, 2}, False)
+
+
 def test_the_etag_changes_when_a_tombstone_corrects_the_value():
     one, other = added_during_a_delete()
     before = RiakObject(encode_record(one.record), 0, NO_PROPERTIES).tag

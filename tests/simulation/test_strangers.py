@@ -145,6 +145,23 @@ def test_a_machine_stops_if_all_others_were_removed_before_its_snapshot(sisters,
     Simulation(seed, machines=machines, partitions=8, forget_after_s=forget_after_s).run(main)
 
 
+def test_all_sisters_stop_if_their_old_directories_differ_in_age():
+    async def main(sim):
+        snapshots = {}
+        for k in (1, 2, 3):
+            snapshots[k] = (await snapshot_with_keys(sim))[k]
+            await trio.sleep(3)
+        await add_machines(sim, "b", "c")
+        await change_keys(sim)
+        sim.split(snapshots, sim.numbers_on("b", "c"))
+        roll_back(sim, snapshots)
+        await trio.sleep(5)
+        sim.heal()
+        await assert_stops_and_rejoins_empty(sim, [1, 2, 3])
+
+    Simulation(machines={"a": 3}, partitions=8, forget_after_s=2.0).run(main)
+
+
 def test_all_sisters_stop_if_their_directories_predate_the_second_region():
     async def main(sim):
         snapshots = await snapshot_with_keys(sim)
@@ -292,6 +309,26 @@ def test_a_sister_rejoins_if_the_sister_that_has_admitted_two_machines_is_lost(i
         assert all(results[key].values == (b"old",) for key in KEYS)
 
     Simulation(machines={"a": 2}, partitions=8).run(main)
+
+
+def test_a_removed_member_cannot_stop_a_survivor_that_was_restored_on_purpose():
+    async def main(sim):
+        snapshots = await snapshot_with_keys(sim)
+        for number in range(300):
+            await sim.store.bucket("b").overwrite(f"later {number}", b"")
+        await trio.sleep(6)
+        sim.crash(2)
+        roll_back(sim, snapshots)
+        await trio.sleep(15)
+        await embedded(sim, 1).admin.remove("n2", force=True)
+        await until(lambda: is_serving(sim.nodes[1]))
+        sim.crash(1), sim.restart(1)
+        await trio.sleep(10)
+        sim.restart(2)
+        await trio.sleep(15)
+        assert sim.nodes.keys() == {1}
+
+    Simulation(machines={"a": 1, "b": 1}, partitions=8).run(main)
 
 
 def test_a_peers_hello_at_the_client_port_cannot_stop_a_node(monkeypatch):

@@ -24,15 +24,20 @@ def check_for_undone_delete(key: str | bytes, record: Record, now_ms: int) -> No
 
 
 def log_undone_delete(key: str | bytes, kind: str, now_ms: int) -> None:
-    """Warn about ``key``, for which `suspect_kind` has returned ``kind``."""
+    """Call `warn_of_undone_delete`, at most once in each interval for each ``kind``."""
     if _logged.get(kind) != now_ms // INTERVAL_MS:
         _logged[kind] = now_ms // INTERVAL_MS
-        log.warning(
-            "a value was changed while it was being deleted, and may include deleted contents:"
-            " check it, or delete it again",
-            key=key,
-            kind=kind,
-        )
+        warn_of_undone_delete(key, kind)
+
+
+def warn_of_undone_delete(key: str | bytes, kind: str) -> None:
+    """Warn about ``key``, for which `suspect_kind` has returned ``kind``."""
+    log.warning(
+        "a value was changed while it was being deleted, and may include deleted contents: check"
+        " it, or delete it again",
+        key=key,
+        kind=kind,
+    )
 
 
 def suspect_kind(record: Record, now_ms: int) -> str:

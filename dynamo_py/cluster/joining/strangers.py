@@ -40,10 +40,8 @@ class Strangers:
     ) -> None:
         self._view = view
         self._progress = progress
-        members = view().members
-        machines = {(each.region, each.machine or each.name) for each in members.present}
         self._known = frozenset(view().nodes)
-        self._is_in_doubt = len(machines) == 1 and not is_store_new
+        self._is_in_doubt = _is_one_machine(view()) and not is_store_new
         """Whether the rollback check could miss a rollback of the whole machine."""
         self._has_passed_check = False
         self._evidence: Evidence | None = None
@@ -53,9 +51,10 @@ class Strangers:
 
     def on_hello(self, node: bytes, name: str, terms: Terms) -> None:
         """Check a `Hello` with this node's cluster id. Raises `NodeUnavailable` to reject it."""
-        if not self._is_in_doubt or node in self._known:
-            return
         view = self._view()
+        # A removed member's record may be of an earlier node of this name, or predate a restore.
+        if not self._is_in_doubt or node in self._known or view.members.is_removed(node):
+            return
         # A call to a mere address, such as a seed, says nothing about this node. A sender without
         # terms, such as release 0.1, names neither its process nor a member.
         is_meant_for_me = terms.member == view.name_of(view.me) or not terms.process
@@ -71,7 +70,8 @@ class Strangers:
 
     async def wait_for_evidence(self, finds_rollback: Callable[[], Awaitable[bool]]) -> Evidence:
         """Wait for evidence of a rollback that ``finds_rollback``, the usual check, has missed."""
-        if await finds_rollback():
+        # Sisters alone may have found only that their directories differ slightly in age.
+        if await finds_rollback() and not _is_one_machine(self._view()):
             self._is_in_doubt = False
             await trio.sleep_forever()
         self._has_passed_check = True
@@ -96,3 +96,7 @@ class Strangers:
         if seeds and self._is_in_doubt:
             with trio.move_on_after(SEEDS_S):
                 await fan_out(hear_from, seeds)
+
+
+def _is_one_machine(view: ClusterView) -> bool:
+    return len({(each.region, each.machine or each.name) for each in view.members.present}) == 1

@@ -95,6 +95,8 @@ class TypeDraft:
         """The expiry time after the last change."""
         self.resets = merged_resets(held.siblings)
         """The deletes that the value has taken into account."""
+        # A change at or before the actor's reset would count as deleted.
+        self._changed_at = max(self._changed_at, self.resets.of(actor).at)
         if alive and len(held.siblings) > 1 and held.has_expired_value(now_ms):
             # The latest total of an actor may be in an expired version.
             latest = merged_state(held.siblings, data_type)

@@ -324,12 +324,14 @@ class RecordMaker:
         """Return the resets for a write that deletes or replaces a CRDT as a whole."""
         if write.value is None:
             return resets_for_tombstone(held, context)
-        if TYPE_FIELD not in write.fields:
+        if not any(TYPE_FIELD in each.fields for each in (write, *write.siblings)):
             return None
         if write.data_type == END:
             return merged_resets(held.siblings)
-        data_type = write.fields[TYPE_FIELD].decode(errors="replace")
         now = self._clock.after(held.timestamp())
+        if write.siblings or original_timestamp_of(write.write_id):
+            return Resets(assigned_at=now)  # No earlier delete may apply to a restored version.
+        data_type = write.fields[TYPE_FIELD].decode(errors="replace")
         return resets_for_state(held, data_type, write.value, now, self._wall_ms())
 
     def _with_conditions(self, held: Record, seen: Context, write: Write) -> Write:
@@ -423,7 +425,7 @@ class RecordMaker:
                 # sibling that has kept them alive.
                 if TIMES_FIELD in each.fields:
                     record = with_overlap_at(record, milliseconds(timestamp))
-            if resets is not None and each is write:
+            if resets is not None and (each.value is None or TYPE_FIELD in each.fields):
                 sibling = with_field(sibling, RESETS_FIELD, encode_resets(resets))
             record = record.update(context, sibling)
             if first is None:
