@@ -73,6 +73,9 @@ async def start(sim, *numbers):
 
 async def prepare(sim):
     """Create the map, and return the number of the node that changes it and those of the others."""
+    await sim.wait_converged()
+    await views(sim).value()  # The reply tells the client if its ring is outdated.
+    await trio.sleep(1)
     await add(sim)
     await add(sim)
     await sim.wait_converged()

@@ -81,7 +81,7 @@ class _Model:
 
     def __init__(self, model: object) -> None:
         self._name = model.__name__ if isinstance(model, type) else excerpt(model)
-        self._full_name = repr(model)
+        self._full_name = repr(model) if isinstance(model, type) else self._name
         try:
             self._converters = Converters(model)
             prepare_classes(model)
