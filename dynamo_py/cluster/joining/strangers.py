@@ -40,9 +40,9 @@ class Strangers:
     ) -> None:
         self._view = view
         self._progress = progress
-        self._known = frozenset(view().nodes)
         self._is_in_doubt = _is_one_machine(view()) and not is_store_new
         """Whether the rollback check could miss a rollback of the whole machine."""
+        self._known = frozenset(view().nodes if self._is_in_doubt else ())
         self._has_passed_check = False
         self._evidence: Evidence | None = None
         self._accused = trio.Event()
