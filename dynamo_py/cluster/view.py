@@ -484,6 +484,17 @@ class ClusterView:
         older = (node for node in self.nodes if self.last_levels.get(node, level) < level)
         return sorted(map(self.name_of, older))
 
+    def has_reported_below(self, node: bytes, level: int) -> bool:
+        """Return whether ``node`` is a member that has itself reported a level below ``level``.
+
+        Ask this before skipping a safety check for an older member. `NodeView.is_known_to_lack` is
+        also true if the member's level is only assumed, because gossip has yet to deliver it.
+        """
+        seen = self.nodes.get(node)
+        if seen is None or not seen.is_known_to_lack(level):
+            return False
+        return node == self.me or self.last_levels.get(node, level) < level
+
     def _may_lack(self, seen: NodeView, level: int) -> bool:
         return seen.level < level and self._last_level(seen) < level
 

@@ -52,6 +52,11 @@ def test_only_one_question_lists_members_of_unknown_level(view, known, possible)
     assert view.members_that_may_lack(NEEDED) == list(possible)
 
 
+def test_an_assumed_or_remembered_level_alone_does_not_count_as_reported():
+    view = view_of([OLD, OLD, OLD, OLD, UNKNOWN], last={"b": OLD, "c": NEW, "e": OLD})
+    assert [name for name in "abcdef" if view.has_reported_below(name.encode(), NEEDED)] == [*"ab"]
+
+
 def test_only_members_of_unknown_level_may_lack_level_0():
     view = view_of([0, UNKNOWN, NEW])
     assert view.members_known_to_lack(0) == []

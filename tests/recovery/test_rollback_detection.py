@@ -100,6 +100,9 @@ class Members:
         self.view.local_nodes, self.view.remote = self.view.nodes, {}
         self.view.up = self.view.local_up = {self.ids[k] for k in ups}
         self.view.name_of = lambda node: f"n{self.ids.index(node)}"
+        self.view.has_reported_below = lambda node, level: (
+            node in self.view.nodes and self.view.nodes[node].is_known_to_lack(level)
+        )
         self.view.members = {}
         self.view.units = FailureUnits(dict.fromkeys(self.ids, ""), 3)
         self.view.units_in = lambda region: self.view.units

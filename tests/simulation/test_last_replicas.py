@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.background.ownership_transfer.sender import TransferSender
+from dynamo_py.cluster.membership import ADDRESSES, Topic
 from dynamo_py.errors import Damaged
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.levels import UNKNOWN_LEVEL
 
 pytestmark = pytest.mark.slow
 
@@ -346,16 +349,50 @@ def test_old_primaries_discard_a_partition_only_if_another_region_has_it(old_reg
     in_two_regions(main)
 
 
+async def lose_all_but_an_old_primary(history, primaries):
+    """Return an old primary that is down, after the others in both regions have been wiped."""
+    sim = history.sim
+    remote = [k for k in primaries if k in sim.numbers_in("us")]
+    old = max(set(primaries) - set(remote))
+    history.roll_back([old])
+    history.wipe(wiped := [k for k in primaries if k != old])
+    await start(sim, wiped)
+    await wait_in_sync(sim, remote)
+    return old
+
+
 def test_an_old_primary_keeps_the_last_replica_if_all_others_in_both_regions_are_wiped():
     async def main(sim):
         primaries = await (history := History(sim)).write(replicas=6)
-        remote = [k for k in primaries if k in sim.numbers_in("us")]
-        old = max(set(primaries) - set(remote))
-        history.roll_back([old])
-        history.wipe(wiped := [k for k in primaries if k != old])
-        await start(sim, wiped)
-        await wait_in_sync(sim, remote)
-        await start(sim, [old])
+        await start(sim, [await lose_all_but_an_old_primary(history, primaries)])
+        await history.check(stays_deleted=False)
+
+    in_two_regions(main)
+
+
+def withhold_levels(patch):
+    """Make gossip deliver the addresses of the members without their protocol levels."""
+    published = Topic.of
+
+    def without_level(topic, member):
+        value = published(topic, member)
+        return replace(value, level=UNKNOWN_LEVEL) if topic is ADDRESSES else value
+
+    patch.setattr(Topic, "of", without_level)
+
+
+@pytest.mark.parametrize("uninformed", ["wiped", "old"])
+def test_a_replica_counts_as_blank_before_gossip_has_delivered_its_level(uninformed, monkeypatch):
+    async def main(sim):
+        primaries = await (history := History(sim)).write(replicas=6)
+        with monkeypatch.context() as patch:
+            if uninformed == "wiped":
+                withhold_levels(patch)
+            old = await lose_all_but_an_old_primary(history, primaries)
+        with monkeypatch.context() as patch:
+            if uninformed == "old":
+                withhold_levels(patch)
+            await start(sim, [old])
         await history.check(stays_deleted=False)
 
     in_two_regions(main)

@@ -28,8 +28,9 @@ def ask_losses(
 ) -> Callable[[], Awaitable[Losses]]:
     """Ask ``node`` now, and return a function that awaits its reply or raises `DynamoError`."""
     reply = None
-    both = filter(None, map(view.nodes.get, (view.me, node)))
-    if partitions and not any(each.is_known_to_lack(LEVEL_WITH_LOSSES) for each in both):
+    # A skipped request makes blank replicas count as real ones, so an assumed level is not enough.
+    has_older = any(view.has_reported_below(each, LEVEL_WITH_LOSSES) for each in (view.me, node))
+    if partitions and not has_older:
         reply = send(peers, view, node, AskLosses(sorted(partitions)), wait_s=ANSWER_S)
 
     async def finish() -> Losses:
