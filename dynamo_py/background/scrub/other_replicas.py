@@ -144,11 +144,10 @@ async def _doubts_about(
 
 async def _states_of(context: BackgroundContext, view: ClusterView, node: bytes) -> ReplicaStates:
     """Ask ``node`` for its replicas, with the best request that its release understands."""
-    seen = view.nodes[node]
-    if not seen.is_known_to_lack(LEVEL_WITH_SCRUBS):
+    if not view.has_reported_below(node, LEVEL_WITH_SCRUBS):
         return await ask(context.peers, view, node, AskReplicaStates(view.me))
     progress = await ask(context.peers, view, node, AskProgress(view.me))
-    if seen.is_known_to_support(LEVEL_WITH_REGIONS):
+    if view.nodes[node].is_known_to_support(LEVEL_WITH_REGIONS):
         return ReplicaStates(complete=progress.in_sync, waiting=[], damaged=[])
     # An even older release reports only the replicas that are bootstrapping.
     in_sync = sorted(view.placement.partitions_of(node) - {*progress.filling})
