@@ -193,7 +193,7 @@ class Retrier:
                 raise self.concluded(failure, message, unknown_attempts) from failure.__cause__
             errors.append(failure)
             most_informative = more_informative(most_informative, failure)
-            unknown_attempts += self._note_outcome(message, failure, started)
+            unknown_attempts += self._note_outcome(address, message, failure, started)
             may_wait = address not in missed.awaited
             if is_early := may_wait and self._dials.was_too_early(address, message, failure):
                 await self._dials.wait(address, timeout_s, deadline)
@@ -224,14 +224,16 @@ class Retrier:
                 self._router.answered(address)
                 return reply
 
-    def _note_outcome(self, message: Message, failure: DynamoError, started: float) -> bool:
+    def _note_outcome(
+        self, address: str, message: Message, failure: DynamoError, started: float
+    ) -> bool:
         """Return whether a failed attempt may have been applied. Warn if nodes may forget it."""
         if failure.outcome != "unknown":
             return False
         key = message.first_key if isinstance(message, OverwriteMany) else None
         if isinstance(message, Put) and not message.is_decided:
             key = message.key
-        if key and self._session.writes.lanes.may_be_shared(started):
+        if key and self._session.writes.lanes.may_be_shared(address, started):
             bucket = key.partition(SEPARATOR)[0].decode(errors="replace")
             log_race(SHARED_LANE, "put", bucket, self._monotonic())
         return True
