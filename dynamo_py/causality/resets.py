@@ -146,6 +146,11 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
         forgotten = [each.at + 1 for each, _ in idle[IDLE_ACTORS_MAX:]]
         return Resets(actors, max([self.blind_at, *forgotten]), self.assigned_at)
 
+    def after_restore(self, now: int) -> Resets:
+        """Return the resets for restored versions, to which no earlier delete may apply."""
+        blind_at = max([self.blind_at, *(each.at + 1 for each in self.actors.values())])
+        return Resets(blind_at=blind_at, assigned_at=now)
+
     def after_assignment(self, old: TypeState, new: TypeState, now: int) -> Resets:
         """Return the resets after a client has replaced the state ``old`` with ``new``."""
         actors = dict(self.actors)
@@ -239,13 +244,19 @@ def _state_after(state: TypeState, own: Resets, other: Resets) -> tuple[TypeStat
         reset, newer = actors.get(actor, _NO_RESET), other.of(actor)
         if behind and is_assigned_since:  # The version must stay whole.
             reset = Reset(max(reset.at, newer.at), is_suspect=True)
+        elif actor in behind and newer.is_suspect:
+            # That version may have kept the part on purpose, so its reset must remove nothing.
+            # Its amount then does not fit this part, which therefore needs another series.
+            reset = Reset(newer.at, is_suspect=True, series=newer.series + 1)
         elif actor in behind:
             parts[actor], is_exact = _part_after(parts[actor], reset, newer)
+            if parts[actor].seen <= newer.at:
+                del parts[actor]  # In a merge, the empty part would also remove restored entries.
             # The new reset clears a suspicion only if it reaches past the blind deletes.
-            is_suspect = newer.is_suspect or (reset.is_suspect and newer.at < blind_at)
+            is_suspect = reset.is_suspect and newer.at < blind_at
             reset = replace(newer, is_suspect=is_suspect) if is_exact else Reset(newer.at, True)
         # An assigned value is one change, whereas other parts may begin right after their reset.
-        since = parts[actor].seen if actor == ASSIGNING_ACTOR else reset.at
+        since = state.seen(actor) if actor == ASSIGNING_ACTOR else reset.at
         if has_missed_blind and since < other.blind_at:
             reset = replace(reset, is_suspect=True)
         actors[actor] = reset

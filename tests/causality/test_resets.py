@@ -25,6 +25,7 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.causality.resets import IDLE_ACTORS_MAX, merged_resets
 from dynamo_py.causality.siblings import RESETS_FIELD
 from dynamo_py.causality.visibility import live_values
+from dynamo_py.causality.write_ids import restored_write_id
 from dynamo_py.server.http.riak.found import RiakObject
 from dynamo_py.storage.replica.writes import RecordMaker, Write
 from dynamo_py.wire.client.buckets import NO_PROPERTIES
@@ -60,9 +61,10 @@ class Replica:
         )
         self.maker.stores_resets = True
 
-    def write(self, context, value, expires_ms=0, **options):
+    def write(self, context, value, expires_ms=0, write_id=b"", **options):
         self.world.now_ms += 10
-        write = Write(context, value, self.world.random.randbytes(16), False, expires_ms, **options)
+        write_id = write_id or self.world.random.randbytes(16)
+        write = Write(context, value, write_id, False, expires_ms, **options)
         stored = encode_record(self.record) if self.record.siblings else None
         self.record = decode_record(self.maker.after(0, b"k", stored, write, None).encoded)
 
@@ -238,6 +240,31 @@ def test_no_version_of_a_restored_value_loses_contents_to_an_earlier_delete(kind
     one.write(one.record.context(), first.value, fields=first.value_fields, siblings=(sibling,))
     one.add()
     assert (one.counted, one.is_suspect) == ({0, 1, 2}, False)
+
+
+@pytest.mark.parametrize("kind", ["counter", "set", "map"])
+def test_restored_contents_survive_all_earlier_deletes_and_others_return_only_as_suspects(kind):
+    for seed in range(30):
+        world = World(seed, kind)
+        first, *_ = replicas = world.replicas
+        first.add()
+        (saved,) = first.record.siblings
+        first.restart()
+        first.add()
+        for replica in replicas:
+            replica.receive(first)
+        first.delete()
+        for step in range(16):
+            one, other = world.random.sample(replicas, 2)
+            if step == 4:
+                write_id = restored_write_id(saved.timestamp, nonce=1)
+                options = {"write_id": write_id, "fields": saved.value_fields}
+                first.write(first.record.context(), saved.value, **options)
+                first.heard.add("restore")
+            one.add() if world.random.random() < 0.5 else one.receive(other)
+            if "restore" in one.heard:
+                assert 0 in one.counted, seed
+                assert 1 not in one.counted or one.is_suspect, seed
 
 
 def test_the_etag_changes_when_a_tombstone_corrects_the_value():

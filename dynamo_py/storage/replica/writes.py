@@ -330,7 +330,7 @@ class RecordMaker:
             return merged_resets(held.siblings)
         now = self._clock.after(held.timestamp())
         if write.siblings or original_timestamp_of(write.write_id):
-            return Resets(assigned_at=now)  # No earlier delete may apply to a restored version.
+            return merged_resets(held.siblings).after_restore(now)
         data_type = write.fields[TYPE_FIELD].decode(errors="replace")
         return resets_for_state(held, data_type, write.value, now, self._wall_ms())
 
