@@ -17,7 +17,8 @@ That is not always possible. The actor's part is then marked as *suspect*, so th
 - The version was assigned as a whole, by a cache's `set` or a restore, and the delete has not seen
   that. Its parts only make sense together.
 
-Invariant: a value has exactly the changes that no delete has seen, or it has a suspect part.
+Invariant: a value has exactly the changes that no delete has seen, or it has a suspect part. A
+restore that races with other writes can break this, because restored parts keep their actors' ids.
 """
 
 from __future__ import annotations
