@@ -223,7 +223,7 @@ class _Answers:
                 await self._changed.wait()
 
     def lacks_replica(self) -> bool:
-        """Return whether a partition has a quorum of replies, but not those of all primaries."""
+        """Return whether a partition has a quorum of replies, but lacks the reply of a primary."""
         return any(
             held & ~self._counted_by_node.get(node, 0) & ~self.without_quorum
             for node, held in self._view.placement.bitmaps.items()
