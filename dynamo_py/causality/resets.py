@@ -17,14 +17,17 @@ That is not always possible. The actor's part is then marked as *suspect*, so th
 - The version was assigned as a whole, by a cache's `set` or a restore, and the delete has not seen
   that. Its parts only make sense together.
 
-Invariant: a value has exactly the changes that no delete has seen, or it has a suspect part. A
-restore that races with other writes can break this, because restored parts keep their actors' ids.
+Restored parts keep their actors' ids, so a concurrent version can override them. A restored value
+that is merged with any write that has missed its restore is therefore suspect as a whole.
+
+Invariant: a value has exactly the changes that no delete or restore has replaced, or it is suspect.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import reduce
+from itertools import compress
 
 import msgspec
 from msgspec.structs import replace
@@ -50,6 +53,8 @@ from dynamo_py.errors import UNREADABLE, ProtocolError
 
 IDLE_ACTORS_MAX = 16
 """Maximum number of resets that a delete keeps for actors that had no part in the deleted value."""
+RESTORE_ID_BYTES = 8
+"""Length of the end of a restore's write id that identifies the restore."""
 
 
 class Reset(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
@@ -76,6 +81,10 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
     """The time at which the state was last assigned as a whole."""
     removals: dict[int, Removal] = {}
     """The latest removals of counters from a map."""
+    restore_id: bytes = b""
+    """Identifies the latest restore of the key, if there was any."""
+    has_raced: bool = False
+    """Whether the whole value is suspect."""
 
     def merge(self, other: Resets) -> Resets:
         """Return the newer reset of each actor, and the later times."""
@@ -85,6 +94,8 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
             max(self.blind_at, other.blind_at),
             max(self.assigned_at, other.assigned_at),
             merged_removals(self.removals, other.removals),
+            max(self.restore_id, other.restore_id),
+            self.has_raced or other.has_raced,
         )
 
     def of(self, actor: int) -> Reset:
@@ -95,12 +106,12 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
     def has_suspects(self) -> bool:
         """Whether `is_suspect` can be true. This is a quick test that needs no state."""
         is_undone = any(each.is_undone for each in self.removals.values())
-        return is_undone or any(each.is_suspect for each in self.actors.values())
+        return self.has_raced or is_undone or any(each.is_suspect for each in self.actors.values())
 
     def is_suspect(self, state: TypeState) -> bool:
-        """Return whether ``state`` may contain deleted changes."""
-        if not self.has_suspects:
-            return False
+        """Return whether ``state`` may contain deleted changes, or lack restored ones."""
+        if self.has_raced or not self.has_suspects:
+            return self.has_raced
         filled = [actor for actor, part in state.parts.items() if part.has_entries]
         has_suspect_part = any(self.of(actor).is_suspect for actor in filled)
         undone = {key: each for key, each in self.removals.items() if each.is_undone}
@@ -145,12 +156,8 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
                 actors[actor] = Reset(part.seen)
         # Without their resets, the deletes of the other idle actors become blind.
         forgotten = [each.at + 1 for each, _ in idle[IDLE_ACTORS_MAX:]]
-        return Resets(actors, max([self.blind_at, *forgotten]), self.assigned_at)
-
-    def after_restore(self, now: int) -> Resets:
-        """Return the resets for restored versions, to which no earlier delete may apply."""
-        blind_at = max([self.blind_at, *(each.at + 1 for each in self.actors.values())])
-        return Resets(blind_at=blind_at, assigned_at=now)
+        blind_at = max([self.blind_at, *forgotten])
+        return Resets(actors, blind_at, self.assigned_at, restore_id=self.restore_id)
 
     def after_assignment(self, old: TypeState, new: TypeState, now: int) -> Resets:
         """Return the resets after a client has replaced the state ``old`` with ``new``."""
@@ -191,7 +198,22 @@ def merged_resets(siblings: tuple[Sibling, ...]) -> Resets:
     """Return the resets for a write that replaces all ``siblings`` of a record."""
     if len(siblings) == 1:  # The usual case.
         return resets_of(siblings[0])
-    return reduce(Resets.merge, map(resets_of, reconciled(siblings)), _NO_RESETS)
+    every = list(map(resets_of, reconciled(siblings)))
+    merged = reduce(Resets.merge, every, _NO_RESETS)
+    restores = [each.restore_id for each in every]
+    has_restored_value = any(map(data_type_of, compress(siblings, restores)))
+    if has_restored_value and len(set(restores)) > 1:
+        return replace(merged, has_raced=True)
+    return merged
+
+
+def resets_for_restore(write_id: bytes, replaced_at: int, now: int) -> Resets:
+    """Return the resets for restored versions, which replace all writes up to ``replaced_at``.
+
+    That is a blind delete, because exact resets would also remove the restored contents. All
+    attempts of a restore have one ``write_id``, so that they do not race with each other.
+    """
+    return Resets(blind_at=replaced_at, assigned_at=now, restore_id=write_id[-RESTORE_ID_BYTES:])
 
 
 def is_tracked(sibling: Sibling) -> bool:

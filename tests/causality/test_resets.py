@@ -40,6 +40,7 @@ class World:
         self.random, self.kind, self.now_ms = random.Random(seed), kind, 1_000_000
         self.numbers = iter(range(10_000))
         self.replicas = [Replica(self) for _ in range(3)]
+        self.backups, self.restores = [], 0
 
 
 class Replica:
@@ -94,6 +95,38 @@ class Replica:
         self.replaced |= {*self.heard, number}
         self.heard.add(number)
 
+    def remove_member(self):
+        if alive := self.heard - self.deleted:
+            number = self.world.random.choice(sorted(alive)) % EVENTS
+            change = Operation(removed={"": (b"%d" % number,)})
+            self.write(b"", encode_change(change), data_type="set")
+            self.deleted |= {each for each in alive if each % EVENTS == number}
+
+    def back_up(self):
+        if (values := live_values(self.record, self.world.now_ms)) and not self.is_suspect:
+            self.world.backups.append((values, self.counted, set(self.heard)))
+
+    def restore(self, backup):
+        """Replace the value. In the model, the saved events happen again under new numbers."""
+        (values, numbers, heard), context = backup, self.record.context()
+        self.world.restores += 1
+        first, *others = [
+            Write(
+                context,
+                each.value,
+                restored_write_id(each.timestamp, nonce=100 * self.world.restores + place),
+                False,
+                0,
+                fields=each.value_fields,
+            )
+            for place, each in enumerate(values)
+        ]
+        options = {"fields": first.fields, "siblings": tuple(others)}
+        self.write(context, first.value, write_id=first.write_id, **options)
+        self.deleted |= self.heard
+        self.replaced |= heard  # A later delete may also remove the originals on other replicas.
+        self.heard |= {number + EVENTS * self.world.restores for number in numbers}
+
     def receive(self, other):
         self.record = self.record.merge(other.record)
         self.heard |= other.heard
@@ -109,6 +142,12 @@ class Replica:
         return merged_resets(self.record.siblings).is_suspect(self.state)
 
     @property
+    def is_right(self):
+        alive = self.heard - self.deleted
+        least, most = ({each % EVENTS for each in part} for part in (alive - self.replaced, alive))
+        return self.counted is not None and least <= self.counted <= most
+
+    @property
     def counted(self):
         """The events in the value, or None if the value is no sum of distinct events."""
         if self.world.kind == "set":
@@ -118,12 +157,13 @@ class Replica:
         return numbers if total == sum(4**number for number in numbers) else None
 
 
-def steps_of(seed, kind, extra=lambda world, one, other: one.add()):
+def steps_of(seed, kind, extra=lambda world, one, other: one.add(), extra_weight=1):
     """Yield the replica that each step of a random history has changed."""
     world = World(seed, kind)
     for _ in range(EVENTS):
         one, other = world.random.sample(world.replicas, 2)
-        step = world.random.choices(["add", "delete", "restart", "extra"], [5, 2, 0.3, 1])[0]
+        weights = [5, 2, 0.3, extra_weight]
+        step = world.random.choices(["add", "delete", "restart", "extra"], weights)[0]
         if step == "extra":
             extra(world, one, other)
         else:
@@ -169,10 +209,7 @@ def test_no_addition_is_lost_and_deleted_ones_return_only_in_a_suspect_value(kin
 def test_an_assignment_never_gives_a_wrong_total_without_a_suspicion():
     for seed in (*range(50), 138, 1056):
         for replica in steps_of(seed, "counter", lambda world, one, other: one.assign()):
-            if not replica.is_suspect:
-                alive = replica.heard - replica.deleted
-                assert replica.counted is not None, seed
-                assert alive - replica.replaced <= replica.counted <= alive, seed
+            assert replica.is_right or replica.is_suspect, seed
 
 
 def test_an_expiry_never_makes_a_delete_subtract_too_much():
@@ -265,6 +302,80 @@ def test_restored_contents_survive_all_earlier_deletes_and_others_return_only_as
             if "restore" in one.heard:
                 assert 0 in one.counted, seed
                 assert 1 not in one.counted or one.is_suspect, seed
+
+
+def back_up_or_restore(world, one, other):
+    if world.kind == "set" and world.random.random() < 0.5:
+        one.remove_member()
+    elif world.backups:
+        one.restore(world.random.choice(world.backups))
+    other.back_up()
+
+
+@pytest.mark.parametrize("kind", ["counter", "set", "map"])
+def test_a_restored_value_is_exact_or_suspect_whatever_races_with_the_restore(kind):
+    outcomes = set()
+    for seed in range(80):
+        for replica in steps_of(seed, kind, back_up_or_restore, extra_weight=3):
+            assert replica.is_right or replica.is_suspect, seed
+            if max(replica.heard, default=0) >= EVENTS:
+                outcomes.add((replica.is_right, replica.is_suspect))
+    assert outcomes == {(True, False), (True, True), (False, True)}
+
+
+def restored_everywhere(kind="counter"):
+    """Return the replicas of a value whose only event, number 0, was deleted and restored."""
+    world = World(0, kind)
+    first, *others = world.replicas
+    first.add(), first.back_up(), first.delete(), first.restore(world.backups[0])
+    for other in others:
+        other.receive(first)
+    return world.replicas
+
+
+@pytest.mark.parametrize("kind", ["counter", "set", "map"])
+def test_concurrent_changes_after_a_restore_are_not_suspect(kind):
+    one, other, _ = restored_everywhere(kind)
+    one.add(), other.add()
+    one.receive(other)
+    assert (one.counted, one.is_suspect) == ({0, 1, 2}, False)
+
+
+def test_two_attempts_of_one_restore_do_not_race():
+    world = World(0, "counter")
+    one, other, _ = world.replicas
+    one.add(), one.back_up(), one.add()
+    other.receive(one)
+    for replica in (one, other):
+        world.restores = 0
+        replica.restore(world.backups[0])
+    one.receive(other)
+    assert (one.counted, one.is_suspect) == ({0}, False)
+
+
+def test_a_restored_keys_tombstone_that_has_missed_its_purge_does_not_make_a_value_suspect():
+    one, other, _ = restored_everywhere()
+    one.delete()
+    other.record = EMPTY
+    other.add()
+    other.receive(one)
+    assert (other.counted, other.is_suspect) == ({1}, False)
+
+
+@pytest.mark.parametrize("end", ["delete", "restore", "expiry"])
+def test_a_race_with_a_restore_is_suspect_until_the_value_ends(end):
+    one, other, _ = restored_everywhere()
+    (backup,) = one.world.backups
+    one.restore(backup), other.add()
+    one.receive(other)
+    one.add(expires=True)
+    assert one.is_suspect
+    if end == "expiry":
+        one.world.now_ms += TTL_MS
+    else:
+        one.delete() if end == "delete" else one.restore(backup)
+    one.add()
+    assert (one.counted, one.is_suspect) == ({0, 3} if end == "restore" else {3}, False)
 
 
 def test_the_etag_changes_when_a_tombstone_corrects_the_value():

@@ -1,4 +1,4 @@
-"""Warns about values that may contain deleted contents, because a change raced with a delete."""
+"""Warns about values that may be wrong, because a change raced with a delete or a restore."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _logged: dict[str, int] = {}
 
 
 def check_for_undone_delete(key: str | bytes, record: Record, now_ms: int) -> None:
-    """Log a warning if the values of ``record`` may contain deleted contents."""
+    """Log a warning if the values of ``record`` are suspect."""
     if kind := suspect_kind(record, now_ms):
         log_undone_delete(key, kind, now_ms)
 
@@ -33,8 +33,8 @@ def log_undone_delete(key: str | bytes, kind: str, now_ms: int) -> None:
 def warn_of_undone_delete(key: str | bytes, kind: str) -> None:
     """Warn about ``key``, for which `suspect_kind` has returned ``kind``."""
     log.warning(
-        "a value was changed while it was being deleted, and may include deleted contents: check"
-        " it, or delete it again",
+        "a value was changed while it was being deleted or restored, and may include deleted"
+        " contents or lack restored ones: check it, or delete it and write or restore it again",
         key=key,
         kind=kind,
     )

@@ -95,6 +95,8 @@ class TypeDraft:
         """The expiry time after the last change."""
         self.resets = merged_resets(held.siblings)
         """The deletes that the value has taken into account."""
+        if not alive and self.resets.has_raced:  # The suspect value has expired.
+            self.resets = msgspec.structs.replace(self.resets, has_raced=False)
         # A change at or before the actor's reset would count as deleted.
         self._changed_at = max(self._changed_at, self.resets.of(actor).at)
         if alive and len(held.siblings) > 1 and held.has_expired_value(now_ms):
@@ -160,7 +162,7 @@ class TypeDraft:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether `amount` may include deleted additions."""
+        """Whether `amount` may include deleted additions, or lack restored ones."""
         return self.data_type == COUNTER and self.resets.is_suspect(self._whole)
 
     @property

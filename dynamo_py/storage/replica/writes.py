@@ -42,7 +42,7 @@ from dynamo_py.causality.attempts import attempt_of, timestamp_of, with_attempt
 from dynamo_py.causality.data_types import DATA_TYPES, END, EXPIRE, TYPE_FIELD
 from dynamo_py.causality.field_times import date_in, dated
 from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.causality.resets import Resets, encode_resets, merged_resets
+from dynamo_py.causality.resets import Resets, encode_resets, merged_resets, resets_for_restore
 from dynamo_py.causality.siblings import (
     EXPIRY_FIELD,
     IF_NOT_EXPIRED,
@@ -172,7 +172,7 @@ class ChangeGroup(msgspec.Struct, gc=False):
     last_id: bytes = b""
     """The id of the write to which `Written.context` belongs."""
     is_suspect: bool = False
-    """Whether the amounts may include deleted additions."""
+    """Whether the amounts may include deleted additions, or lack restored ones."""
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):
@@ -330,7 +330,7 @@ class RecordMaker:
             return merged_resets(held.siblings)
         now = self._clock.after(held.timestamp())
         if write.siblings or original_timestamp_of(write.write_id):
-            return merged_resets(held.siblings).after_restore(now)
+            return resets_for_restore(write.write_id, held.timestamp(), now)
         data_type = write.fields[TYPE_FIELD].decode(errors="replace")
         return resets_for_state(held, data_type, write.value, now, self._wall_ms())
 

@@ -10,6 +10,7 @@ import trio
 from dynamo_py.client.problems import undone_deletes
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
+from tests.helpers.backups import back_up, restore
 from tests.helpers.simulated_caches import SimulatedCache
 
 REGIONS = {"eu": 3, "us": 3}
@@ -160,3 +161,24 @@ def test_a_reader_is_warned_if_deleted_contents_may_have_returned(change, delete
             assert warned() == [kind]
 
     Simulation(regions=REGIONS, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("races", [True, False])
+def test_a_reader_is_warned_only_if_a_change_has_raced_with_a_restore(races, place, warned):
+    async def main(sim):
+        async with two_regions(sim) as (eu, us):
+            members = us.bucket("b").set_of("k")
+            await members.add("saved")
+            await back_up(place, us)
+            await us.bucket("b").delete("k")
+            async with link_down(sim):
+                assert await restore(place, eu) == 1
+                if races:
+                    await members.add("new")
+                    await members.remove("new")
+            await members.add("last")
+            assert races or await members.value() == {"saved", "last"}
+            assert "last" in await members.value()
+
+    Simulation(regions=REGIONS, partitions=4).run(main)
+    assert warned() == ["set"] * races
