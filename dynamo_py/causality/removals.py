@@ -3,6 +3,7 @@
 An actor's entry for a counter is its running total. If another node removes the counter while the
 actor adds to it, the new entry survives, and still includes the removed amount. The value cannot
 be corrected, but `dynamo_py.causality.resets` keeps the latest removals, so that readers can warn.
+They also warn if a version has missed a removal that is no longer kept.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False
     is_undone: bool = False
     at: int = 0
     """The time of the removal."""
+    by: int = 0
+    """The actor that has made the removal."""
 
 
 Removals = Mapping[int, Removal]
@@ -42,25 +45,24 @@ def removals_by(change: Operation, state: TypeState, actor: int, now: int) -> Re
         for name in sorted(part.amounts.keys() - rest.parts[owner].amounts.keys()):
             # An entry survives if it has changed since the read of the removing client.
             time = part.amounts[name][0]
-            removals[_id_of(owner, name)] = Removal(min(time, seen_at), time > seen_at, now)
+            removals[_id_of(owner, name)] = Removal(min(time, seen_at), time > seen_at, now, actor)
     return removals
 
 
-def merged_removals(mine: Removals, theirs: Removals) -> dict[int, Removal]:
-    """Return the newer removal of each entry. Beyond `REMOVALS_MAX`, forget the oldest."""
+def merged_removals(mine: Removals, theirs: Removals) -> tuple[dict[int, Removal], list[Removal]]:
+    """Return the newer removal of each entry, and separately the oldest beyond `REMOVALS_MAX`."""
     merged = {**mine, **{key: max(each, mine.get(key, _NONE)) for key, each in theirs.items()}}
     ranked = sorted(merged, key=lambda key: (merged[key].is_undone, merged[key].at))
-    return {key: merged[key] for key in ranked[-REMOVALS_MAX:]}
+    kept = {key: merged.pop(key) for key in ranked[-REMOVALS_MAX:]}
+    return kept, list(merged.values())
 
 
-def missed_removals(own: Removals, other: Removals) -> Removals:
+def missed_removals(own: Removals, forgotten_at: Mapping[int, int], other: Removals) -> Removals:
     """Return the removals in ``other`` that are neither in ``own``, nor were forgotten there."""
-    is_full = len(own) >= REMOVALS_MAX
-    since = min((each.at for each in own.values() if is_full and not each.is_undone), default=0)
     return {
         key: each
         for key, each in other.items()
-        if each.entry_at > own.get(key, _NONE).entry_at and each.at > since
+        if each.entry_at > own.get(key, _NONE).entry_at and each.at > forgotten_at.get(each.by, 0)
     }
 
 
@@ -70,7 +72,7 @@ def undone_in(state: TypeState, missed: Removals, resets_at: Mapping[int, int]) 
     ``resets_at`` has the time of each actor's reset, after which its totals have started again.
     """
     return {
-        key: Removal(removal.entry_at, is_undone=True, at=removal.at)
+        key: msgspec.structs.replace(removal, is_undone=True)
         for actor, part in state.parts.items()
         for name, (time, _) in part.amounts.items()
         if (removal := missed.get(key := _id_of(actor, name)))

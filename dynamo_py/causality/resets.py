@@ -85,6 +85,8 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
     """Identifies the latest restore of the key, if there was any."""
     has_raced: bool = False
     """Whether the whole value is suspect."""
+    forgotten_at: dict[int, int] = {}
+    """For each actor, the time of its latest removal that ``removals`` no longer has room for."""
 
     def merge(self, other: Resets) -> Resets:
         """Return the newer reset of each actor, and the later times."""
@@ -93,10 +95,11 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
             self.actors | newer,
             max(self.blind_at, other.blind_at),
             max(self.assigned_at, other.assigned_at),
-            merged_removals(self.removals, other.removals),
+            self.removals,
             max(self.restore_id, other.restore_id),
             self.has_raced or other.has_raced,
-        )
+            _latest([*self.forgotten_at.items(), *other.forgotten_at.items()]),
+        ).with_removals(other.removals)
 
     def of(self, actor: int) -> Reset:
         """Return the reset of ``actor``, which is empty if it has none."""
@@ -120,7 +123,10 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
 
     def with_removals(self, removals: Removals) -> Resets:
         """Return these resets with further ``removals``."""
-        return replace(self, removals=merged_removals(self.removals, removals))
+        kept, excess = merged_removals(self.removals, removals)
+        times = [*self.forgotten_at.items(), *((each.by, each.at) for each in excess)]
+        has_raced = self.has_raced or any(each.is_undone for each in excess)
+        return replace(self, removals=kept, has_raced=has_raced, forgotten_at=_latest(times))
 
     def with_series_ended(self, actors: Iterable[int], now: int) -> Resets:
         """Return the resets for a state that has lost the latest totals of ``actors``."""
@@ -176,6 +182,11 @@ _NO_RESET = Reset()
 _NO_RESETS = Resets()
 _decode = msgspec.msgpack.Decoder(Resets).decode
 encode_resets = msgspec.msgpack.Encoder().encode
+
+
+def _latest(times: Iterable[tuple[int, int]]) -> dict[int, int]:
+    """Return the latest time of each actor, given pairs of an actor and a time."""
+    return dict(sorted(times))
 
 
 def _stored_in(sibling: Sibling) -> bytes:
@@ -248,7 +259,12 @@ def _version_after(version: Sibling, others: Iterable[Resets]) -> Sibling:
 def _has_missed(own: Resets, other: Resets) -> bool:
     is_newer = any(each.at > own.of(actor).at for actor, each in other.actors.items())
     is_blind = other.blind_at > own.blind_at
-    return is_newer or is_blind or bool(missed_removals(own.removals, other.removals))
+    removals = missed_removals(own.removals, own.forgotten_at, other.removals)
+    return is_newer or is_blind or bool(removals or _forgotten_only_by(other, own))
+
+
+def _forgotten_only_by(other: Resets, own: Resets) -> list[tuple[int, int]]:
+    return [(by, at) for by, at in other.forgotten_at.items() if at > own.forgotten_at.get(by, 0)]
 
 
 def _state_after(state: TypeState, own: Resets, other: Resets) -> tuple[TypeState, Resets]:
@@ -283,7 +299,9 @@ def _state_after(state: TypeState, own: Resets, other: Resets) -> tuple[TypeStat
         if has_missed_blind and since < other.blind_at:
             reset = replace(reset, is_suspect=True)
         actors[actor] = reset
-    if missed := missed_removals(own.removals, other.removals):
+    if any(at > max(state.seen(by), own.of(by).at) for by, at in _forgotten_only_by(other, own)):
+        own = replace(own, has_raced=True)  # The missed removal may be of any counter.
+    if missed := missed_removals(own.removals, own.forgotten_at, other.removals):
         resets_at = {actor: own.of(actor).at for actor in filled}
         own = own.with_removals(undone_in(state, missed, resets_at))
     return TypeState(parts), replace(own, actors=actors, blind_at=blind_at)

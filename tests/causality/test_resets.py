@@ -12,7 +12,7 @@ import pytest
 
 from dynamo_py.backup.format import bytes_of, row_of
 from dynamo_py.caches.numbers import HeldValue
-from dynamo_py.causality import EMPTY, HybridClock, Minter, decode_record, encode_record
+from dynamo_py.causality import EMPTY, HybridClock, Minter, decode_record, encode_record, removals
 from dynamo_py.causality.codec import without_resets
 from dynamo_py.causality.data_types import (
     TYPE_FIELD,
@@ -438,7 +438,11 @@ def remove_counter(world, one, other):
     one.deleted |= {number for number in one.heard if number % 2 == parity}
 
 
-def test_a_counter_that_was_removed_from_a_map_returns_only_in_a_suspect_value():
+@pytest.mark.parametrize("remembered", [removals.REMOVALS_MAX, 1])
+def test_a_counter_that_was_removed_from_a_map_returns_only_in_a_suspect_value(
+    remembered, monkeypatch
+):
+    monkeypatch.setattr(removals, "REMOVALS_MAX", remembered)
     for seed in range(100):
         for replica in steps_of(seed, "map", remove_counter):
             alive = replica.heard - replica.deleted
@@ -466,3 +470,17 @@ def test_a_removal_is_suspect_only_if_it_raced_with_the_same_counter_and_until_i
     remove("field 0")
     other.add(), other.add()
     assert (other.counted, other.is_suspect) == ({3, 5, 6}, False)
+
+
+@pytest.mark.parametrize("missed", [removals.REMOVALS_MAX, removals.REMOVALS_MAX + 1])
+def test_a_change_is_suspect_if_it_has_missed_more_removals_than_a_map_remembers(missed):
+    one, other, _ = World(0, "map").replicas
+    names = [f"day {number}" for number in range(3 * removals.REMOVALS_MAX)]
+    one.write(b"", encode_change(Operation(amounts=dict.fromkeys(names, 1))), data_type="map")
+    for left, name in reversed(list(enumerate(names))):
+        one.write(b"", encode_change(Operation(frozenset({name}))), data_type="map")
+        if left == missed:
+            other.receive(one)
+    other.add()
+    one.receive(other)
+    assert one.is_suspect == (missed > removals.REMOVALS_MAX)
