@@ -130,7 +130,7 @@ class ReplicaMachines(msgspec.Struct, frozen=True):
     """Whether two copies can be on one machine, so that a write has to check `is_one_disk`."""
     two_machines: Mapping[bytes, str] | None = None
     """Replaces `machines` if the primaries share two machines. Either machine can then acknowledge
-    a put alone, but the put first waits for the other machine, and is degraded without it."""
+    a write alone, but the write first waits for the other machine, and is degraded without it."""
 
     @classmethod
     def of(cls, primaries: tuple[bytes, ...], machines: Mapping[bytes, str]) -> ReplicaMachines:

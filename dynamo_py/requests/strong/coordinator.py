@@ -13,9 +13,11 @@ All requests for a key go to its first primary that is up, so concurrent request
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import methodcaller
 from typing import NamedTuple
 
 import trio
@@ -54,12 +56,13 @@ from dynamo_py.requests.strong.register import (
     unchanged_since,
     visible,
 )
-from dynamo_py.requests.strong.rounds import AcceptRound, ReadRound, RoundContext, VotingRound
+from dynamo_py.requests.strong.rounds import AcceptRound, ReadRound, RoundContext, TwoMachineRound
 from dynamo_py.requests.strong.terms import BallotTerms
 from dynamo_py.requests.strong.transactions.register import TransactionRegister
 from dynamo_py.requests.strong.transactions.waiting import RECHECK_S, RECHECK_S_MAX, WaitingRequests
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.storage.replica.replica import KeyAddress, Replica
 from dynamo_py.storage.replica.writes import Write
@@ -69,6 +72,8 @@ from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.ballots import Chosen, ChosenRecord
 from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
+
+log = get_logger("dynamo_py.strong.coordinator")
 
 CHOSEN_S = 0.05
 """How long notifications of chosen proposals are batched before they are sent to other
@@ -83,6 +88,11 @@ HELD_SHARE = 0.9
 """The share of its time for which a request waits, so that its error still reaches the client."""
 STEP_SHARE = 0.6
 """Replaces `HELD_SHARE` for a transaction's step, which still needs a round if it gives up."""
+SECOND_MACHINE_SHARE = 0.5
+"""Maximum share of its time for which a write waits for a second machine, so that it can still
+succeed without that machine."""
+DEGRADED_WARNING_S = 60.0
+"""Minimum interval between two warnings about degraded writes."""
 
 
 class _Operation(NamedTuple):
@@ -136,14 +146,17 @@ class StrongCoordinator:
         self._view = view
         self._timestamps = timestamps
         self._is_voting = is_voting
-        self._context = RoundContext(terms.on_refusal, set(), dependencies.clock.wall_ms)
+        self._context = RoundContext(terms.on_refusal, set(), set(), dependencies.clock.wall_ms)
+        self._warned_s = -math.inf
         self._chosen: dict[bytes, dict[KeyAddress, ChosenRecord]] = {}
         """For each other primary, the chosen records that it has not been told about yet."""
         replica.on_strong.subscribe(terms.on_record)
 
     def forget_removed(self, view: ClusterView) -> None:
-        """Stop listing removed nodes as lagging."""
+        """Stop listing removed nodes as lagging, and nodes that are down as overdue."""
         self._context.lagging.difference_update(self._context.lagging & view.members.removed)
+        # The first write after such a node's return has to wait for it again.
+        self._context.overdue.intersection_update(view.up)
 
     def can_begin(self, view: ClusterView, partition: int) -> bool:
         """See `Consensus.can_begin`."""
@@ -510,7 +523,8 @@ class StrongCoordinator:
                 votes = proposer.accept_votes(route.machines)
                 if has_moved:
                     votes.open &= proposer.promised_by
-                rounds.append(AcceptRound(batch, timeline, route, votes, self._context))
+                round_type = TwoMachineRound if route.machines.two_machines else AcceptRound
+                rounds.append(round_type(batch, timeline, route, votes, self._context))
                 proposed = open_rounds[round_key] = _ProposedBatch(rounds[-1], [])
             proposed.unstored.append(ChosenRecord(partition, key, proposal.number))
             answer = partial(self._on_decided, proposed, operations, results, limits.now_ms)
@@ -576,7 +590,9 @@ class StrongCoordinator:
             each.start()
         size_bytes = max(each.size_bytes for each in rounds)
         budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
-        batch.send((budget_s, VotingRound.stop_if_refused))
+        if TwoMachineRound in map(type, rounds):
+            budget_s = min(budget_s, SECOND_MACHINE_SHARE * batch.wait_s)
+        batch.send((budget_s, methodcaller("on_budget_spent")))
 
     # --- choose ---------------------------------------------------------------------------------
 
@@ -599,7 +615,19 @@ class StrongCoordinator:
             self._choose(other_primaries, proposed.unstored)
             proposed.unstored.clear()
             self._dependencies.regions.send(proposed.round.puts)
-        _answer(operations, results, proposed.round.agreed, now_ms)
+        is_degraded = proposed.round.is_degraded
+        if is_degraded and any(isinstance(result, Applied) for result in results):
+            self._warn_of_degraded_write()
+        _answer(operations, results, proposed.round.agreed, now_ms, is_degraded=is_degraded)
+
+    def _warn_of_degraded_write(self) -> None:
+        """Log a warning, because the results of locks and transactions have no flag."""
+        if self._monotonic() - self._warned_s >= DEGRADED_WARNING_S:
+            self._warned_s = self._monotonic()
+            log.warning(
+                "a strong write has reached only one of two machines, so one disk can lose it:"
+                " check the other machine"
+            )
 
     def _choose(self, others: Iterable[bytes], chosen: Sequence[ChosenRecord]) -> None:
         """Store chosen proposals as regular records, and queue a message to the other primaries.
@@ -684,14 +712,20 @@ def _answer_unstored(
 
 
 def _answer(
-    operations: Sequence[_Operation], results: Sequence[_Result], names: list[str], now_ms: int
+    operations: Sequence[_Operation],
+    results: Sequence[_Result],
+    names: list[str],
+    now_ms: int,
+    *,
+    is_degraded: bool = False,
 ) -> None:
     for (request, _, _, _, _), result in zip(operations, results, strict=True):
         if isinstance(result, Applied):
             context, amount = encode_context(result.context), result.amount
             is_retried = request.write is not None and request.write.retried
-            # A strong write has no hints, is never degraded, and leaves one sibling.
-            request.answer(Stored(context, names, [], False, 1, len(names), amount, is_retried))
+            # A strong write has no hints, and leaves one sibling.
+            stored = Stored(context, names, [], is_degraded, 1, len(names), amount, is_retried)
+            request.answer(stored)
         elif isinstance(result, bytes):
             request.answer(Fetched(result, now_ms, names, False, len(names)))
         else:

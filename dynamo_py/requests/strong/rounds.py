@@ -41,6 +41,8 @@ class RoundContext(NamedTuple):
     """Called with the partition, the proposer and the node when a replica rejects a ballot."""
     lagging: set[bytes]
     """The nodes that were too slow for their last round. Reads ask them last."""
+    overdue: set[bytes]
+    """The nodes for which a `TwoMachineRound` has waited in vain, and that have not voted since."""
     wall_ms: Callable[[], int]
 
 
@@ -236,6 +238,8 @@ class AcceptRound(VotingRound):
     """Asks the primaries to accept proposals. A key's outcome is `Done` if a majority does."""
 
     outcome_of_failure = "unknown"
+    is_degraded = False
+    """Whether a majority has accepted the proposals, but only on one of two machines."""
 
     def __init__(
         self, batch: Batch, timeline: Timeline, route: Route, votes: Votes, context: RoundContext
@@ -266,6 +270,10 @@ class AcceptRound(VotingRound):
         non_voting = [at for at, put in enumerate(self.puts) if not is_voting(put.partition)]
         self._on_reply(self._view.me, error or ReplicaAcks(True, non_voting))
 
+    def on_budget_spent(self) -> None:
+        """Stop waiting for the replicas that the round can do without."""
+        self.stop_if_refused()
+
     def _is_vote(self, node: bytes, reply: Message | DynamoError) -> bool:
         if not isinstance(reply, ReplicaAcks):
             return False
@@ -275,6 +283,46 @@ class AcceptRound(VotingRound):
     def outcomes(self) -> Sequence[Message | DynamoError]:
         """See `Group.outcomes`."""
         return [_CHOSEN if self.votes.is_won else self._failure() for _ in self.keys]
+
+
+class TwoMachineRound(AcceptRound):
+    """Replaces `AcceptRound` if the primaries share two machines.
+
+    One machine may have a majority, and its disk could then lose a chosen proposal. Like a put, the
+    round therefore waits for the other machine too, and is degraded without it. That machine need
+    not learn that the proposal was chosen, because any later coordinator adopts its proposals.
+    """
+
+    _is_budget_spent = False
+
+    def on_budget_spent(self) -> None:
+        """See `AcceptRound.on_budget_spent`."""
+        # Later rounds skip these nodes, because gossip never reports a node whose disk hangs.
+        self._context.overdue.update(self._awaited())
+        self._is_budget_spent = True
+        self._advance()
+        self.stop_if_refused()
+
+    def _on_reply(self, node: bytes, reply: Message | DynamoError) -> None:
+        if isinstance(reply, ReplicaAcks):
+            self._context.overdue.discard(node)
+        super()._on_reply(node, reply)
+
+    def _advance(self) -> None:
+        self.is_degraded = self.votes.is_won and self._is_one_machine(self.votes.agreed)
+        if self._is_budget_spent or not self._awaited():
+            super()._advance()
+
+    def _awaited(self) -> list[bytes]:
+        """Return the responsive voters that could add a second machine to the majority."""
+        if not self.is_degraded:
+            return []
+        voters = (self.votes.open & self._view.up) - self._context.overdue
+        return [node for node in voters if not self._is_one_machine([node, *self.votes.agreed])]
+
+    def _is_one_machine(self, nodes: Sequence[bytes]) -> bool:
+        machines = self.route.machines.two_machines or {}
+        return len({machines.get(node, node) for node in nodes}) == 1
 
 
 _CHOSEN = Done()

@@ -1,0 +1,158 @@
+"""On two machines, a strong write waits for both, although one has a majority of the replicas."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from dynamo_py.config import CoordinatorConfig
+from dynamo_py.errors import Locked
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.locks import LOCK_PREFIX
+from simulated_feeds import until
+
+pytestmark = pytest.mark.slow
+
+BUCKET = "strong/orders"
+BUDGET_S = CoordinatorConfig().replica_budget_s
+WARNING = "a strong write has reached only one of two machines"
+
+
+def cluster(*sizes):
+    machines = dict(zip("ab", sizes, strict=False))
+    return Simulation(seed=1, machines=machines, partitions=16, is_formed=True)
+
+
+def keys_decided_on_a(sim, prefix=f"{BUCKET}\0"):
+    """Return some keys whose coordinator and majority are on machine a."""
+    view, on_a = sim.nodes[1].view, {sim.nodes[k].view.me for k in sim.numbers_on("a")}
+
+    def is_decided_on_a(key):
+        primaries = view.route(view.partition_of((prefix + key).encode())).primaries
+        return primaries[0] in on_a and len(on_a.intersection(primaries)) > 1
+
+    return list(filter(is_decided_on_a, map(str, range(100))))[:4]
+
+
+def delay_b(sim, delay_s):
+    for k in sim.numbers_on("a"):
+        for other in sim.numbers_on("b"):
+            sim.slow((k, other), delay_s=delay_s)
+
+
+async def lose_a(sim, recovery):
+    """Destroy the disk of machine a, and follow the manual's disaster recovery."""
+    sim.split(sim.numbers_on("a"), sim.numbers_on("b"))  # Messages in flight are lost too.
+    sim.wipe("a")
+    await until(lambda: all(len(node.view.up) == len(sim.nodes) for node in sim.nodes.values()))
+    sim.heal()
+    if recovery == "empty disk":
+        sim.power_on("a")
+    else:
+        await sim.store.admin.remove_machine("a", force=True)
+    await trio.sleep(30)
+
+
+@pytest.mark.parametrize("recovery", ["removal", "empty disk"])
+@pytest.mark.parametrize("sizes", [(2, 1), (3, 2)])
+@pytest.mark.parametrize("write", ["put", "transaction", "lock"])
+def test_a_strong_write_survives_the_loss_of_the_larger_machine(write, sizes, recovery, caplog):
+    async def main(sim):
+        bucket, keys = sim.store.bucket(BUCKET), keys_decided_on_a(sim)
+        lock_name = keys_decided_on_a(sim, LOCK_PREFIX.decode())[0]
+
+        async def pay(tx):
+            for key in keys:
+                tx.write(bucket, key, b"paid")
+
+        await bucket.overwrite_many(dict.fromkeys(keys, b"open"))
+        await sim.wait_converged()
+        delay_b(sim, 0.1)
+        if write == "put":
+            for key in keys:
+                assert not (await bucket.overwrite(key, b"paid")).degraded
+        elif write == "transaction":
+            await sim.store.transaction(pay)
+        else:
+            await sim.store.lock(lock_name, ttl=600).__aenter__()
+        await lose_a(sim, recovery)
+        if write == "lock":
+            with pytest.raises(Locked):
+                await sim.store.lock(lock_name, wait=0).__aenter__()
+        else:
+            assert {(await bucket.get(key)).values for key in keys} == {(b"paid",)}
+
+    cluster(*sizes).run(main)
+    assert WARNING not in caplog.text
+
+
+async def timed_write(sim, key, **options):
+    began_s = sim.now
+    stored = await sim.store.bucket(BUCKET).overwrite(key, b"v", **options)
+    return stored.degraded, sim.now - began_s
+
+
+@pytest.mark.parametrize("timeout", [0.3, 5])
+def test_a_silent_second_machine_delays_one_strong_write_and_degrades_all(timeout, caplog):
+    async def main(sim):
+        key = keys_decided_on_a(sim)[0]
+        await timed_write(sim, key)
+        sim.pause(3)
+        is_degraded, took_s = await timed_write(sim, key, timeout=timeout)
+        assert is_degraded
+        assert took_s < min(timeout, BUDGET_S + 0.1)
+        for _ in range(10):
+            is_degraded, took_s = await timed_write(sim, key, timeout=timeout)
+            assert is_degraded
+            assert took_s < 0.1
+        assert len(sim.nodes[1].view.up) == 3, "gossip has not noticed yet"
+        sim.resume(3)
+        await trio.sleep(0.1)
+        delay_b(sim, 0.02)
+        assert not (await timed_write(sim, key))[0]
+
+    cluster(2, 1).run(main)
+    assert caplog.text.count(WARNING) == 1
+
+
+def test_locks_and_transactions_succeed_with_a_warning_if_the_second_machine_is_silent(caplog):
+    async def main(sim):
+        bucket, keys = sim.store.bucket(BUCKET), keys_decided_on_a(sim)
+
+        async def pay(tx):
+            for key in keys:
+                tx.write(bucket, key, b"paid")
+
+        await sim.store.transaction(pay)
+        sim.split(sim.numbers_on("a"), sim.numbers_on("b"))
+        async with sim.store.lock(keys_decided_on_a(sim, LOCK_PREFIX.decode())[0], ttl=5):
+            await sim.store.transaction(pay)
+
+    cluster(2, 1).run(main)
+    assert WARNING in caplog.text
+
+
+def test_a_second_machine_is_not_awaited_while_it_is_down_but_after_its_return():
+    async def main(sim):
+        key = keys_decided_on_a(sim)[0]
+        await timed_write(sim, key)
+        sim.power_off("b")
+        await timed_write(sim, key)
+        await until(lambda: all(len(node.view.up) == 2 for node in sim.nodes.values()))
+        is_degraded, took_s = await timed_write(sim, key)
+        assert is_degraded
+        assert took_s < 0.1
+        sim.power_on("b")
+        await trio.sleep(10)  # Machine a has to reconnect.
+        delay_b(sim, 0.02)
+        assert not (await timed_write(sim, key))[0]
+
+    cluster(2, 1).run(main)
+
+
+def test_a_strong_write_on_a_single_machine_is_not_degraded(caplog):
+    async def main(sim):
+        assert not (await timed_write(sim, "k"))[0]
+
+    cluster(3).run(main)
+    assert WARNING not in caplog.text
