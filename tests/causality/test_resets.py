@@ -15,8 +15,10 @@ from dynamo_py.caches.numbers import HeldValue
 from dynamo_py.causality import EMPTY, HybridClock, Minter, decode_record, encode_record, removals
 from dynamo_py.causality.codec import without_resets
 from dynamo_py.causality.data_types import (
+    IMPORTING_ACTOR,
     TYPE_FIELD,
     Operation,
+    TypeState,
     decode_state,
     encode_change,
     encode_state,
@@ -70,14 +72,21 @@ class Replica:
         self.record = decode_record(self.maker.after(0, b"k", stored, write, None).encoded)
 
     def add(self, *, expires=False):
-        number, kind = next(self.world.numbers), self.world.kind
-        name = f"field {number % 2}" if kind == "map" else ""
-        change = Operation(amounts={name: 4 ** (number % EVENTS)})
-        if kind == "set":
-            change = Operation(added={"": (b"%d" % number,)})
         expires_ms = self.world.now_ms + TTL_MS if expires else 0
-        self.write(b"", encode_change(change), expires_ms, data_type=kind)
+        self.write(b"", encode_change(self.next_event()), expires_ms, data_type=self.world.kind)
+
+    def next_event(self):
+        number = next(self.world.numbers)
         self.heard.add(number)
+        if self.world.kind == "set":
+            return Operation(added={"": (b"%d" % number,)})
+        name = f"field {number % 2}" if self.world.kind == "map" else ""
+        return Operation(amounts={name: 4 ** (number % EVENTS)})
+
+    def import_row(self):
+        self.deleted |= self.heard
+        state = encode_state(TypeState().changed(self.next_event(), IMPORTING_ACTOR, now=1))
+        self.write(self.record.context(), state, fields={TYPE_FIELD: self.world.kind.encode()})
 
     def delete(self, reader=None):
         """Delete the versions that a client has read from ``reader``."""
@@ -321,6 +330,13 @@ def test_a_restored_value_is_exact_or_suspect_whatever_races_with_the_restore(ki
             if max(replica.heard, default=0) >= EVENTS:
                 outcomes.add((replica.is_right, replica.is_suspect))
     assert outcomes == {(True, False), (True, True), (False, True)}
+
+
+@pytest.mark.parametrize("kind", ["counter", "set", "map"])
+def test_an_imported_value_is_exact_or_suspect_whatever_races_with_the_import(kind):
+    for seed in range(40):
+        for replica in steps_of(seed, kind, lambda world, one, other: one.import_row()):
+            assert replica.is_right or replica.is_suspect, seed
 
 
 def restored_everywhere(kind="counter"):

@@ -332,7 +332,7 @@ class RecordMaker:
         if write.siblings or original_timestamp_of(write.write_id):
             return resets_for_restore(write.write_id, held.timestamp(), now)
         data_type = write.fields[TYPE_FIELD].decode(errors="replace")
-        return resets_for_state(held, data_type, write.value, now, self._wall_ms())
+        return resets_for_state(held, data_type, write.value, write.write_id, now, self._wall_ms())
 
     def _with_conditions(self, held: Record, seen: Context, write: Write) -> Write:
         """Raise `ConditionFailed`, or return ``write`` with the expiry time that it must have."""
