@@ -462,17 +462,17 @@ class CacheEntries:
         Each region has its own arbiter. Within a region, one of two arbiters is not the key's first
         primary. A degraded write may be missed by the arbiter's successor.
 
-        A node that forwards the write retries it at the next primary if the first does not answer.
-        ``acked`` cannot show that, because it may also lack an arbiter whose commit is merely last.
+        The reply says whether another node has taken the first primary's place. Nodes before
+        release 0.7 do not report that, so the client also checks its own route.
         """
         requests, routing = self._low_level.requests, routing_key(self._bucket.name, key)
         # The first primary may return, or fail, during the write.
         was_skipped = requests.skips_first_primary(routing)
-        retried_count = requests.writes.retried_count
+        failover_count = requests.writes.failover_count
         done = write()
-        is_retried = requests.writes.retried_count != retried_count
+        has_failed_over = requests.writes.failover_count != failover_count
         is_skipped = was_skipped or requests.skips_first_primary(routing)
-        if done.acked and (is_skipped or is_retried or done.degraded):
+        if done.acked and (is_skipped or has_failed_over or done.degraded):
             self._log_unordered(call)
         elif done.acked and requests.has_other_regions:  # This is permanent, so warn only once.
             log_race(UNORDERED, call, self._bucket.name, now_s=0)

@@ -7,6 +7,7 @@ import dataclasses
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dynamo_py.causality import Dot, Sibling, decode_record, encode_record, timestamp_at
 from dynamo_py.causality.attempts import ATTEMPTS_MAX
@@ -149,7 +150,7 @@ async def test_a_repeated_put_older_than_the_memory_of_attempts_is_refused(
 
 async def test_a_silent_primary_leaves_time_for_the_next_one(outsider, autojump_clock):
     outsider.links.answers.update({0: None, 1: STORED})
-    assert await outsider.put(timeout_s=0.5) == STORED
+    assert await outsider.put(timeout_s=0.5) == replace(STORED, has_failed_over=True)
 
 
 async def test_a_primary_that_is_believed_down_is_not_asked(make_world, autojump_clock):

@@ -9,6 +9,7 @@ import trio
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.problems import degraded, races
+from dynamo_py.client.transport.client import StoreClient
 from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.testing import Simulation
@@ -144,6 +145,31 @@ def test_a_client_warns_if_its_detour_gets_no_answer_from_the_first_primary(
             assert await x.call(call)
 
     Simulation(nodes=3, partitions=4).run(main)
+    assert warned() == [{"call": name, "bucket": "b"}]
+
+
+@pytest.mark.parametrize("down_s", [1, 20])
+@pytest.mark.parametrize("detour", ["second primary", "other node"])
+@pytest.mark.parametrize("name", CALLS)
+def test_a_client_warns_if_its_detour_cannot_connect_to_the_first_primary(
+    name, detour, down_s, warned, monkeypatch
+):
+    first_value, call = CALLS[name]
+
+    async def main(sim):
+        first, second, _ = primaries(sim)
+        (other,) = sim.nodes.keys() - primaries(sim)
+        via = second if detour == "second primary" else other
+        sim.slow(other, delay_s=0.02)  # A hint in the quorum would cause a warning anyway.
+        async with two_caches(sim, first_value) as (x, _):
+            monkeypatch.setattr(NodeOrder, "order", lambda *_: [sim.host(via).config.listen])
+            # A client of a large cluster has no link to most nodes, and misses their failures.
+            monkeypatch.setattr(StoreClient, "skips_first_primary", lambda *_: False)
+            sim.crash(first)
+            await trio.sleep(down_s)
+            assert await x.call(call)
+
+    Simulation(nodes=4, partitions=4).run(main)
     assert warned() == [{"call": name, "bucket": "b"}]
 
 

@@ -414,16 +414,17 @@ class Coordinator:
                     raise _no_neighbour(view, partition)
             except DynamoError as error:
                 raise _final(error, asked.message) from None
-        if asked.reply is not None:
-            assert isinstance(asked.reply, Stored)
-            return asked.reply
-        # No primary has answered, so this node coordinates the put itself.
-        assert isinstance(asked.message, Put)
-        unanswered = (*asked.unreached, *asked.silent)
-        try:
-            return await self._coordinate(view, partition, asked.message, deadline, unanswered)
-        except DynamoError as error:
-            raise _final(error, asked.message) from None
+        stored, sent = asked.reply, asked.message
+        assert isinstance(sent, Put)
+        if stored is None:  # No primary has answered, so this node coordinates the put itself.
+            unanswered = (*asked.unreached, *asked.silent)
+            try:
+                stored = await self._coordinate(view, partition, sent, deadline, unanswered)
+            except DynamoError as error:
+                raise _final(error, sent) from None
+        assert isinstance(stored, Stored)
+        # `is_retried` cannot tell a client that has retried too about this node's retries.
+        return replace(stored, has_failed_over=True) if sent.attempt > put.attempt else stored
 
     async def _coordinate(
         self,

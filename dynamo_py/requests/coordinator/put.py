@@ -404,6 +404,7 @@ class PutGroup(Group):
             # `non_voting` lists a put once for each primary that has stored it while out of sync.
             non_voting, is_degraded = self._non_voting, tally.is_degraded()
             keys, writes, is_sole = self.keys, self._writes, self._has_no_siblings
+            is_substitute = self._route.primaries[0] != self._view.me
             return [
                 Stored(
                     encode_context(written.context),
@@ -415,6 +416,7 @@ class PutGroup(Group):
                     written.amount,
                     writes[at].retried,
                     writes[at].is_overwrite and is_sole and len(written.record.siblings) == 1,
+                    is_substitute and writes[at].if_unchanged,
                 )
                 for at, written in enumerate(self._written)
             ]

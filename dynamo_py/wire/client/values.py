@@ -65,7 +65,7 @@ class Hinted(NamedTuple):
     """The name of the primary that the hint is for."""
 
 
-@message(11, fields_before=(6, 7, 7, 8, 8))
+@message(11, fields_before=(6, 7, 7, 8, 8, 9))
 class Stored(Message, frozen=True):
     """The reply to a successful `Put`."""
 
@@ -92,6 +92,9 @@ class Stored(Message, frozen=True):
     has_replaced_all: bool = False
     """For a put that replaces all values and has no context, whether every node in ``acked`` has
     confirmed that the key has no siblings. If not, read the key to look for a missed value."""
+    has_failed_over: bool = False
+    """In an ordinary bucket, whether a forwarding node had to retry the put, or a node other than
+    the first primary has checked its condition."""
 
 
 @request(
