@@ -1,4 +1,4 @@
-"""A degraded HTTP read leaves a warning, in the response or in the node's log."""
+"""A degraded HTTP request leaves a warning, in the response or in the node's log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dynamo_py.client.problems import degraded
 from dynamo_py.node.node import Node
 from dynamo_py.wire.client.buckets import KeyCounts
-from dynamo_py.wire.client.values import Fetched, ScanPage
+from dynamo_py.wire.client.values import Fetched, ScanPage, Stored
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def lines(node, monkeypatch):
         def degrade(reply):
             if isinstance(reply, KeyCounts):
                 reply = replace(reply, complete=False)
-            elif isinstance(reply, Fetched | ScanPage):
+            elif isinstance(reply, Fetched | ScanPage | Stored):
                 reply = replace(reply, degraded=True)
             on_reply(reply)
 
@@ -47,6 +47,12 @@ def lines(node, monkeypatch):
 def test_the_node_logs_a_degraded_read(ask, lines, path, result):
     ask("GET", path)
     assert set(lines) == {result}
+
+
+@pytest.mark.parametrize("path", ["/buckets/b/keys/k", "/buckets/b/counters/n?returnvalue=true"])
+def test_the_node_logs_a_degraded_write(ask, lines, path):
+    assert ask("POST", path, b"1", Content_Type="text/plain")[0].status < 300
+    assert "HTTP write" in lines
 
 
 def test_a_degraded_scan_has_a_warning(ask, lines):

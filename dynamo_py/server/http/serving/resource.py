@@ -133,6 +133,14 @@ class Resource:
         answer = await reply.wait()
         # If a later step of this request fails, its error must not claim that nothing was applied.
         request.has_changed_state |= changes_state(message)
+        # Riak's API has no place for this flag.
+        if (
+            isinstance(message, Get | Put)
+            and isinstance(answer, Fetched | Stored)
+            and answer.degraded
+        ):
+            result = "HTTP read" if isinstance(message, Get) else "HTTP write"
+            log_degraded(result, message.key, self.node.environment.clock.monotonic())
         return expected(kind, answer, message)
 
     async def decode(self, request: HttpRequest, work: Callable[[], T]) -> T:
@@ -143,10 +151,7 @@ class Resource:
 
     async def get(self, request: HttpRequest, key: bytes) -> Fetched:
         """Read the routing key ``key``, using the quorum in the request's query."""
-        found = await self.ask(request, Get(key, read_quorum(request.query), ring=0), Fetched)
-        if found.degraded:
-            log_degraded("HTTP read", key, self.node.environment.clock.monotonic())
-        return found
+        return await self.ask(request, Get(key, read_quorum(request.query), ring=0), Fetched)
 
     async def put(
         self,
