@@ -54,8 +54,6 @@ PARTS_MAX = 8
 them."""
 ASSIGNING_ACTOR = 0
 """The reserved actor id under which a cache assigns a value to a counter."""
-IMPORTING_ACTOR = 1
-"""The reserved actor id under which an import builds a value."""
 EXPIRY_ACTOR = 2
 """The reserved actor id whose part has no entries, and stores `TypeState.expired_ms` as the time
 that it has seen. Every release keeps the higher time in a merge. Nodes use random 64-bit ids."""

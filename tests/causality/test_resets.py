@@ -15,7 +15,6 @@ from dynamo_py.caches.numbers import HeldValue
 from dynamo_py.causality import EMPTY, HybridClock, Minter, decode_record, encode_record, removals
 from dynamo_py.causality.codec import without_resets
 from dynamo_py.causality.data_types import (
-    IMPORTING_ACTOR,
     TYPE_FIELD,
     Operation,
     TypeState,
@@ -85,8 +84,9 @@ class Replica:
 
     def import_row(self):
         self.deleted |= self.heard
-        state = encode_state(TypeState().changed(self.next_event(), IMPORTING_ACTOR, now=1))
-        self.write(self.record.context(), state, fields={TYPE_FIELD: self.world.kind.encode()})
+        state = encode_state(TypeState().changed(self.next_event(), actor=1, now=1))
+        fields = {TYPE_FIELD: self.world.kind.encode()}
+        self.write(self.record.context(), state, fields=fields, is_restore=True)
 
     def delete(self, reader=None):
         """Delete the versions that a client has read from ``reader``."""
@@ -130,7 +130,7 @@ class Replica:
             )
             for place, each in enumerate(values)
         ]
-        options = {"fields": first.fields, "siblings": tuple(others)}
+        options = {"fields": first.fields, "siblings": tuple(others), "is_restore": True}
         self.write(context, first.value, write_id=first.write_id, **options)
         self.deleted |= self.heard
         self.replaced |= heard  # A later delete may also remove the originals on other replicas.
@@ -283,7 +283,8 @@ def test_no_version_of_a_restored_value_loses_contents_to_an_earlier_delete(kind
     first, second = one.record.siblings
     one.delete()
     sibling = Write(None, second.value, b"2" * 16, False, 0, fields=second.value_fields)
-    one.write(one.record.context(), first.value, fields=first.value_fields, siblings=(sibling,))
+    options = {"fields": first.value_fields, "siblings": (sibling,), "is_restore": True}
+    one.write(one.record.context(), first.value, **options)
     one.add()
     assert (one.counted, one.is_suspect) == ({0, 1, 2}, False)
 
@@ -304,7 +305,7 @@ def test_restored_contents_survive_all_earlier_deletes_and_others_return_only_as
             one, other = world.random.sample(replicas, 2)
             if step == 4:
                 write_id = restored_write_id(saved.timestamp, nonce=1)
-                options = {"write_id": write_id, "fields": saved.value_fields}
+                options = {"write_id": write_id, "fields": saved.value_fields, "is_restore": True}
                 first.write(first.record.context(), saved.value, **options)
                 first.heard.add("restore")
             one.add() if world.random.random() < 0.5 else one.receive(other)

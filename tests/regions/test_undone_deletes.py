@@ -7,8 +7,11 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from dyn_cli.files.storing import NEWEST
+from dynamo_py.causality import decode_record
 from dynamo_py.client.problems import undone_deletes
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.backups import RestoreMany, SavedKey, saved_value
 from dynamo_py.wire.keys import routing_key
 from tests.helpers.backups import back_up, restore
 from tests.helpers.simulated_caches import SimulatedCache
@@ -182,3 +185,20 @@ def test_a_reader_is_warned_only_if_a_change_has_raced_with_a_restore(races, pla
 
     Simulation(regions=REGIONS, partitions=4).run(main)
     assert warned() == ["set"] * races
+
+
+def test_a_reader_is_warned_if_a_change_has_raced_with_an_import(warned):
+    async def main(sim):
+        async with two_regions(sim) as (eu, us):
+            await add_to_map(us.bucket("b"))
+            found = await us.low_level.get(routing_key("b", "k"))
+            values = list(map(saved_value, decode_record(found.record).siblings))
+            await add_to_map(us.bucket("b"))
+            async with link_down(sim):
+                row = SavedKey(routing_key("b", "k"), NEWEST, bytes(range(16)), values)
+                await eu.low_level.requests.ask(RestoreMany([row], 0), timeout_s=5)
+                await add_to_map(us.bucket("b"))
+            assert await eu.bucket("b").get("k")
+
+    Simulation(regions=REGIONS, partitions=4).run(main)
+    assert warned() == ["map"]

@@ -17,7 +17,6 @@ import msgspec
 from dynamo_py.causality import Context, Record, Sibling, SiblingWithFields, later
 from dynamo_py.causality.data_types import (
     IF_ALIVE,
-    IMPORTING_ACTOR,
     PARTS_MAX,
     Operation,
     TypeState,
@@ -29,13 +28,7 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.causality.excerpts import excerpt_for, with_excerpt
 from dynamo_py.causality.removals import removals_by
-from dynamo_py.causality.resets import (
-    Resets,
-    is_tracked,
-    merged_resets,
-    reconciled,
-    resets_for_restore,
-)
+from dynamo_py.causality.resets import Resets, is_tracked, merged_resets, reconciled
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.causality.visibility import current_state, live_values, visible_values
 from dynamo_py.errors import ConditionFailed, InvalidRequest, ProtocolError, WrongState
@@ -269,15 +262,13 @@ def resets_for_tombstone(held: Record, context: Context) -> Resets | None:
 
 
 def resets_for_state(
-    held: Record, data_type: str, state: bytes, write_id: bytes, timestamp: int, now_ms: int
+    held: Record, data_type: str, state: bytes, timestamp: int, now_ms: int
 ) -> Resets | None:
     """Return the resets for a put of a whole CRDT ``state``, or None if a state is invalid."""
     try:
         old, new = current_state(held, data_type, now_ms), decode_state(state)
     except ProtocolError:
         return None
-    if new.parts.keys() == {IMPORTING_ACTOR}:  # Like a restore, an import reuses an actor's id.
-        return resets_for_restore(write_id, held.timestamp(), timestamp)
     return merged_resets(held.siblings).after_assignment(old, new, timestamp)
 
 

@@ -136,6 +136,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """The changes of a CRDT that this write stands for."""
     replaces_states: bool = False
     """Whether a CRDT state in ``value`` replaces concurrent states, instead of merging them in."""
+    is_restore: bool = False
+    """Whether the values come from a backup or an imported file."""
 
     @property
     def may_be_repeated(self) -> bool:
@@ -329,10 +331,10 @@ class RecordMaker:
         if write.data_type == END:
             return merged_resets(held.siblings)
         now = self._clock.after(held.timestamp())
-        if write.siblings or original_timestamp_of(write.write_id):
+        if write.is_restore:
             return resets_for_restore(write.write_id, held.timestamp(), now)
         data_type = write.fields[TYPE_FIELD].decode(errors="replace")
-        return resets_for_state(held, data_type, write.value, write.write_id, now, self._wall_ms())
+        return resets_for_state(held, data_type, write.value, now, self._wall_ms())
 
     def _with_conditions(self, held: Record, seen: Context, write: Write) -> Write:
         """Raise `ConditionFailed`, or return ``write`` with the expiry time that it must have."""

@@ -34,7 +34,6 @@ from dynamo_py.backup.restore.values import with_merged_states
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
-    IMPORTING_ACTOR,
     TYPE_FIELD,
     Operation,
     TypeState,
@@ -76,6 +75,9 @@ than a single change is allowed to."""
 _FORMULA = re.compile(r"[\t\r\n]|[\s\0-\x1f\ufeff]*+[-=+@\uff0d\uff1d\uff0b\uff20]")
 """Matches the start of a cell that a spreadsheet may evaluate as a formula, including after leading
 whitespace and with full-width characters."""
+_ACTOR = 1
+"""The actor ID under which imported counters, sets and maps are built. It does not collide with the
+actor IDs of nodes, which are random and higher."""
 
 
 def are_exported(columns: Collection[str]) -> bool:
@@ -381,7 +383,7 @@ def new_crdt_value(change: Operation, kind: str) -> SavedValue:
 
     Raises `InvalidRequest` if the result is too large.
     """
-    state = encode_state(TypeState().changed(change, IMPORTING_ACTOR, now=1))
+    state = encode_state(TypeState().changed(change, _ACTOR, now=1))
     if len(state) > STATE_BYTES_MAX:
         raise InvalidRequest(f"a {kind} has at most {STATE_BYTES_MAX} bytes, not {len(state)}")
     return SavedValue(state, expires_ms=0, fields={TYPE_FIELD: kind.encode()})

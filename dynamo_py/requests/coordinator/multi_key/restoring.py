@@ -301,6 +301,7 @@ def _write(
             value.expires_ms,
             fields=value.fields,
             if_unchanged=True,
+            is_restore=True,
         )
         for write_id, value in zip(write_ids, wanted, strict=True)
     ]
