@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from backups import add_increment, back_up, restoration, restore
+from backups import add_increment, back_up, restore
 from dyn_cli.files.exporting import Exporter
 from dynamo_py import CursorExpired, NodeUnavailable
 from dynamo_py.background.regions.catch_up import CatchUp
@@ -13,7 +13,6 @@ from dynamo_py.backup import taking
 from dynamo_py.backup.cuts import held_cut
 from dynamo_py.backup.format import BackupError, BucketSettings, RegionLag, SavedSettings, Scope
 from dynamo_py.backup.regions import WAIT_S_MAX, wait_for_regions
-from dynamo_py.backup.restore import comparing
 from dynamo_py.backup.restore.settings import Selection, apply_settings
 from dynamo_py.server.http.changes import feed_response
 from dynamo_py.server.http.protocol.exchange import HttpRequest
@@ -225,49 +224,3 @@ async def test_a_quorum_that_is_too_large_for_another_region_is_only_noted(
     assert report.changes == ["bucket b: set r=1 (before: r=none)"]
     assert not report.failures
     assert is_dry_run or not report.differences
-
-
-@pytest.mark.parametrize("is_old_client", [False, True])
-@in_regions(SMALL, replicas=1)
-async def test_a_merge_keeps_an_older_sibling_that_arrived_after_the_backup(
-    sim, eu, us, place, is_old_client, monkeypatch
-):
-    async def values():
-        found = await eu.bucket("b").get_many(["plain", "count"])
-        return found["plain"].values, found["count"].one()
-
-    await caught_up(sim)
-    sim.cut("us")
-    for store, amount in ((us, 20), (eu, 3)):
-        await store.bucket("b").put("plain", b"%d" % amount)
-        await store.bucket("b").counter("count").add(amount)
-        await trio.sleep(1)
-    await back_up(place, eu)
-    sim.heal()
-    await caught_up(sim)
-    with monkeypatch.context() as patch:
-        if is_old_client:  # Release 0.6 sends these keys, so only the node can keep them.
-            patch.setattr(comparing, "status_of", lambda *_: comparing.KeyStatus.OLDER)
-        async with restoration(place, eu) as run:
-            await run.survey()
-            await run.write()
-            assert is_old_client or not run.differences(await run.verify())
-    assert (run.restored, await values()) == (0, ((b"20", b"3"), 23))
-    assert await restore(place, eu, replaces=True) == 2
-    assert await values() == ((b"3",), 3)
-
-
-@in_regions(SMALL, replicas=1)
-async def test_a_merge_restores_a_sibling_that_only_the_backup_has(sim, eu, us, place):
-    await caught_up(sim)
-    sim.cut("us")
-    for store in (us, eu):
-        await store.bucket("b").put("k", b"us" if store is us else b"eu")
-        await trio.sleep(1)
-    await back_up(place.child("one"), eu)
-    sim.heal()
-    await caught_up(sim)
-    await back_up(place.child("both"), eu)
-    await restore(place.child("one"), eu, replaces=True)
-    assert await restore(place.child("both"), eu) == 1
-    assert (await eu.bucket("b").get("k")).values == (b"us", b"eu")

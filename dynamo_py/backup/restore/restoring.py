@@ -56,6 +56,7 @@ from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.routing.upload_window import UploadWindow
 from dynamo_py.client.scans.whole_buckets import PAGE_KEYS, await_commits, delete_each
 from dynamo_py.errors import DynamoError, PermissionDenied
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client.backups import SavedKey, last_saved_expire
 from dynamo_py.wire.client.values import Scan, ScanPage
 from dynamo_py.wire.keys import routing_key
@@ -66,6 +67,13 @@ UNREADABLE_FILE = "unreadable"
 store refuses to read."""
 FAILURES_MAX = 100
 """Maximum number of rejected keys that are reported individually."""
+
+UNORDERED = (
+    "another backup that you have restored has the same newest write for some keys, but other"
+    " siblings, so the older backup may win: restore the newer one with --replace"
+)
+
+log = get_logger("dynamo_py.backup.restore.restoring")
 
 _EQUAL = (KeyStatus.SAME, KeyStatus.SAME_BUT_OLDER)
 _ERRORS_OF_ONE_FILE = (errno.EIO, errno.EACCES, errno.EPERM, errno.ELOOP, errno.EISDIR)
@@ -439,6 +447,8 @@ class Restoration:
         # The statuses of the keys to send.
         due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
         if not self.replaces:
+            if self._survey.unordered:
+                log.warning(UNORDERED, keys=self._survey.unordered)
             await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
             return
         # Keep values that were written after the survey, because the user has not agreed to replace

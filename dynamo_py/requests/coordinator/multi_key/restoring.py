@@ -9,9 +9,9 @@ This module implements the rules of ``dyn-cli restore``:
 
 Writes are ordered by their hybrid logical clock timestamps. Version vectors cannot be used, because
 they are trimmed, and no longer show which writes a month-old record has seen. A restored value
-counts as written at its original time. If both sides have the same write, a sibling that the
-backup lacks makes the key newer, and otherwise the later `expire` decides. Without ``since``, the
-newer value also takes the expiry time from an even later `expire` on the other side.
+counts as written at its original time. If both sides have the same write, the later `expire`
+decides, unless `has_unsaved_sibling` makes the key newer. Without ``since``, the newer value also
+takes the expiry time from an even later `expire` on the other side.
 
 A key is written in one step, with all its siblings, and only if no other client has written to it
 since it was read. Otherwise it is read again.
@@ -63,6 +63,7 @@ from dynamo_py.wire.client.backups import (
     RestoreMany,
     SavedKey,
     SavedValue,
+    has_unsaved_sibling,
     last_saved_expire,
     saved_value,
     without_saved_stamp,
@@ -260,9 +261,8 @@ def _status_if_kept(
         # from between the two times would win a later merge.
         needs_saved_time = held_times < saved_times and saved.timestamp < ORIGINAL_TIMESTAMP_END
         return None if needs_saved_time and not message.is_trial else SAME
-    # A sibling can arrive after the backup, although it is older than the backup's newest value.
-    saved_values = {each.value for each in wanted}
-    has_more = original == saved.timestamp and any(s.value not in saved_values for s in values)
+    contents = [each.value or b"" for each in values], [each.value for each in wanted]
+    has_more = has_unsaved_sibling(held, *contents, held_at=original, saved_at=saved.timestamp)
     if (held_times > saved_times or has_more) and (message.is_trial or not since):
         return YOUNGER
     # With `since`, only a write after that time protects the key.

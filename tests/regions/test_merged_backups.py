@@ -1,0 +1,83 @@
+"""A backup can miss a sibling that is older than its newest value. A merge keeps that sibling."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from backups import back_up, restoration, restore
+from dynamo_py.backup.restore import comparing
+from dynamo_py.backup.restore.restoring import UNORDERED
+from simulated_regions import caught_up, in_regions
+
+in_two_regions = in_regions({"eu": 1, "us": 1}, replicas=1)
+
+
+async def write_apart(sim, eu, us):
+    """Cut the link, and write first in us and then in eu."""
+    await eu.bucket("b").put("resolved", b"a")
+    await eu.bucket("b").put("resolved", b"b")
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b").overwrite("resolved", b"ab")
+    await us.bucket("b").put("equal", b"1")
+    for store, amount in ((us, 20), (eu, 3)):
+        await store.bucket("b").put("plain", b"%d" % amount)
+        await store.bucket("b").counter("count").add(amount)
+        await trio.sleep(1)
+    await eu.bucket("b").put("resolved", b"c")
+    await eu.bucket("b").put("equal", b"1", ttl=3600)
+
+
+async def heal(sim):
+    sim.heal()
+    await caught_up(sim)
+
+
+async def contents(store):
+    scan = store.bucket("b").scan(values=True)
+    return {found.key: (found.values, len(found.siblings)) async for found in scan}
+
+
+@pytest.mark.parametrize("is_old_client", [False, True])
+@pytest.mark.parametrize("end", [None, "delete", "expire"])
+@in_two_regions
+async def test_a_merge_keeps_an_older_sibling_that_arrived_after_the_backup(
+    sim, eu, us, place, end, is_old_client, monkeypatch
+):
+    await write_apart(sim, eu, us)
+    await back_up(place, eu)
+    saved = await contents(eu)
+    if end == "delete":
+        await eu.bucket("b").delete_many(saved)
+    elif end == "expire":
+        await eu.bucket("b").expire("plain", 1)
+    await trio.sleep(2)
+    await heal(sim)
+    before = await contents(eu)
+    assert await eu.bucket("b").counter("count").value() == (20 if end == "delete" else 23)
+    with monkeypatch.context() as patch:
+        if is_old_client:  # Release 0.6 sends these keys, so only the node can keep them.
+            patch.setattr(comparing, "status_of", lambda *_: comparing.KeyStatus.OLDER)
+        async with restoration(place, eu) as run:
+            await run.survey()
+            await run.write()
+            assert is_old_client or not run.differences(await run.verify())
+    assert (run.restored, await contents(eu)) == (0, before)
+    await restore(place, eu, replaces=True)
+    assert await contents(eu) == saved
+
+
+@pytest.mark.parametrize("order", [("old", "new"), ("new", "old"), ("new", "new")])
+@in_two_regions
+async def test_a_merge_warns_if_it_cannot_order_two_backups(sim, eu, us, place, order, caplog):
+    await write_apart(sim, eu, us)
+    await back_up(place.child("old"), eu)
+    await heal(sim)
+    await back_up(place.child("new"), eu)
+    await eu.admin.drop_bucket("b")
+    await restore(place.child(order[0]), eu)
+    await eu.bucket("b").expire("plain", 3600)
+    await restore(place.child(order[1]), eu)
+    assert await eu.bucket("b").counter("count").value() == 23
+    assert (UNORDERED in caplog.text) == ("old" in order)
