@@ -7,6 +7,7 @@ import trio
 
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.errors import Locked
+from dynamo_py.requests.strong.rounds import SKIPPED_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.locks import LOCK_PREFIX
 from simulated_feeds import until
@@ -113,6 +114,21 @@ def test_a_silent_second_machine_delays_one_strong_write_and_degrades_all(timeou
 
     cluster(2, 1).run(main)
     assert caplog.text.count(WARNING) == 1
+
+
+def test_a_second_machine_is_awaited_again_after_a_pause_that_gossip_has_missed():
+    async def main(sim):
+        key = keys_decided_on_a(sim)[0]
+        await timed_write(sim, key)
+        sim.pause(3)
+        assert (await timed_write(sim, key, timeout=0.3))[0]
+        await trio.sleep(0.5)  # The node's vote comes after the end of its request.
+        sim.resume(3)
+        delay_b(sim, 0.02)
+        await trio.sleep(SKIPPED_S)
+        assert not (await timed_write(sim, key))[0]
+
+    cluster(2, 1).run(main)
 
 
 def test_locks_and_transactions_succeed_with_a_warning_if_the_second_machine_is_silent(caplog):

@@ -146,17 +146,17 @@ class StrongCoordinator:
         self._view = view
         self._timestamps = timestamps
         self._is_voting = is_voting
-        self._context = RoundContext(terms.on_refusal, set(), set(), dependencies.clock.wall_ms)
+        self._context = RoundContext(terms.on_refusal, set(), {}, dependencies.clock.wall_ms)
         self._warned_s = -math.inf
         self._chosen: dict[bytes, dict[KeyAddress, ChosenRecord]] = {}
         """For each other primary, the chosen records that it has not been told about yet."""
         replica.on_strong.subscribe(terms.on_record)
 
     def forget_removed(self, view: ClusterView) -> None:
-        """Stop listing removed nodes as lagging, and nodes that are down as overdue."""
+        """Stop listing removed nodes as lagging or skipped."""
         self._context.lagging.difference_update(self._context.lagging & view.members.removed)
-        # The first write after such a node's return has to wait for it again.
-        self._context.overdue.intersection_update(view.up)
+        for node in self._context.skipped_until_s.keys() & view.members.removed:
+            del self._context.skipped_until_s[node]
 
     def can_begin(self, view: ClusterView, partition: int) -> bool:
         """See `Consensus.can_begin`."""

@@ -33,6 +33,9 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaRecords,
 )
 
+SKIPPED_S = 5.0
+"""Maximum time for which writes do not wait for a second machine's node that was too late."""
+
 
 class RoundContext(NamedTuple):
     """The parts of the coordinator that all rounds use."""
@@ -41,7 +44,7 @@ class RoundContext(NamedTuple):
     """Called with the partition, the proposer and the node when a replica rejects a ballot."""
     lagging: set[bytes]
     """The nodes that were too slow for their last round. Reads ask them last."""
-    overdue: set[bytes]
+    skipped_until_s: dict[bytes, float]
     """The nodes for which a `TwoMachineRound` has waited in vain, and that have not voted since."""
     wall_ms: Callable[[], int]
 
@@ -298,14 +301,15 @@ class TwoMachineRound(AcceptRound):
     def on_budget_spent(self) -> None:
         """See `AcceptRound.on_budget_spent`."""
         # Later rounds skip these nodes, because gossip never reports a node whose disk hangs.
-        self._context.overdue.update(self._awaited())
+        until_s = self._batch.monotonic() + SKIPPED_S
+        self._context.skipped_until_s.update(dict.fromkeys(self._awaited(), until_s))
         self._is_budget_spent = True
         self._advance()
         self.stop_if_refused()
 
     def _on_reply(self, node: bytes, reply: Message | DynamoError) -> None:
         if isinstance(reply, ReplicaAcks):
-            self._context.overdue.discard(node)
+            self._context.skipped_until_s.pop(node, None)
         super()._on_reply(node, reply)
 
     def _advance(self) -> None:
@@ -317,7 +321,8 @@ class TwoMachineRound(AcceptRound):
         """Return the responsive voters that could add a second machine to the majority."""
         if not self.is_degraded:
             return []
-        voters = (self.votes.open & self._view.up) - self._context.overdue
+        now_s, until_s = self._batch.monotonic(), self._context.skipped_until_s
+        voters = [node for node in self.votes.open & self._view.up if until_s.get(node, 0) <= now_s]
         return [node for node in voters if not self._is_one_machine([node, *self.votes.agreed])]
 
     def _is_one_machine(self, nodes: Sequence[bytes]) -> bool:
