@@ -5,8 +5,7 @@ distances, detours, node_stats  prefer near nodes and open links; share latencie
 writes, lanes                   write ids, with which a retried put is applied only once
 attempts, steps                 the error after several attempts, or several requests
 many_gets, copies               `get_many`; comparing the replies of a direct get
-bulk, bulk_pacing               bulk writes
-bulk_outage, bulk_retries       ending a bulk call in an outage; retrying its timed-out keys
+bulk, bulk_pacing, bulk_outage  bulk writes
 pacing, upload_window           bound the calls and the bytes in flight
 everywhere, region_guard        ``w="everywhere"`` with nothing to write; staying in one region
 side_writes                     notices when a retried function changes a key that it has read

@@ -7,9 +7,8 @@
 4. Otherwise, the remaining keys fail unsent.
 
 Keys that are in flight together also spend their timeouts together, for example on one failover,
-whereas a loop of single calls gives each key a new timeout. `get_many`, and `overwrite_many` in a
-strong bucket, therefore end with `OutageWatch.retry_in_turn`, which runs that loop for the keys
-that have run out of time.
+whereas a loop of single calls gives each key a new timeout. A read therefore ends with
+`OutageWatch.retry_in_turn`, which runs that loop for the keys that have run out of time.
 """
 
 from __future__ import annotations

@@ -188,7 +188,7 @@ class Retrier:
         unknown_attempts = 0  # The attempts that may have been applied.
         backoff, now = Backoff(PAUSE_S, PAUSE_S_MAX), started
         while True:
-            timeout_s, deadline = self._extend(message, failure, started, now, timeout_s, deadline)
+            timeout_s, deadline = self._extended(message, failure, now, timeout_s, deadline)
             if not _may_succeed_elsewhere(failure, message):
                 raise self.concluded(failure, message, unknown_attempts) from failure.__cause__
             errors.append(failure)
@@ -250,19 +250,10 @@ class Retrier:
                 missed.skipped.append(address)
         return return_to_skipped(session.links, missed.skipped, untried)
 
-    def _extend(
-        self,
-        message: Message,
-        error: DynamoError,
-        started: float,
-        sent_s: float,
-        timeout_s: float,
-        deadline: float,
+    def _extended(
+        self, message: Message, error: DynamoError, sent_s: float, timeout_s: float, deadline: float
     ) -> tuple[float, float]:
-        """Return the timeout and the deadline after a failed attempt. Only a `Patience` grows.
-
-        The request began at the time ``started``, and the failed attempt at ``sent_s``.
-        """
+        """Return the timeout and the deadline after a failed attempt. Only a `Patience` grows."""
         if type(timeout_s) is not Patience:
             return timeout_s, deadline
         now = self._monotonic()
@@ -273,11 +264,10 @@ class Retrier:
         if has_cause(error, Cause.CROWDED_OUT) or (isinstance(error, Overloaded) and extra_s > 0):
             return timeout_s, deadline + now - sent_s
         if has_cause(error, Cause.SLOW_LINK):
-            if timeout_s < SLOW_LINK_S:  # Counted from the start, because this can recur.
-                return SLOW_LINK_S, started + SLOW_LINK_S
+            if timeout_s < SLOW_LINK_S:
+                return SLOW_LINK_S, now + SLOW_LINK_S
         elif timeout_s is SLOW_LINK_S:  # An outage must not be retried for that long.
-            # It remains a `Patience`, because the next attempt may find the link still slow.
-            call_s = Patience(self._session.default_timeout.call_s)
+            call_s = self._session.default_timeout.call_s
             return call_s, now + call_s
         if has_cause(error, Cause.TOO_LATE):
             # An equally short attempt would be rejected again, so allow twice the upload's time.

@@ -34,7 +34,6 @@ from dynamo_py.requests.coordinator.replicas.in_flight import InFlight
 from dynamo_py.storage.replica.roster.gate import PartitionGate
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import GetRecords
-from dynamo_py.wire.peer.ballots import AskPromise
 from dynamo_py.wire.peer.home import AdoptReplica, FenceReplica
 from dynamo_py.wire.peer.membership import GetTable, Table, TableEntry
 from dynamo_py.wire.peer.regions import RegionPuts
@@ -196,12 +195,7 @@ class Peers:
             asked = asked._replace(message=message)
         on_reply = partial(self._answered, asked, is_repeated)
         if bulk is None:
-            # A promise carries proposals, and counts however late it is. While the link makes
-            # progress, asking again would only add another copy of them to its queue.
-            until_s = math.inf if type(message) is AskPromise else 0.0
-            self._links.request(
-                address, message, wait_s=wait_s, on_reply=on_reply, node=node, until_s=until_s
-            )
+            self._links.request(address, message, wait_s=wait_s, on_reply=on_reply, node=node)
         else:
             bulk.request(message, _record_bytes(message), wait_s=wait_s, on_reply=on_reply)
 
