@@ -49,7 +49,8 @@ def test_whole_windows_of_keys_that_time_out_do_not_fail_other_keys_while_a_node
     Simulation(nodes=3, partitions=4).run(main)
 
 
-def test_get_many_reads_the_keys_that_have_spent_their_timeouts_on_one_failover():
+@pytest.mark.parametrize("seed", [1, 3, 24, 27, 31, 32])
+def test_get_many_reads_the_keys_that_have_spent_their_timeouts_on_one_failover(seed):
     values = dict.fromkeys(KEYS[:40], bytes(20_000))
 
     async def main(sim):
@@ -62,7 +63,7 @@ def test_get_many_reads_the_keys_that_have_spent_their_timeouts_on_one_failover(
         assert [each for each in found.values() if isinstance(each, DynamoError)] == []
         assert {key: each.one() for key, each in found.items()} == values
 
-    Simulation(nodes=3, partitions=8, seed=3).run(main)
+    Simulation(nodes=3, partitions=8, seed=seed).run(main)
 
 
 def test_keys_are_retried_although_only_a_hung_node_is_not_avoided(monkeypatch):
@@ -82,9 +83,12 @@ def test_keys_are_retried_although_only_a_hung_node_is_not_avoided(monkeypatch):
     Simulation(nodes=3, partitions=4).run(main)
 
 
-@pytest.mark.parametrize(("timeout_s", "retried"), [(None, [0, 2]), (5, [])])
-def test_retries_end_at_the_first_key_that_times_out_again_and_need_a_call_without_a_deadline(
-    timeout_s, retried
+@pytest.mark.parametrize(
+    ("timeout_s", "has_reply", "retried"),
+    [(None, False, [0, 1, 2]), (None, True, [0, 2, 2]), (5, True, [])],
+)
+def test_retries_end_at_a_key_that_times_out_again_and_need_a_call_without_a_deadline(
+    timeout_s, has_reply, retried
 ):
     late, calls = DeadlineExceeded("late"), []
 
@@ -97,7 +101,7 @@ def test_retries_end_at_the_first_key_that_times_out_again_and_need_a_call_witho
     async def main(sim):
         requests = sim.store.low_level.requests
         watch = OutageWatch(requests, Countdown(requests, timeout_s))
-        await watch.retry_in_turn({0: late, 1: 1, 2: late, 3: late}, call)
+        await watch.retry_in_turn({0: late, 1: 1 if has_reply else late, 2: late, 3: late}, call)
         assert calls == retried
 
     Simulation(nodes=1, partitions=4).run(main)

@@ -88,8 +88,9 @@ class OutageWatch:
     ) -> None:
         """Repeat ``call`` for one timed-out key of ``found`` at a time, and store its new result.
 
-        ``call`` must be safe to repeat. The first key that times out again ends the retries,
-        because a loop would have failed too. A call with a deadline retries nothing.
+        ``call`` must be safe to repeat. A key that times out again ends the retries, because a loop
+        would have failed too. If other keys have had replies, the retries get one more timeout. A
+        call with a deadline retries nothing.
         """
         keys = [key for key, each in found.items() if isinstance(each, _OUT_OF_TIME)]
         if not keys or type(each_s := self._left()) is not Patience:
@@ -97,8 +98,13 @@ class OutageWatch:
         # In an outage, a retry would only add a whole timeout to the call.
         if not await self._does_any_node_answer(PROMPT_SHARE * each_s):
             return
+        # On a slow link, the first retry can still wait behind the call's own abandoned attempts.
+        may_be_behind = len(keys) < len(found)
         for key in keys:
             found[key] = await self._result_of(call, key)
+            if may_be_behind and isinstance(found[key], _OUT_OF_TIME):
+                may_be_behind = False
+                found[key] = await self._result_of(call, key)
             if isinstance(found[key], _OUT_OF_TIME):
                 return
 
