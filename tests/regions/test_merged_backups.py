@@ -17,8 +17,10 @@ async def write_apart(sim, eu, us):
     """Cut the link, and write first in us and then in eu."""
     await eu.bucket("b").put("resolved", b"a")
     await eu.bucket("b").put("resolved", b"b")
+    await eu.bucket("b").put("renewed", b"1", ttl=3600)
     await caught_up(sim)
     sim.cut("us")
+    await us.bucket("b").overwrite("renewed", b"1")
     await us.bucket("b").overwrite("resolved", b"ab")
     await us.bucket("b").put("equal", b"1")
     for store, amount in ((us, 20), (eu, 3)):
@@ -26,6 +28,7 @@ async def write_apart(sim, eu, us):
         await store.bucket("b").counter("count").add(amount)
         await trio.sleep(1)
     await eu.bucket("b").put("resolved", b"c")
+    await eu.bucket("b").put("renewed", b"2")
     await eu.bucket("b").put("equal", b"1", ttl=3600)
 
 
@@ -79,5 +82,24 @@ async def test_a_merge_warns_if_it_cannot_order_two_backups(sim, eu, us, place, 
     await restore(place.child(order[0]), eu)
     await eu.bucket("b").expire("plain", 3600)
     await restore(place.child(order[1]), eu)
-    assert await eu.bucket("b").counter("count").value() == 23
+    assert await eu.bucket("b").counter("count").value() == {"old": 3, "new": 23}[order[1]]
     assert (UNORDERED in caplog.text) == ("old" in order)
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@in_two_regions
+async def test_a_later_tombstone_does_not_protect_a_value_that_a_backup_has(
+    sim, eu, us, place, is_restored
+):
+    bucket = eu.bucket("b")
+    await bucket.put("k", b"old")
+    await back_up(place.child("old"), eu)
+    stored = await (bucket.overwrite if is_restored else bucket.put)("k", b"new")
+    await back_up(place.child("new"), eu)
+    saved = await contents(eu)
+    if is_restored:
+        await restore(place.child("old"), eu, replaces=True)
+    await bucket.delete("k", context=stored)
+    assert (await bucket.get("k")).values == (b"old",)
+    await restore(place.child("new"), eu)
+    assert await contents(eu) == saved

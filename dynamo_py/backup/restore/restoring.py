@@ -59,7 +59,7 @@ from dynamo_py.errors import DynamoError, PermissionDenied
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client.backups import SavedKey, last_saved_expire
 from dynamo_py.wire.client.values import Scan, ScanPage
-from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.keys import named_key, routing_key
 
 ROWS_PER_STEP = 1024
 UNREADABLE_FILE = "unreadable"
@@ -70,7 +70,7 @@ FAILURES_MAX = 100
 
 UNORDERED = (
     "another backup that you have restored has the same newest write for some keys, but other"
-    " siblings, so the older backup may win: restore the newer one with --replace"
+    " siblings, so the order of the merges matters: merge the newer backup last"
 )
 
 log = get_logger("dynamo_py.backup.restore.restoring")
@@ -275,6 +275,8 @@ class Restoration:
         # Record all extra keys for deletion if the restore is exact. -1 records none.
         until = math.inf if self.is_exact else -1
         self._survey = await self._compare("compared", remember, saves_extra_until=until)
+        if self._survey.unordered and not self.replaces:
+            log.warning(UNORDERED, examples=", ".join(map(named_key, self._survey.unordered)))
         return self._survey
 
     async def _await_commits(self) -> None:
@@ -447,8 +449,6 @@ class Restoration:
         # The statuses of the keys to send.
         due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
         if not self.replaces:
-            if self._survey.unordered:
-                log.warning(UNORDERED, keys=self._survey.unordered)
             await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
             return
         # Keep values that were written after the survey, because the user has not agreed to replace

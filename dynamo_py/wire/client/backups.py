@@ -6,11 +6,10 @@ credentials, and restore users and keys.
 
 from __future__ import annotations
 
-import collections
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from dynamo_py.causality import Record, Sibling
+from dynamo_py.causality import Sibling
 from dynamo_py.causality.siblings import EXPIRY_FIELD, last_expire, stamp_in
 from dynamo_py.wire.messages import (
     RECENT_NODE,
@@ -122,21 +121,6 @@ def without_saved_stamp(value: SavedValue) -> SavedValue:
 def last_saved_expire(values: Iterable[SavedValue]) -> int:
     """Return the timestamp of the latest `expire` that ``values`` record, or 0 if there is none."""
     return last_expire(stamp_in(each.fields) for each in values)
-
-
-def has_unsaved_sibling(
-    record: Record, held: Iterable[bytes], saved: Iterable[bytes], *, held_at: int, saved_at: int
-) -> bool:
-    """Return whether a backup may have missed a value of ``record`` that is older than its own.
-
-    A sibling can arrive after the backup. ``held`` and ``saved`` identify the live values of both
-    sides, and ``held_at`` and ``saved_at`` are the original timestamps of their newest values.
-    """
-    if len(record.siblings) < 2 or held_at > saved_at:
-        return False
-    if held_at < saved_at:  # The backup's value may since have been deleted, or have expired.
-        return any(each.original_timestamp >= saved_at for each in record.siblings)
-    return not collections.Counter(held) <= collections.Counter(saved)
 
 
 class SavedKey(NamedTuple):

@@ -10,7 +10,7 @@ This module implements the rules of ``dyn-cli restore``:
 Writes are ordered by their hybrid logical clock timestamps. Version vectors cannot be used, because
 they are trimmed, and no longer show which writes a month-old record has seen. A restored value
 counts as written at its original time. If both sides have the same write, the later `expire`
-decides, unless `has_unsaved_sibling` makes the key newer. Without ``since``, the newer value also
+decides, unless `has_late_sibling` makes the key newer. Without ``since``, the newer value also
 takes the expiry time from an even later `expire` on the other side.
 
 A key is written in one step, with all its siblings, and only if no other client has written to it
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
+from operator import attrgetter
 
 import trio
 from msgspec.structs import replace
@@ -36,6 +37,7 @@ from dynamo_py.causality import (
     timestamp_at,
 )
 from dynamo_py.causality.field_merge import with_explicit_times
+from dynamo_py.causality.late_siblings import has_late_sibling
 from dynamo_py.causality.siblings import EXPIRY_FIELD, ExpiryStamp, is_expire_after, last_expire
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
@@ -63,7 +65,6 @@ from dynamo_py.wire.client.backups import (
     RestoreMany,
     SavedKey,
     SavedValue,
-    has_unsaved_sibling,
     last_saved_expire,
     saved_value,
     without_saved_stamp,
@@ -146,6 +147,8 @@ class Restorer:
             target = _merged(each, values, now_ms) if is_merge else each
             wanted = _unexpired(target.values, now_ms)
             status = _status_if_kept(target, wanted, record, values, message)
+            if status is None and is_merge and _has_late_sibling(each, record, values):
+                status = YOUNGER
             if status is None:
                 write = _write(target, wanted, record, message, now)
                 if is_merge and values:
@@ -261,14 +264,17 @@ def _status_if_kept(
         # from between the two times would win a later merge.
         needs_saved_time = held_times < saved_times and saved.timestamp < ORIGINAL_TIMESTAMP_END
         return None if needs_saved_time and not message.is_trial else SAME
-    contents = [each.value or b"" for each in values], [each.value for each in wanted]
-    has_more = has_unsaved_sibling(held, *contents, held_at=original, saved_at=saved.timestamp)
-    if (held_times > saved_times or has_more) and (message.is_trial or not since):
+    if held_times > saved_times and (message.is_trial or not since):
         return YOUNGER
     # With `since`, only a write after that time protects the key.
     if since > 0 and written > since:
         return YOUNGER
     return OLDER if message.is_trial else None
+
+
+def _has_late_sibling(saved: SavedKey, held: Record, values: Sequence[Sibling]) -> bool:
+    identify = attrgetter("value", "expires_ms")
+    return has_late_sibling(held, values, identify, map(identify, saved.values), saved.timestamp)
 
 
 def _write(
