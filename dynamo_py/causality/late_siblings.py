@@ -7,27 +7,35 @@ For example, region A adds 20 to a counter, and region B then adds 3 and takes a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
-from dynamo_py.causality.siblings import Record, Sibling
+from dynamo_py.causality.siblings import Record, Sibling, last_expire
 from dynamo_py.causality.write_ids import original_timestamp_of
+
+Identity = tuple[bytes, int]
+"""A value or its digest, and its expiry time."""
 
 
 def has_late_sibling(
     record: Record,
     values: Sequence[Sibling],
-    identify: Callable[[Sibling], Hashable],
-    saved: Iterable[Hashable],
-    saved_at: int,
+    identify: Callable[[Sibling], Identity],
+    saved: Iterable[Identity],
+    saved_times: tuple[int, int],
 ) -> bool:
     """Return whether a merge must keep ``record``, although none of its live ``values`` is newer.
 
-    ``saved`` identifies the backup's values as ``identify`` does, and ``saved_at`` is their time.
+    ``saved_times`` are the timestamps of the backup's newest write and of its last `expire`.
     """
+    saved_at, saved_expire = saved_times
     if len(record.siblings) < 2 or any(each.original_timestamp > saved_at for each in values):
         return False
-    # The backup's newest write may since have been deleted, or have expired.
-    has_that_write = any(each.original_timestamp >= saved_at for each in record.siblings)
+    # The backup's newest write may since have expired, or have been deleted or restored over.
+    if record.timestamp() < saved_at:
+        return False
     # A restored value needs no protection, because another backup has it.
     written = [identify(each) for each in values if not original_timestamp_of(each.write_id)]
-    return has_that_write and not Counter(written) <= Counter(saved)
+    if saved_expire or last_expire(each.original_stamp for each in values):
+        # Another expiry time is then no sign of another write.
+        return not Counter(data for data, _ in written) <= Counter(data for data, _ in saved)
+    return not Counter(written) <= Counter(saved)

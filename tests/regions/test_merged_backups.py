@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from backups import back_up, restoration, restore
+from dynamo_py.backup.format import Scope
 from dynamo_py.backup.restore import comparing
 from dynamo_py.backup.restore.restoring import UNORDERED
 from simulated_regions import caught_up, in_regions
@@ -103,3 +104,31 @@ async def test_a_later_tombstone_does_not_protect_a_value_that_a_backup_has(
     assert (await bucket.get("k")).values == (b"old",)
     await restore(place.child("new"), eu)
     assert await contents(eu) == saved
+
+
+@in_two_regions
+async def test_a_late_sibling_survives_the_merges_of_an_older_and_a_newer_backup(
+    sim, eu, us, place
+):
+    counter = eu.bucket("b").counter("count")
+    await counter.add(100)
+    await back_up(place.child("old"), eu)
+    await write_apart(sim, eu, us)
+    await back_up(place.child("new"), eu)
+    await eu.bucket("b").delete("count")
+    await restore(place.child("old"), eu)
+    await heal(sim)
+    await restore(place.child("new"), eu)
+    assert await counter.value() == 120
+
+
+@in_two_regions
+async def test_a_merge_gives_siblings_the_later_expiry_time_of_the_backup(sim, eu, us, place):
+    for value in (b"a", b"b"):
+        await eu.bucket("b").put("k", value, ttl=600)
+    await caught_up(sim)
+    sim.cut("us")
+    await eu.bucket("b").expire("k", None)
+    await back_up(place, eu)
+    await restore(place, us, Scope(buckets=("b",)))
+    assert await us.bucket("b").ttl("k") is None

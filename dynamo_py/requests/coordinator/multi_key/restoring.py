@@ -274,7 +274,8 @@ def _status_if_kept(
 
 def _has_late_sibling(saved: SavedKey, held: Record, values: Sequence[Sibling]) -> bool:
     identify = attrgetter("value", "expires_ms")
-    return has_late_sibling(held, values, identify, map(identify, saved.values), saved.timestamp)
+    times = saved.timestamp, last_saved_expire(saved.values)
+    return has_late_sibling(held, values, identify, map(identify, saved.values), times)
 
 
 def _write(
