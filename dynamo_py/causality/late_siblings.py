@@ -33,9 +33,16 @@ def has_late_sibling(
     # The backup's newest write may since have expired, or have been deleted or restored over.
     if record.timestamp() < saved_at:
         return False
+    # After an `expire`, another expiry time is no sign of another write.
+    has_expire = saved_expire or last_expire(each.original_stamp for each in values)
+
+    def count(identities: Iterable[Identity]) -> Counter[Identity]:
+        return Counter((data, 0 if has_expire else expires_ms) for data, expires_ms in identities)
+
     # A restored value needs no protection, because another backup has it.
-    written = [identify(each) for each in values if not original_timestamp_of(each.write_id)]
-    if saved_expire or last_expire(each.original_stamp for each in values):
-        # Another expiry time is then no sign of another write.
-        return not Counter(data for data, _ in written) <= Counter(data for data, _ in saved)
-    return not Counter(written) <= Counter(saved)
+    written = [each for each in values if not original_timestamp_of(each.write_id)]
+    # The backup may have a CRDT version from before a concurrent delete has reduced it.
+    dots = {each.dot for each in written}
+    stored = [each for each in record.siblings if each.dot in dots]
+    known = count(saved)
+    return not any(count(map(identify, form)) <= known for form in (written, stored))
