@@ -22,6 +22,7 @@ from dynamo_py.causality import EMPTY, Sibling, decode_record
 from dynamo_py.causality.field_merge import with_explicit_times
 from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import EXPIRY_FIELD
+from dynamo_py.causality.visibility import oldest_first
 from dynamo_py.client.problems.undone_deletes import suspect_kind, warn_of_undone_delete
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import UNREADABLE, WrongState
@@ -388,7 +389,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
             sibling.expires_ms,
             {name: data_of(content) for name, content in _saved_fields(sibling).items()},
         )
-        for sibling in with_explicit_times(saved)
+        for sibling in with_explicit_times(oldest_first(saved))
     ]
     return BackupRow(bucket.decode(), data_of(key), values)
 

@@ -12,11 +12,12 @@ feed, backups and restores all call that function, so they cannot disagree. It a
    rule does not apply to a key with a counter, set or map, whose concurrent changes must all count.
 5. A version of a counter, set or map loses the contents that a concurrent delete has seen
    (`dynamo_py.causality.resets`).
+6. Among values, a restored value has the age of its original write. Against a delete, it is new.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 
 from msgspec.structs import replace
@@ -41,6 +42,10 @@ def visible_values(record: Record, now_ms: int, is_last_write_wins: bool) -> tup
     values = live_values(record, now_ms)
     if not is_last_write_wins or any(map(data_type_of, values)):
         return values
+    if values:  # A restored value competes only if no other value is newer than its original.
+        newest = values[-1].original_timestamp
+        rivals = (s for s in siblings if s.original_timestamp >= min(s.timestamp, newest))
+        record = replace(record, siblings=tuple(rivals))
     winner = record.winner(now_ms)
     return () if winner is None else (winner,)
 
@@ -51,13 +56,18 @@ def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
         return record.values(now_ms)
     if (siblings := reconciled(record.siblings)) is not record.siblings:
         record = replace(record, siblings=siblings)
-    values = record.values(now_ms)
+    values = oldest_first(record.values(now_ms))
     # Apply rules 2 and 3 to each CRDT type. The empty type stands for plain values.
     for data_type in set(map(data_type_of, values)) - {""}:
         versions = _versions(record, data_type)
         if len(versions) > 1 and any(each.expires_ms for each in versions):
             values = _without_expired_versions(values, versions)
     return values
+
+
+def oldest_first(values: Iterable[Sibling]) -> tuple[Sibling, ...]:
+    """Apply rule 6 to ``values``, which are in the order of their record."""
+    return tuple(sorted(values, key=lambda each: each.original_timestamp))
 
 
 def current_state(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from backups import back_up, restoration, restore
+from backups import back_up, restoration, restore, survey
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.restore import comparing
 from dynamo_py.backup.restore.restoring import UNORDERED
@@ -132,3 +132,41 @@ async def test_a_merge_gives_siblings_the_later_expiry_time_of_the_backup(sim, e
     await back_up(place, eu)
     await restore(place, us, Scope(buckets=("b",)))
     assert await us.bucket("b").ttl("k") is None
+
+
+@in_two_regions
+async def test_a_merge_restores_the_part_of_a_counter_that_a_delete_has_removed(sim, eu, us, place):
+    counter = us.bucket("b").counter("count")
+    await counter.add(1000)
+    await caught_up(sim)
+    sim.cut("us")
+    await counter.add(20)
+    await back_up(place, us)
+    await eu.bucket("b").delete("count")
+    await heal(sim)
+    assert await counter.value() == 20
+    await restore(place, us)
+    assert await counter.value() == 1020
+
+
+@pytest.mark.parametrize(("late", "winners"), [(b"new", (b"new",)), (None, (b"old",))])
+@in_two_regions
+async def test_a_restored_value_loses_to_a_newer_concurrent_value_but_not_to_an_earlier_delete(
+    sim, eu, us, place, late, winners
+):
+    await eu.admin.set_bucket("b", resolver="last_write_wins")
+    await eu.bucket("b").put("k", b"old")
+    await back_up(place.child("old"), eu)
+    await caught_up(sim)
+    sim.cut("us")
+    await (us.bucket("b").overwrite("k", late) if late else us.bucket("b").delete("k"))
+    await eu.bucket("b").delete("k")
+    await trio.sleep(1)
+    await restore(place.child("old"), eu)
+    await heal(sim)
+    assert (await us.bucket("b").get("k")).values == winners
+    await back_up(place.child("raced"), eu)
+    assert await survey(place.child("raced"), eu) == {comparing.KeyStatus.SAME: 1}
+    await eu.bucket("b").delete("k")
+    await restore(place.child("raced"), eu)
+    assert (await eu.bucket("b").get("k")).values == winners
