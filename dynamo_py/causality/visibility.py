@@ -42,12 +42,12 @@ def visible_values(record: Record, now_ms: int, is_last_write_wins: bool) -> tup
     values = live_values(record, now_ms)
     if not is_last_write_wins or any(map(data_type_of, values)):
         return values
-    if values:  # A restored value competes only if no other value is newer than its original.
-        newest = values[-1].original_timestamp
-        rivals = (s for s in siblings if s.original_timestamp >= min(s.timestamp, newest))
-        record = replace(record, siblings=tuple(rivals))
-    winner = record.winner(now_ms)
-    return () if winner is None else (winner,)
+    newest = record.winner(0)  # At time 0, no value has expired.
+    if newest is None:
+        return ()
+    if newest.original_timestamp != newest.timestamp:  # Rule 6.
+        newest = oldest_first(record.values(0))[-1]
+    return tuple(each for each in values if each.write_id == newest.write_id)[:1]
 
 
 def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:

@@ -1,4 +1,4 @@
-"""Expired versions of counters, sets and maps, on replicas whose messages are late."""
+"""The values that readers see: expired versions of CRDTs, and restored values beside others."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from dynamo_py.causality.data_types import (
     merged_state,
 )
 from dynamo_py.causality.visibility import live_values, visible_values
+from dynamo_py.causality.write_ids import restored_write_id
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import WrongState
 from dynamo_py.storage.replica.data_types import (
@@ -174,3 +175,25 @@ def test_a_change_adds_to_exactly_the_members_that_a_reader_sees_and_replicas_co
             records[at] = held.merge(chance.choice(records))
     final = merge_all(records * 2)
     assert all(final.merge(each) == each.merge(final) == final for each in records)
+
+
+@pytest.mark.parametrize(
+    ("others", "visible"),
+    [
+        ([(5, b"older", 0)], [b"restored"]),
+        ([(20, b"newer", 0)], [b"newer"]),
+        ([(20, b"expired", 1)], []),
+        ([(20, None, 0)], [b"restored"]),
+        ([(20, b"newer", 0), (30, None, 0)], [b"newer"]),
+        ([(20, b"newer", 0), (50, None, 0)], []),
+    ],
+)
+def test_a_restored_value_is_old_among_values_but_new_against_deletes(others, visible):
+    writes = [(at, value, bytes([255, at]) * 8, ends_ms) for at, value, ends_ms in others]
+    record = EMPTY
+    for actor, (at, value, write_id, ends_ms) in enumerate(
+        [*writes, (40, b"restored", restored_write_id(10, nonce=1), 0)], 1
+    ):
+        sibling = Sibling(Dot(actor, 0, 1), value, at, write_id, expires_ms=ends_ms)
+        record = record.update(NOTHING_SEEN, sibling)
+    assert [each.value for each in visible_values(record, 10, True)] == visible
