@@ -348,6 +348,24 @@ async def test_a_target_that_is_no_primary_any_more_is_replaced_by_the_current_p
     }
 
 
+@pytest.mark.parametrize("has_tokens", [False, True])
+async def test_a_hint_that_is_kept_after_its_targets_removal_goes_to_the_current_primaries(
+    start, node_id, has_tokens, autojump_clock
+):
+    found = start(OWNERS if has_tokens else [3, 2, 3, 0])
+    found.home.see(removed=1)
+    found.run()
+    await trio.sleep(1)
+    found.keep(node_id(1))
+    if has_tokens:
+        await trio.sleep(1)
+        found.home.give([3, 2, 3, 0], version=2)
+        found.home.see(removed=1)
+        found.delivery.on_placement()
+    await found.wait_empty()
+    assert {node for node, _ in found.targets.asked} == {node_id(2), node_id(3)}
+
+
 async def test_refused_new_targets_do_not_end_the_deliveries(
     start, node_id, monkeypatch, autojump_clock
 ):

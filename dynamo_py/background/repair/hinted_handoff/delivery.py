@@ -1,8 +1,8 @@
 """Delivers the hints that this node stores, as soon as their target nodes are up.
 
 A hint is a write that this node stores on behalf of a primary, the hint's *target*. Each target
-that is up has its own task, which works in rounds. A round reads the target's hints in order of
-partition and key, and sends each hint as a `HandOff`. The reply decides what happens next:
+that is up or removed has its own task, which works in rounds. A round reads the target's hints in
+order of partition and key, and sends each hint as a `HandOff`. The reply decides what happens next:
 
 - `Done` means that the target has the record on disk. The target is removed from the hint, unless
   the hint has received a newer record since it was sent.
@@ -131,13 +131,18 @@ class HintDelivery:
                         self._is_retargeting = True
                         nursery.start_soon(self._retarget_all)
                     for node in self._hints.targets():
-                        if node not in self._running and self._view().is_up(node):
+                        if node not in self._running and self._is_due(node):
                             self._running.add(node)
                             nursery.start_soon(self._deliver, self._target(node))
                     await self._work.wait()
         finally:
             self._running.clear()
             self._is_retargeting = False
+
+    def _is_due(self, node: bytes) -> bool:
+        """Return whether the hints for ``node`` can be delivered, or need other targets."""
+        # A put that began before a removal can store its hint after the last change of the table.
+        return self._view().is_up(node) or self._view().members.is_removed(node)
 
     def _target(self, node: bytes) -> _Target:
         return self._targets.setdefault(node, _Target(node))
@@ -175,7 +180,7 @@ class HintDelivery:
         log.info("hinted handoff started", node=self._name(target), hints=self._hints_left(target))
         backoff = Backoff(PAUSE_FIRST_S, PAUSE_MAX_S)
         try:
-            while self._hints_left(target) and self._view().is_up(target.node):
+            while self._hints_left(target) and self._is_due(target.node):
                 confirmed = target.confirmed
                 target.failures_in_row = 0
                 await self._send_round(target)
@@ -228,13 +233,13 @@ class HintDelivery:
                 await self._throttle.permit()
 
     def _may_continue(self, target: _Target) -> bool:
-        return target.failures_in_row < FAILURES_MAX and self._view().is_up(target.node)
+        return target.failures_in_row < FAILURES_MAX and self._is_due(target.node)
 
     def _send(self, target: _Target, partition: int, key: bytes, record: bytes) -> None:
         """Send one hint. If its target is no longer a primary, have the target replaced instead."""
         view = self._view()
         route = view.route(partition)
-        if target.node not in route.primaries:
+        if target.node not in route.primaries or view.members.is_removed(target.node):
             self._is_retargeting_due = True
             self._work.set()
             return
