@@ -422,6 +422,10 @@ class Host:
             # Ignore an error during a crash, because the crash caused it.
             if not self._process.cancel_called:
                 self._record_exit(error)
+        except ExceptionGroup as group:
+            # A crash during the node's own exit leaves the exit's error in a group.
+            if group.split(DynamoError)[1] or not self._process.cancel_called:
+                raise
         finally:
             files.close()
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from dynamo_py.cluster.joining.second_cluster import SecondCluster
 from dynamo_py.errors import DiskFull, DynamoError, NodeRemoved
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines.engine import SimulatedEngine
@@ -210,6 +211,35 @@ def test_a_process_that_ends_by_itself_is_restarted_until_it_runs():
         await sim.wait_converged()
         assert host.exit_error is None
         assert len(sim.nodes) == 3
+
+    simulate(main)
+
+
+def test_a_process_can_crash_while_it_exits_with_an_error(monkeypatch):
+    async def main(sim):
+        host, has_failed, is_crashed = sim.host(2), trio.Event(), trio.Event()
+
+        async def fail(_):
+            if not has_failed.is_set():
+                has_failed.set()
+                raise DiskFull("the node exits")
+
+        async def stop_slowly(*_):
+            with trio.CancelScope(shield=True):
+                await is_crashed.wait()
+            await trio.lowlevel.checkpoint()
+
+        monkeypatch.setattr(SecondCluster, "run", fail)
+        monkeypatch.setattr(SecondCluster, "watch_strangers", stop_slowly)
+        host.crash()
+        host.start()
+        await has_failed.wait()
+        await trio.sleep(0.01)
+        host.crash()
+        is_crashed.set()
+        host.start()
+        await sim.wait_converged()
+        assert (host.exit_error, len(sim.nodes)) == (None, 3)
 
     simulate(main)
 
