@@ -12,7 +12,8 @@ feed, backups and restores all call that function, so they cannot disagree. It a
    rule does not apply to a key with a counter, set or map, whose concurrent changes must all count.
 5. A version of a counter, set or map loses the contents that a concurrent delete has seen
    (`dynamo_py.causality.resets`).
-6. Among values, a restored value has the age of its original write. Against a delete, it is new.
+6. A restored value is compared with other values by the time of its original write, but with
+   deletes by the time of the restore.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
 
 
 def oldest_first(values: Iterable[Sibling]) -> tuple[Sibling, ...]:
-    """Apply rule 6 to ``values``, which are in the order of their record."""
+    """Sort ``values`` by the time of their original writes. Equal times keep their order."""
     return tuple(sorted(values, key=lambda each: each.original_timestamp))
 
 

@@ -34,7 +34,7 @@ from dynamo_py.wire.peer.replicas import (
 )
 
 SKIPPED_S = 5.0
-"""Maximum time for which writes do not wait for a second machine's node that was too late."""
+"""Maximum time for which writes skip the wait for a node after its vote has timed out."""
 
 
 class RoundContext(NamedTuple):
@@ -45,7 +45,8 @@ class RoundContext(NamedTuple):
     lagging: set[bytes]
     """The nodes that were too slow for their last round. Reads ask them last."""
     skipped_until_s: dict[bytes, float]
-    """The nodes for which a `TwoMachineRound` has waited in vain, and that have not voted since."""
+    """For each node whose vote has timed out in a `TwoMachineRound`, the time at which later rounds
+    wait for that node again. Its next vote removes the entry."""
     wall_ms: Callable[[], int]
 
 
