@@ -381,7 +381,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
     if kind := suspect_kind(held, now_ms=0):
         warn_of_undone_delete(key, kind)
     # The row has no resets, so apply them now. At time 0, no value has expired.
-    saved = msgspec.structs.replace(held, siblings=reconciled(held.siblings)).values(0)
+    saved = oldest_first(msgspec.structs.replace(held, siblings=reconciled(held.siblings)), 0)
     values = [
         Value(
             data_of(sibling.value or b""),
@@ -389,7 +389,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
             sibling.expires_ms,
             {name: data_of(content) for name, content in _saved_fields(sibling).items()},
         )
-        for sibling in with_explicit_times(oldest_first(saved))
+        for sibling in with_explicit_times(saved)
     ]
     return BackupRow(bucket.decode(), data_of(key), values)
 

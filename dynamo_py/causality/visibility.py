@@ -13,12 +13,12 @@ feed, backups and restores all call that function, so they cannot disagree. It a
 5. A version of a counter, set or map loses the contents that a concurrent delete has seen
    (`dynamo_py.causality.resets`).
 6. A restored value is compared with other values by the time of its original write, but with
-   deletes by the time of the restore.
+   deletes by the time of the restore. It also beats the values that an earlier delete has beaten.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import reduce
 
 from msgspec.structs import replace
@@ -47,7 +47,7 @@ def visible_values(record: Record, now_ms: int, is_last_write_wins: bool) -> tup
     if newest is None:
         return ()
     if newest.original_timestamp != newest.timestamp:  # Rule 6.
-        newest = oldest_first(record.values(0))[-1]
+        newest = oldest_first(record, 0)[-1]
     return tuple(each for each in values if each.write_id == newest.write_id)[:1]
 
 
@@ -57,7 +57,7 @@ def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
         return record.values(now_ms)
     if (siblings := reconciled(record.siblings)) is not record.siblings:
         record = replace(record, siblings=siblings)
-    values = oldest_first(record.values(now_ms))
+    values = oldest_first(record, now_ms)
     # Apply rules 2 and 3 to each CRDT type. The empty type stands for plain values.
     for data_type in set(map(data_type_of, values)) - {""}:
         versions = _versions(record, data_type)
@@ -66,9 +66,14 @@ def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
     return values
 
 
-def oldest_first(values: Iterable[Sibling]) -> tuple[Sibling, ...]:
-    """Sort ``values`` by the time of their original writes. Equal times keep their order."""
-    return tuple(sorted(values, key=lambda each: each.original_timestamp))
+def oldest_first(record: Record, now_ms: int) -> tuple[Sibling, ...]:
+    """Return the unexpired values of ``record`` in the order of rule 6."""
+    deleted_at = max((each.timestamp for each in record.siblings if each.value is None), default=0)
+
+    def age(value: Sibling) -> int:
+        return min(value.timestamp, max(value.original_timestamp, deleted_at))
+
+    return tuple(sorted(record.values(now_ms), key=age))
 
 
 def current_state(

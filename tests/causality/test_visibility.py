@@ -184,7 +184,9 @@ def test_a_change_adds_to_exactly_the_members_that_a_reader_sees_and_replicas_co
         ([(20, b"newer", 0)], [b"newer"]),
         ([(20, b"expired", 1)], []),
         ([(20, None, 0)], [b"restored"]),
-        ([(20, b"newer", 0), (30, None, 0)], [b"newer"]),
+        ([(20, b"deleted", 0), (30, None, 0)], [b"restored"]),
+        ([(20, b"expired", 1), (30, None, 0)], [b"restored"]),
+        ([(20, None, 0), (30, b"newer", 0)], [b"newer"]),
         ([(20, b"newer", 0), (50, None, 0)], []),
     ],
 )
