@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from pathlib import Path
 from shutil import copytree
@@ -281,6 +282,9 @@ async def test_older_values_are_replaced(make_cluster, tmp_path):
     await older.start("m1", data_dir=str(tmp_path / "older"))
     async with cluster.store_at("n1") as store, older.store_at("m1") as other:
         await other.bucket("plain").put("key", b"old")
+        # Two clusters do not order the writes of one millisecond.
+        old_ms = time.time_ns() // 10**6
+        await cluster.wait_for(lambda: time.time_ns() // 10**6 > old_ms)
         await store.bucket("plain").put("key", b"new")
         await back_up(place, store)
         assert await survey(place, other) == {KeyStatus.OLDER: 1}
