@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import time
 from contextlib import ExitStack, closing, suppress
@@ -16,15 +15,10 @@ from dyn_cli.files.redis import values as redis_values
 from dyn_cli.files.redis.link import RedisLink
 from dyn_cli.files.redis.server import RedisServer
 from dyn_cli.framework.failures import Refused
+from ports import free_ports
 
 SLOT_RANGES = ((0, 5460), (5461, 10922), (10923, 16383))
 KEYS = {b"key %d" % number for number in range(120)}
-
-
-def unused_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def wait_until(condition):
@@ -39,9 +33,13 @@ def wait_until(condition):
 
 class Valkey:
     def __init__(self, directory, *options):
-        self.port = unused_port()
+        # The kernel could give a port of its own choice to another test before the server binds it.
+        self._reservation = ExitStack()
+        self.port = free_ports(1, self._reservation)
+        self.bus_port = self.port + 1
         self._command = [get_binary_path(), "--bind", "127.0.0.1", "--port", str(self.port)]
         self._command += ["--dir", directory, "--save", "", *options]
+        self._command += ["--cluster-port", str(self.bus_port)]
         self.client = redis.Redis("127.0.0.1", self.port, retry=None)
         self.run = self.client.execute_command
         self.start()
@@ -54,6 +52,7 @@ class Valkey:
         self.client.close()
         self._process.kill()
         self._process.wait()
+        self._reservation.close()
 
     def source(self, rules=""):
         """Return a reader; with ``rules``, as a user who has those ACL rules."""
@@ -77,14 +76,13 @@ def valkey(tmp_path):
 def shards(tmp_path_factory):
     """Three shards that hold `KEYS`, in the order in which they are read."""
     with ExitStack() as stack:
-        servers, buses = [], [unused_port() for _ in SLOT_RANGES]
-        for bus, slots in zip(buses, SLOT_RANGES, strict=True):
-            options = f"--cluster-enabled yes --cluster-port {bus}".split()
-            server = Valkey(tmp_path_factory.mktemp("shard"), *options)
+        servers = []
+        for slots in SLOT_RANGES:
+            server = Valkey(tmp_path_factory.mktemp("shard"), "--cluster-enabled", "yes")
             stack.callback(server.close)
             server.run("CLUSTER", "ADDSLOTSRANGE", *slots)
-            for other, other_bus in zip(servers, buses, strict=False):
-                server.run("CLUSTER", "MEET", "127.0.0.1", other.port, other_bus)
+            for other in servers:
+                server.run("CLUSTER", "MEET", "127.0.0.1", other.port, other.bus_port)
             servers.append(server)
         wait_until(lambda: all(b"state:ok" in each.run("CLUSTER", "INFO") for each in servers))
         with redis.RedisCluster("127.0.0.1", servers[0].port) as cluster:
