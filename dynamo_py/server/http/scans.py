@@ -40,8 +40,8 @@ from dynamo_py.server.http.riak.standard_json import standard_json
 from dynamo_py.server.http.serving.node_api import NodeApi
 from dynamo_py.server.http.serving.parameters import is_true, timeout_s_of, whole_number
 from dynamo_py.wire.client.buckets import BucketProperties
-from dynamo_py.wire.client.finding import Find
-from dynamo_py.wire.client.values import Fetched
+from dynamo_py.wire.client.finding import Find, FoundPage
+from dynamo_py.wire.client.values import Fetched, ScanPage
 from dynamo_py.wire.costly_cbor import is_cheap_to_display
 from dynamo_py.wire.messages import Message
 
@@ -58,7 +58,7 @@ class _LocalRequester:
 
     def __init__(self, node: NodeApi, request: HttpRequest) -> None:
         self._node = node
-        self._user = request.user
+        self._request = request
         self._wait_s = timeout_s_of(request.query, PAGE_S)
         self.partitions = view_of(node).ring.partitions
         # 0 tells the node that no ring was used to choose it.
@@ -68,9 +68,11 @@ class _LocalRequester:
         self.monotonic = node.environment.clock.monotonic
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        reply = AwaitedReply()
-        self._node.take_request(message, timeout_s=self._wait_s, user=self._user, on_reply=reply)
-        return await reply.wait()
+        reply, user = AwaitedReply(), self._request.user
+        self._node.take_request(message, timeout_s=self._wait_s, user=user, on_reply=reply)
+        answer = await reply.wait()
+        self._request.is_degraded |= isinstance(answer, ScanPage | FoundPage) and answer.degraded
+        return answer
 
     async def in_parallel(self, task: Task, count: int) -> None:
         await in_parallel(task, count)

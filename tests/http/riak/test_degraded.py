@@ -1,4 +1,4 @@
-"""A degraded HTTP request leaves a warning, in the response or in the node's log."""
+"""A degraded HTTP request leaves a warning, in the response and in the node's log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from msgspec.structs import replace
 from dynamo_py.client.problems import degraded
 from dynamo_py.node.node import Node
 from dynamo_py.wire.client.buckets import KeyCounts
+from dynamo_py.wire.client.finding import FoundPage
 from dynamo_py.wire.client.values import Fetched, ScanPage, Stored
+
+HEADER = "X-Dynamo-Degraded"
 
 
 @pytest.fixture
@@ -22,7 +25,7 @@ def lines(node, monkeypatch):
         def degrade(reply):
             if isinstance(reply, KeyCounts):
                 reply = replace(reply, complete=False)
-            elif isinstance(reply, Fetched | ScanPage | Stored):
+            elif isinstance(reply, Fetched | FoundPage | ScanPage | Stored):
                 reply = replace(reply, degraded=True)
             on_reply(reply)
 
@@ -42,17 +45,26 @@ def lines(node, monkeypatch):
         ("/buckets/b/counters/k", "HTTP read"),
         ("/buckets/b/keys?keys=true", "HTTP list"),
         ("/buckets?buckets=true", "HTTP list"),
+        ("/buckets/b/index/city_bin/Oslo", "HTTP list"),
+        ("/buckets/b/count", "count"),
     ],
 )
-def test_the_node_logs_a_degraded_read(ask, lines, path, result):
-    ask("GET", path)
+def test_a_degraded_read_is_marked_and_logged(ask, lines, path, result):
+    assert ask("GET", path)[0].getheader(HEADER) == "true"
     assert set(lines) == {result}
 
 
 @pytest.mark.parametrize("path", ["/buckets/b/keys/k", "/buckets/b/counters/n?returnvalue=true"])
-def test_the_node_logs_a_degraded_write(ask, lines, path):
-    assert ask("POST", path, b"1", Content_Type="text/plain")[0].status < 300
+def test_a_degraded_write_is_marked_and_logged(ask, lines, path):
+    response, _ = ask("POST", path, b"1", Content_Type="text/plain")
+    assert response.status < 300
+    assert response.getheader(HEADER) == "true"
     assert "HTTP write" in lines
+
+
+def test_a_healthy_response_is_not_marked(ask):
+    for path in ("/buckets/b/keys/k", "/buckets/b/keys?keys=true", "/buckets/b/count"):
+        assert ask("GET", path)[0].getheader(HEADER) is None
 
 
 def test_a_degraded_scan_has_a_warning(ask, lines):

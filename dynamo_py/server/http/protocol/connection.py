@@ -354,6 +354,8 @@ class HttpConnection:
         """Encode a response's status line and headers. ``length`` is None for a streamed body."""
         request_id = current.request.id
         further = f"X-Request-Id: {request_id}\r\n" if request_id else ""
+        if current.request.is_degraded:
+            further += "X-Dynamo-Degraded: true\r\n"
         if length is None and current.takes_chunks:
             further += "Transfer-Encoding: chunked\r\n"
         if current.is_last or (length is None and not current.takes_chunks):

@@ -49,6 +49,8 @@ class HttpRequest(msgspec.Struct, eq=False):
     """The login of ``user``. A long response uses it to detect that the credential is revoked."""
     has_changed_state: bool = False
     """Whether the handler has applied a change, so that a later error is not ``not_applied``."""
+    is_degraded: bool = False
+    """Whether a result has been degraded. The response then has ``X-Dynamo-Degraded``."""
 
 
 class HttpResponse(msgspec.Struct, eq=False):

@@ -152,6 +152,8 @@ class Indexes(Lists):
             asked = search.find_request(start)
             self.node.take_request(asked, timeout_s=wait_s, user=request.user, on_reply=reply)
             page = expected(FoundPage, await reply.wait(), asked)
+            if page.degraded:
+                self.report_degraded(request, "HTTP list", asked.bucket)
             yield search.entries_in(page)
             start = page.next_start
             # Stop once there are enough results. Entries with the same truncated term are ordered

@@ -8,7 +8,6 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.routing.requests import expected
 from dynamo_py.client.scans.arcs import ArcQueue, advance_of
 from dynamo_py.errors import DynamoError
@@ -164,7 +163,7 @@ class Lists(Resource):
                 assert isinstance(page, ScanPage | KeyCounts)
                 if page.degraded if isinstance(page, ScanPage) else not page.complete:
                     prefix = asked.prefix if isinstance(asked, Scan) else b""
-                    log_degraded("HTTP list", prefix, self.node.environment.clock.monotonic())
+                    self.report_degraded(request, "HTTP list", prefix)
                 # Use the `next_start` of `found_in`, which may end a partition early.
                 waiting.put_back(arc, start, advance_of(page)._replace(next_start=next_start))
             yield items

@@ -12,7 +12,6 @@ import trio
 from dynamo_py.causality import decode_context, decode_outline
 from dynamo_py.causality.data_types import has_data_type
 from dynamo_py.causality.field_changes import with_baseline
-from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.problems.undone_deletes import log_undone_delete
 from dynamo_py.client.results import plain_context
 from dynamo_py.client.updates.backoff import pause_s_max
@@ -137,7 +136,7 @@ class Objects(Resource):
         try:
             assert isinstance(reply, Fetched), "the answer to a get"
             if reply.degraded:
-                log_degraded("HTTP read", key, self.node.environment.clock.monotonic())
+                self.report_degraded(request, "HTTP read", key)
             response = self._found(key, reply).response(request, up)
         # Raising here would affect the other requests in the same batch.
         except Exception as error:

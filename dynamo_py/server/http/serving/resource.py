@@ -133,15 +133,20 @@ class Resource:
         answer = await reply.wait()
         # If a later step of this request fails, its error must not claim that nothing was applied.
         request.has_changed_state |= changes_state(message)
-        # Riak's API has no place for this flag.
         if (
             isinstance(message, Get | Put)
             and isinstance(answer, Fetched | Stored)
             and answer.degraded
         ):
             result = "HTTP read" if isinstance(message, Get) else "HTTP write"
-            log_degraded(result, message.key, self.node.environment.clock.monotonic())
+            self.report_degraded(request, result, message.key)
         return expected(kind, answer, message)
+
+    def report_degraded(self, request: HttpRequest, result: str, key: bytes) -> None:
+        """Mark the response to ``request`` as degraded, and log the kind of ``result``."""
+        request.is_degraded = True
+        # Riak's clients ignore the header, and a streamed response may have sent its headers.
+        log_degraded(result, key, self.node.environment.clock.monotonic())
 
     async def decode(self, request: HttpRequest, work: Callable[[], T]) -> T:
         """Run ``work``, which decodes the request's body, in a thread if the body is large."""
