@@ -38,6 +38,27 @@ async def test_a_feed_shows_remote_writes_when_they_arrive(sim, eu, us):
     assert ("far", b"v") in changes
 
 
+@in_regions(SMALL, replicas=1)
+async def test_a_feed_shows_that_a_remote_delete_has_reduced_a_counter(sim, eu, us):
+    counter, seen = us.bucket("b").counter("k"), []
+
+    async def follow():
+        async for change in us.bucket("b").changes():
+            seen.extend(change.values)
+
+    await counter.add(1000)
+    await caught_up(sim)
+    sim.cut("us")
+    await eu.bucket("b").delete("k")
+    await counter.add(20)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(follow)
+        await eventually(lambda: seen == [1020])
+        sim.heal()
+        await eventually(lambda: seen == [1020, 20])
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.slow
 @in_regions(SMALL, replicas=1)
 async def test_a_cursor_is_valid_only_in_its_own_region(sim, eu, us):

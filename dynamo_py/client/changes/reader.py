@@ -24,7 +24,7 @@ import mmh3
 import msgspec
 
 from dynamo_py.causality import EMPTY, decode_record
-from dynamo_py.causality.visibility import visible_values
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
 from dynamo_py.client.results import named_prefix
 from dynamo_py.client.routing.requests import TIMEOUT_S, Asker, ask_for
@@ -131,12 +131,11 @@ def decode_page(page: ChangePage, cursors: CursorCodec) -> DecodedPage:
 
 
 def _state_of(record: bytes | None, now_ms: int) -> int:
-    """Return a fingerprint of a key's values, and of whether last-write-wins hides them."""
+    """Return a fingerprint of a key's values, and of the winner under last-write-wins."""
     # Version vectors are left out, because repair and trimming change them but no value.
     decoded = EMPTY if record is None else decode_record(record)
-    values = decoded.values(now_ms)
-    is_hidden = bool(values) and not visible_values(decoded, now_ms, is_last_write_wins=True)
-    return mmh3.hash128(msgspec.msgpack.encode((values, is_hidden)))
+    winners = [each.write_id for each in visible_values(decoded, now_ms, is_last_write_wins=True)]
+    return mmh3.hash128(msgspec.msgpack.encode((live_values(decoded, now_ms), winners)))
 
 
 class _Fingerprints:
