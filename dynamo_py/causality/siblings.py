@@ -488,12 +488,17 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         The age of a retried write is the age of its first attempt. To learn what readers see, call
         `dynamo_py.causality.visibility.visible_values` instead.
         """
-        newest_first = sorted(self.siblings, key=_by_age, reverse=True)
-        first_attempts = {s.write_id: s for s in newest_first}  # Older attempts replace newer ones.
-        if not first_attempts:
+        if not self.siblings:
             return None
-        newest_id = max(first_attempts.values(), key=_by_age).write_id
+        newest_id = self.first_attempts()[-1].write_id
         return next((s for s in self.values(now_ms) if s.write_id == newest_id), None)
+
+    def first_attempts(self) -> list[Sibling]:
+        """Return the first attempt of each write, including deletes, oldest first."""
+        firsts: dict[bytes, Sibling] = {}
+        for sibling in sorted(self.siblings, key=_by_age):
+            firsts.setdefault(sibling.write_id, sibling)
+        return list(firsts.values())
 
     def writes(self) -> int:
         """Return the number of distinct writes among the siblings, including tombstones."""

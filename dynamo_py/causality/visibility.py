@@ -12,8 +12,8 @@ feed, backups and restores all call that function, so they cannot disagree. It a
    rule does not apply to a key with a counter, set or map, whose concurrent changes must all count.
 5. A version of a counter, set or map loses the contents that a concurrent delete has seen
    (`dynamo_py.causality.resets`).
-6. A restored value is compared with other values by the time of its original write, but with
-   deletes by the time of the restore. It also beats the values that an earlier delete has beaten.
+6. A restored value does not beat a concurrent value that the restore would have kept: one that was
+   visible at the time of the restore, and is newer than the restored value's original write.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from dynamo_py.causality.data_types import (
     encode_state,
     merged_state,
 )
+from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import Record, Sibling
 from dynamo_py.errors import ProtocolError
@@ -68,12 +69,24 @@ def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
 
 def oldest_first(record: Record, now_ms: int) -> tuple[Sibling, ...]:
     """Return the unexpired values of ``record`` in the order of rule 6."""
-    deleted_at = max((each.timestamp for each in record.siblings if each.value is None), default=0)
+    values = record.values(now_ms)
+    if all(each.original_timestamp == each.timestamp for each in values):
+        return values
+    # Replay the writes, including the deletes, as if each had seen the earlier ones.
+    writes: list[Sibling] = []
+    for write in record.first_attempts():
+        place = len(writes)
+        while place and _is_kept(writes[place - 1], write):
+            place -= 1
+        writes.insert(place, write)
+    places = {each.write_id: place for place, each in enumerate(writes)}
+    return tuple(sorted(values, key=lambda each: places[each.write_id]))
 
-    def age(value: Sibling) -> int:
-        return min(value.timestamp, max(value.original_timestamp, deleted_at))
 
-    return tuple(sorted(record.values(now_ms), key=age))
+def _is_kept(earlier: Sibling, write: Sibling) -> bool:
+    """Return whether ``write`` is a restore that would have kept ``earlier``, had it seen it."""
+    is_newer = min(earlier.original_timestamp, earlier.timestamp) > write.original_timestamp
+    return is_newer and earlier.is_value_at(milliseconds(write.timestamp))
 
 
 def current_state(

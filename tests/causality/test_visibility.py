@@ -177,25 +177,49 @@ def test_a_change_adds_to_exactly_the_members_that_a_reader_sees_and_replicas_co
     assert all(final.merge(each) == each.merge(final) == final for each in records)
 
 
+def concurrent(writes):
+    """Make a record from (time in ms, value, expiry time, original time or 0 if not restored)."""
+    record = EMPTY
+    for actor, (at_ms, value, ends_ms, original_ms) in enumerate(writes, 1):
+        write_id = bytes([255, actor]) * 8
+        if original_ms:
+            write_id = restored_write_id(timestamp_at(original_ms), nonce=actor)
+        sibling = Sibling(Dot(actor, 0, 1), value, timestamp_at(at_ms), write_id, False, ends_ms)
+        record = record.update(NOTHING_SEEN, sibling)
+    return record
+
+
 @pytest.mark.parametrize(
     ("others", "visible"),
     [
-        ([(5, b"older", 0)], [b"restored"]),
-        ([(20, b"newer", 0)], [b"newer"]),
-        ([(20, b"expired", 1)], []),
-        ([(20, None, 0)], [b"restored"]),
-        ([(20, b"deleted", 0), (30, None, 0)], [b"restored"]),
-        ([(20, b"expired", 1), (30, None, 0)], [b"restored"]),
-        ([(20, None, 0), (30, b"newer", 0)], [b"newer"]),
-        ([(20, b"newer", 0), (50, None, 0)], []),
+        ([(5, b"older", 0, 0)], [b"restored"]),
+        ([(20, b"newer", 0, 0)], [b"newer"]),
+        ([(20, b"expired before the restore", 30, 0)], [b"restored"]),
+        ([(20, b"expired after the restore", 45, 0)], []),
+        ([(20, None, 0, 0)], [b"restored"]),
+        ([(20, b"deleted", 0, 0), (30, None, 0, 0)], [b"restored"]),
+        ([(20, None, 0, 0), (30, b"newer", 0, 0)], [b"newer"]),
+        ([(20, None, 0, 0), (30, b"newer backup", 0, 15)], [b"newer backup"]),
+        ([(20, b"newer", 0, 0), (50, None, 0, 0)], []),
     ],
 )
-def test_a_restored_value_is_old_among_values_but_new_against_deletes(others, visible):
-    writes = [(at, value, bytes([255, at]) * 8, ends_ms) for at, value, ends_ms in others]
-    record = EMPTY
-    for actor, (at, value, write_id, ends_ms) in enumerate(
-        [*writes, (40, b"restored", restored_write_id(10, nonce=1), 0)], 1
-    ):
-        sibling = Sibling(Dot(actor, 0, 1), value, at, write_id, expires_ms=ends_ms)
-        record = record.update(NOTHING_SEEN, sibling)
-    assert [each.value for each in visible_values(record, 10, True)] == visible
+def test_a_restored_value_loses_only_to_a_value_that_the_restore_would_have_kept(others, visible):
+    record = concurrent([*others, (40, b"restored", 0, 10)])
+    assert [each.value for each in visible_values(record, 60, True)] == visible
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_concurrent_writes_and_restores_end_as_if_each_had_seen_the_earlier_ones(seed):
+    chance = random.Random(seed)
+    for _ in range(200):
+        writes, value, ends_ms, written_ms = [], None, 0, 0
+        for at_ms in sorted(chance.sample(range(20, 100), chance.randint(2, 5))):
+            new = chance.choice([None, b"%d" % at_ms, b"%d" % at_ms])
+            new_ends_ms = chance.choice([0, at_ms + chance.randint(1, 60)]) if new else 0
+            original_ms = chance.choice([0, chance.randrange(1, at_ms)]) if new else 0
+            writes.append((at_ms, new, new_ends_ms, original_ms))
+            is_alive = value and not 0 < ends_ms <= at_ms
+            if not (is_alive and 0 < original_ms < written_ms):
+                value, ends_ms, written_ms = new, new_ends_ms, original_ms or at_ms
+        expected = [value] if value and not 0 < ends_ms <= 110 else []
+        assert [each.value for each in visible_values(concurrent(writes), 110, True)] == expected

@@ -170,3 +170,18 @@ async def test_a_restored_value_loses_to_a_newer_concurrent_value_but_not_to_an_
     await eu.bucket("b").delete("k")
     await restore(place.child("raced"), eu)
     assert (await eu.bucket("b").get("k")).values == winners
+
+
+@in_two_regions
+async def test_a_value_that_had_expired_does_not_hide_a_restored_one(sim, eu, us, place):
+    await eu.admin.set_bucket("b", resolver="last_write_wins")
+    await eu.bucket("b").put("k", b"saved")
+    await back_up(place, eu)
+    await eu.bucket("b").delete("k")
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b").put("k", b"brief", ttl=2)
+    await trio.sleep(10)
+    await restore(place, eu)
+    await heal(sim)
+    assert (await us.bucket("b").get("k")).values == (b"saved",)
