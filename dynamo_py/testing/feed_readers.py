@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import NamedTuple
 
 import trio
@@ -103,6 +104,8 @@ class CheckedReader:
         self._displaced = 0
         """The highest result of `_displaced` so far."""
         self._placements: dict[Host, Placement] = {}
+        self._losses_at_join: dict[Host, dict[bytes, int]] = {}
+        """For each member that a host has been, the losses of the host's disk before that."""
         sim.on_disk_change.append(self._observe_replicas)
         self._older_boots = {host: host.older_boots for host in sim.hosts}
         """How often each host had run a release that may lose logs, before the reader's start."""
@@ -298,6 +301,7 @@ class CheckedReader:
         if host.node is not None and host.region == self.region:
             view = host.node.view
             self._logs_min = min(self._logs_min, view.ring.replicas)
+            self._losses_at_join.setdefault(host, {}).setdefault(view.me, host.disk.losses)
             before = self._placements.get(host)
             self._placements[host] = view.placement
             if before is not None and before is not view.placement:
@@ -314,6 +318,10 @@ class CheckedReader:
             for host in self._sim.hosts
             if host.region == self.region
         )
+        # A host that joins as a new member receives other nodes' logs, and can lose those too.
+        for host, members in self._losses_at_join.items():
+            _, *losses = *members.values(), host.disk.losses
+            lost += sum(earlier < later for earlier, later in pairwise(losses))
         # Displaced logs matter only after a forced removal, whose node counts as lost.
         if not lost:
             return self._logs_min

@@ -346,7 +346,7 @@ class Simulation:
         copy.move(machine, CLIENT_PORT)
         # `roll_back` fills the copy's empty disk with the original's synced data.
         copy.disk.roll_back(host.disk.snapshot())
-        host.disk.has_lost = True  # Each of the two will miss the writes that the other stores.
+        host.disk.losses += 1  # Each of the two will miss the writes that the other stores.
         self.geography.place(machine, host.region)
         self.copies.append(copy)
         self._nursery.start_soon(copy.run)

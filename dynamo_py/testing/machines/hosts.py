@@ -205,7 +205,7 @@ class Host:
     @property
     def has_lost(self) -> bool:
         """Whether this host has lost synced data, or its whole disk counts as lost."""
-        return self.is_declared_dead or self.disk.has_lost
+        return self.is_declared_dead or self.disk.losses > 0
 
     @property
     def server(self) -> str:

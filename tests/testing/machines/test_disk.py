@@ -372,9 +372,9 @@ def test_a_wiped_disk_is_empty():
     with pytest.raises(AssertionError):
         disk.wipe()
     disk.crash(lose="some")
-    assert not disk.has_lost
+    assert disk.losses == 0
     disk.wipe()
-    assert disk.has_lost
+    assert disk.losses == 1
     assert disk.boot().names(Path("/")) == []
 
 

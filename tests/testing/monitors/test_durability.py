@@ -121,7 +121,7 @@ def test_a_primary_that_votes_without_what_its_disk_has_lost_is_reported():
     async def main(scene):
         await scene.put()
         lost = scene.primaries[0]
-        scene.sim.host(lost).disk.has_lost = True
+        scene.sim.host(lost).disk.losses += 1
         await scene.drop(lost)
         (line,) = scene.held.check()
         assert line.endswith(f"c-0 is lost on n{lost}, which votes all the same")
@@ -224,7 +224,7 @@ def test_copies_and_losses_on_one_machine_count_once():
         for k in scene.primaries:
             sim.host(k).config = replace(sim.host(k).config, machine="a")
         (outsider,) = sim.nodes
-        sim.host(outsider).disk.has_lost = True  # It never had the value, so it excuses nothing.
+        sim.host(outsider).disk.losses += 1  # It never had the value, so it excuses nothing.
         assert before.check()[0].endswith("c-0 is only on a, and was promised to be on 2")
         for k in scene.primaries:
             sim.host(k).is_declared_dead = True
