@@ -9,8 +9,7 @@ from typing import TypeVar
 
 import trio
 
-from dynamo_py.causality import decode_context, decode_outline
-from dynamo_py.causality.data_types import has_data_type
+from dynamo_py.causality import decode_context
 from dynamo_py.causality.field_changes import with_baseline
 from dynamo_py.client.problems.undone_deletes import log_undone_delete
 from dynamo_py.client.results import plain_context
@@ -82,6 +81,8 @@ from dynamo_py.wire.client.values import Fetched, Get, Stored
 from dynamo_py.wire.keys import prefixed_key
 from dynamo_py.wire.messages import Message
 
+CHECKED_DELETES = 4
+"""Number of attempts of a delete that fail if the key has changed since it was read."""
 _PATHS = (
     "/buckets/{bucket}/keys/{key} /types/{type}/buckets/{bucket}/keys/{key} /riak/{bucket}/{key}"
 )
@@ -360,13 +361,10 @@ class Objects(Resource):
             if is_delete and not found.values:
                 await self._delete_without_value(request, key, reply, found.context, write)
                 raise await self.not_found(request, key)
-            is_unconditional = is_delete and not _is_conditional(request)
-            if is_unconditional and has_data_type(decode_outline(reply.record or b"")):
-                # A concurrent change carries the whole CRDT, so it must not survive as a sibling.
-                await self.put(request, key, None, found.context, replaces_all=True)
-                return
             with suppress(ConditionFailed):
-                if is_delete or is_strong(key):
+                if is_delete and not (_is_conditional(request) or is_strong(key)):
+                    await self._delete_all(request, key, found.context, conflicts)
+                elif is_delete or is_strong(key):
                     await write(found.context)
                 else:  # The put replaces only values that its client has shown to have read.
                     await write(found.vclock if _names_version(request) else b"")
@@ -377,6 +375,17 @@ class Objects(Resource):
                 pause_s = pause_s_max(conflicts, now_s - started_s, max(0.0, end_s - now_s))
                 await trio.sleep(environment.random.uniform(0, pause_s))
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
+
+    async def _delete_all(
+        self, request: HttpRequest, key: bytes, context: bytes, conflicts: int
+    ) -> None:
+        """Delete all values at the key's arbiter, so that no concurrent update brings them back.
+
+        The first attempts raise `ConditionFailed` if the key has changed since the read, because
+        only one of two concurrent deletes should find a value. A busy key cannot fail them all.
+        """
+        is_checked = conflicts < CHECKED_DELETES
+        await self.put(request, key, None, context, replaces_all=True, if_unchanged=is_checked)
 
     async def _delete_without_value(
         self,
