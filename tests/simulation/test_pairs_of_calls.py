@@ -22,6 +22,7 @@ from dynamo_py.client.problems import degraded
 from dynamo_py.errors import ConditionFailed, WrongState
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.testing import Simulation
+from dynamo_py.testing.spikes.measurement import HTTP_PORT, run_with_http
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.keys import routing_key
 from tests.helpers.simulated_caches import SimulatedCache
@@ -72,6 +73,15 @@ def expiring(ttl):
 
 def adding_to_field(state):
     return State({"n": (state.value or {}).get("n", 0) + 1}, state.ttl), None
+
+
+def adding_with_ttl(state):
+    return State(state.value + 1, state.ttl or 2000), state.value + 1
+
+
+def renewing_set(state):
+    """Add 2 in a bucket with a TTL of 1000 s, which leaves a permanent set permanent."""
+    return State(state.value | {2}, state.ttl and 1000), None
 
 
 def changing_set(change):
@@ -189,6 +199,16 @@ MAPS = DELETES | {
     "add": Call(lambda c: c.change_map(lambda fields: fields.counter("n").add()), adding_to_field),
     "remove": Call(lambda c: c.change_map(lambda fields: fields.remove("n")), storing({})),
 }
+LIFETIMES = {
+    "expire": REPLACEMENTS["expire"],
+    "persist": Call(lambda c: c.bucket.expire(KEY, NEVER), expiring(None)),
+    "add with ttl": Call(lambda c: c.bucket.counter(KEY).add(1, ttl=2000), adding_with_ttl),
+}
+RENEWALS = {
+    "expire": REPLACEMENTS["expire"],
+    "persist": LIFETIMES["persist"],
+    "add": Call(lambda c: c.bucket.set_of(KEY).add(2), renewing_set),
+}
 CACHES = {
     "inc": cached(lambda cache: cache.count(KEY, 1, ttl=2000), adding(1, 2000)),
     "incr": cached(lambda cache: cache.count(KEY, 2, must_exist=True), adding(2, must_exist=True)),
@@ -238,6 +258,10 @@ TABLES = {
         only(COUNTERS, "add", "add without ring", "overwrite", "overwrite_many"), UNWRITTEN
     ),
     "set": Table(SETS, Call(lambda c: c.bucket.set_of(KEY).add(0, 1), storing({0, 1}))),
+    "permanent counter": Table(LIFETIMES, Call(lambda c: c.bucket.counter(KEY).add(9), storing(9))),
+    "renewed set": Table(
+        RENEWALS, Call(lambda c: c.bucket.set_of(KEY).add(0), storing({0}, 1000)), "brief/b{}"
+    ),
     "missing set": Table(only(SETS, "add", "overwrite", "overwrite_many"), UNWRITTEN),
     "value": Table(VALUES, WRITTEN),
     "missing value": Table(CREATIONS, UNWRITTEN),
@@ -313,6 +337,7 @@ def test_two_concurrent_calls_give_the_result_of_one_of_their_orders(kind, nodes
     async def main(sim):
         wrong = []
         await sim.store.admin.set_bucket("latest", resolver="last_write_wins")
+        await sim.store.admin.set_bucket("brief/", ttl=1000)
         async with two_clients(sim) as stores:
             for names in combinations_with_replacement(table.calls, 2):
                 calls = [table.calls[name] for name in names]
@@ -347,6 +372,55 @@ def test_a_drop_removes_a_total_to_which_another_client_keeps_adding(name):
             nursery.cancel_scope.cancel()
 
     Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+def test_a_set_becomes_permanent_although_other_clients_keep_renewing_it():
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", ttl=60)
+        async with two_clients(sim) as (near, far), trio.open_nursery() as nursery:
+
+            async def keep_adding(member):
+                await trio.sleep(member / 1000)
+                while True:
+                    await near.bucket("b").set_of(KEY).add(member)
+
+            for member in range(10):
+                nursery.start_soon(keep_adding, member)
+            await trio.sleep(0.1)
+            assert await far.bucket("b").expire(KEY, NEVER, timeout=0.5)
+            await trio.sleep(0.1)
+            assert await far.bucket("b").ttl(KEY) is None
+            nursery.cancel_scope.cancel()
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+async def delete_by_http(client):
+    """Send a DELETE to the node that the bucket's name selects, so that all nodes take turns."""
+    address = f"n{int(client.name[1:]) % 3 + 1}:{HTTP_PORT}"
+    connection = await client.sim.network.transport(f"proxy{next(WRITE_IDS)}").connect(address)
+    head = f"DELETE /buckets/{client.name}/keys/{KEY} HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    await connection.send_all(head.encode())
+    status = int((await connection.receive_some(4096)).split()[1])
+    await connection.aclose()
+    return {204: True, 404: False}[status]
+
+
+@pytest.mark.parametrize("other", ["update", "delete", "HTTP"])
+def test_an_http_delete_is_ordered_with_a_concurrent_call(other):
+    delete = Call(delete_by_http, deleting)
+    calls = [delete, VALUES.get(other, delete)]
+
+    async def main(sim):
+        async with two_clients(sim) as stores:
+            for number in range(30):
+                clients = [Client(sim, store, f"b{number}") for store in stores]
+                await WRITTEN.run(clients[0])
+                results = await race(clients, calls, offset_s=(number - 20) / 2000)
+                final = await state_of(clients[0], is_cache=False)
+                assert is_explained(State(START, 1000), calls, results, final), (results, final)
+
+    run_with_http(main, seed=1, nodes=3)
 
 
 @pytest.mark.parametrize("ends", ["delete", "expiry"])

@@ -32,9 +32,9 @@ STEP_MAX = 2**16
 def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) -> Record:
     """Return ``held`` after a change of its expiry time that was made at ``timestamp``.
 
-    Values that have expired by ``now_ms``, or whose expiry time was set later, are left unchanged.
+    Values that have expired by ``now_ms``, or that have had a later `expire`, are left unchanged.
     """
-    stamp = ExpiryStamp(timestamp, is_change=True)
+    stamp = ExpiryStamp(max(timestamp, _written_stamp(held, now_ms)), is_change=True)
     alive = {each.write_id for each in live_values(held, now_ms)}
     siblings = tuple(
         with_expiry(each, expires_ms, stamp)
@@ -71,6 +71,8 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
 
     A later stamp normally means that a later call has overtaken this change. If that stamp is in
     the future, it comes from a wrong clock instead, and the client must choose a higher timestamp.
+    It must also do so if an unseen change of a CRDT has set the stamp, because that change might
+    not have set a TTL after this `expire`.
 
     The error carries the record without its values, so that the client can retry without a read.
     """
@@ -82,6 +84,8 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
     latest = max((each.expiry_stamp.timestamp for each in held.values(now_ms)), default=0)
     if any(each.is_value_at(now_ms) and not data_type_of(each) for each in unseen):
         reason = "the key has been written since it was read"
+    elif _written_stamp(held, now_ms) > max(timestamp, seen.timestamp):
+        reason = "a write has set the key's expiry time since it was read"
     elif latest > timestamp and milliseconds(latest) > now_ms:
         reason = "the key's expiry time was set by a clock that is ahead"
     elif not (is_applied or held.values(now_ms)):
@@ -145,6 +149,12 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     # The expiry time is new, so its stamp must be later than all stamps in the record.
     timestamp = later(new.timestamp, held.expiry_timestamp())
     return with_expiry(new, new.expires_ms, ExpiryStamp(timestamp, is_change=False))
+
+
+def _written_stamp(held: Record, now_ms: int) -> int:
+    """Return the latest time at which a write has set the expiry time of a live CRDT, or 0."""
+    stamps = (each.expiry_stamp for each in held.values(now_ms))
+    return max((each.timestamp for each in stamps if not each.is_change), default=0)
 
 
 def _check_timestamp(held: Record, timestamp: int) -> None:
