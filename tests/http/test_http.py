@@ -99,6 +99,11 @@ async def test_a_node_that_waits_for_its_seed_is_live_and_not_ready(tmp_path):
                     ("/health", 503, "starting"),
                     ("/status", 503, "not ready"),
                     ("/metrics", 503, "not ready"),
+                    ("/buckets/b/keys/k", 503, ""),
+                    ("/buckets/b/counters/k", 503, ""),
+                    ("/buckets/b/index/city_bin/Oslo", 503, ""),
+                    ("/types/sets/buckets/b/datatypes/k", 503, ""),
+                    ("/console/data/buckets", 503, ""),
                 ):
                     found = await trio.to_thread.run_sync(_fetch, node.addresses["http"], path)
                     assert found[0] == status, path

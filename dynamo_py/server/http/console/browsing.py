@@ -131,7 +131,7 @@ class Browser(Resource):
         """
         listing = self._listing(request)
         waiting_before = dict(listing.waiting)
-        partitions = self.node.view.ring.partitions
+        partitions = view_of(self.node).ring.partitions
         arc_length = max(1, partitions // PARTITIONS_IN_FLIGHT_MAX)
         arc_starts = iter(range(0, partitions, arc_length))
 
@@ -163,7 +163,7 @@ class Browser(Resource):
         key = (request.user, prefix, cursor)
         listing = self._listings.pop(key, None)
         if listing is None or now_s - listing.advanced_s > LISTING_S:
-            partitions = self.node.view.ring.partitions
+            partitions = view_of(self.node).ring.partitions
             listing = _Listing(key_of(prefix), _from_hex(cursor), partitions, now_s)
         # Each use reinserts a page, so the first entry is the least recently used.
         while len(self._listings) >= LISTINGS_MAX:
@@ -198,7 +198,7 @@ class Browser(Resource):
         Within a group of a sorted bucket, the keys are in ascending or descending order.
         """
         pages, position = await self._walk(request, ROWS_MAX, with_records=True)
-        properties = self.node.view.buckets.properties_of(request.query["bucket"])
+        properties = view_of(self.node).buckets.properties_of(request.query["bucket"])
 
         def rows() -> list[dict[str, Any]]:
             return [

@@ -129,7 +129,7 @@ class ObjectPage(Resource):
     def _required_type(self, bucket: str) -> str | None:
         """Return the data type that the bucket's type requires, or None if it requires none."""
         bucket_type, slash, _ = bucket.partition("/")
-        return data_type_in(self.node.view.buckets, bucket_type) if slash else None
+        return data_type_in(view_of(self.node).buckets, bucket_type) if slash else None
 
     @route("PUT", "/console/data/object", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
     async def console_put(self, request: HttpRequest) -> HttpResponse:

@@ -9,7 +9,7 @@ from dynamo_py.causality.data_types import AMOUNT_MAX, Operation, encode_change
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.server.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.server.http.riak.data_types import state_in
-from dynamo_py.server.http.riak.names import key_of, requested_bucket
+from dynamo_py.server.http.riak.names import key_of, requested_bucket, view_of
 from dynamo_py.server.http.serving.descriptions import CHANGED, COUNT, DONE, NUMBER, READ, WRITE
 from dynamo_py.server.http.serving.parameters import check_choices, is_chosen, lifetime_in
 from dynamo_py.server.http.serving.resource import Resource, route
@@ -59,7 +59,7 @@ class CounterRoutes(Resource):
         bucket = requested_bucket(self.node, request).native
         key = routing_key(bucket, key_of(request.parameters["key"]))
         check_key(key, self.node, request)
-        if is_last_write_wins(self.node.view.buckets.properties_of(bucket)):
+        if is_last_write_wins(view_of(self.node).buckets.properties_of(bucket)):
             raise HttpError(409, "counters need a bucket with allow_mult=true")
         return key
 

@@ -18,7 +18,7 @@ from dynamo_py.server.http.protocol.exchange import (
     json_response,
 )
 from dynamo_py.server.http.riak.bucket_types import data_type_in
-from dynamo_py.server.http.riak.names import DEFAULT_TYPE, key_of, requested_bucket
+from dynamo_py.server.http.riak.names import DEFAULT_TYPE, key_of, requested_bucket, view_of
 from dynamo_py.server.http.riak.operations import IN_STORE, change_in, document_of
 from dynamo_py.server.http.serving.descriptions import (
     DATA_TYPE,
@@ -100,7 +100,7 @@ class DataTypeRoutes(Resource):
             raise HttpError(301, f"this counter is at {where}", {"Location": where})
         key = routing_key(bucket, key_of(parameters["key"]))
         check_key(key, self.node, request)
-        buckets = self.node.view.buckets
+        buckets = view_of(self.node).buckets
         data_type = data_type_in(buckets, parameters["type"])
         if data_type is None:
             raise HttpError(403, f"the bucket type {parameters['type']} has no data type")
