@@ -67,5 +67,11 @@ def test_a_healthy_response_is_not_marked(ask):
         assert ask("GET", path)[0].getheader(HEADER) is None
 
 
+def test_a_healthy_304_replaces_the_mark_of_a_cached_response(ask):
+    ask("PUT", "/buckets/b/keys/cached", b"1", Content_Type="text/plain")
+    response, _ = ask("GET", "/buckets/b/keys/cached", If_None_Match="*")
+    assert (response.status, response.getheader(HEADER)) == (304, "false")
+
+
 def test_a_degraded_scan_has_a_warning(ask, lines):
     assert "too few replicas" in json.loads(ask("GET", "/buckets/b/keys?limit=5")[1])["warning"]

@@ -356,6 +356,8 @@ class HttpConnection:
         further = f"X-Request-Id: {request_id}\r\n" if request_id else ""
         if current.request.is_degraded:
             further += "X-Dynamo-Degraded: true\r\n"
+        elif response.status == 304:  # A cache keeps the stored headers that a 304 omits.
+            further += "X-Dynamo-Degraded: false\r\n"
         if length is None and current.takes_chunks:
             further += "Transfer-Encoding: chunked\r\n"
         if current.is_last or (length is None and not current.takes_chunks):

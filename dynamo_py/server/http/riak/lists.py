@@ -30,7 +30,7 @@ from dynamo_py.server.http.riak.names import (
 )
 from dynamo_py.server.http.serving.descriptions import BUCKETS, KEY_COUNT, KEYS
 from dynamo_py.server.http.serving.parameters import timeout_s_of
-from dynamo_py.server.http.serving.resource import Resource, route
+from dynamo_py.server.http.serving.resource import Resource, is_degraded, route
 from dynamo_py.server.http.serving.rights import check_as
 from dynamo_py.wire.client.buckets import TYPE_END, CountKeys, KeyCounts, type_of
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
@@ -161,7 +161,7 @@ class Lists(Resource):
                 page_items, next_start = found_in(page, asked)
                 items += page_items
                 assert isinstance(page, ScanPage | KeyCounts)
-                if page.degraded if isinstance(page, ScanPage) else not page.complete:
+                if is_degraded(page):
                     prefix = asked.prefix if isinstance(asked, Scan) else b""
                     self.report_degraded(request, "HTTP list", prefix)
                 # Use the `next_start` of `found_in`, which may end a partition early.

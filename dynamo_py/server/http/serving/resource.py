@@ -31,8 +31,9 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.server.http.protocol.exchange import HttpError, HttpRequest, HttpResponse
 from dynamo_py.server.http.serving.node_api import NodeApi
 from dynamo_py.server.http.serving.parameters import read_quorum, timeout_s_of, write_quorum
+from dynamo_py.wire.client.buckets import KeyCounts
 from dynamo_py.wire.client.regions import ConfirmEverywhere
-from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
+from dynamo_py.wire.client.values import Fetched, Get, Put, ScanPage, Stored
 from dynamo_py.wire.messages import Done, Message, changes_state
 
 if TYPE_CHECKING:
@@ -103,6 +104,11 @@ def _checked(handler: F, needs: Needs) -> F:
     return cast(F, check_and_answer)
 
 
+def is_degraded(page: ScanPage | KeyCounts) -> bool:
+    """Return whether a page of a listing may lack keys."""
+    return page.degraded if isinstance(page, ScanPage) else not page.complete
+
+
 class Resource:
     """Base class for a group of related HTTP routes on one node."""
 
@@ -140,6 +146,8 @@ class Resource:
         ):
             result = "HTTP read" if isinstance(message, Get) else "HTTP write"
             self.report_degraded(request, result, message.key)
+        elif isinstance(answer, ScanPage | KeyCounts):
+            request.is_degraded |= is_degraded(answer)
         return expected(kind, answer, message)
 
     def report_degraded(self, request: HttpRequest, result: str, key: bytes) -> None:
