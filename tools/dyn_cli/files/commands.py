@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, lag_fields, note_lag
+from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, chosen_prefixes, lag_fields, note_lag
 from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
@@ -130,7 +130,6 @@ def export(
     """
     from dyn_cli.files.exporting import Exporter
     from dyn_cli.files.plans import format_of
-    from dynamo_py.backup.format import without_overlaps
 
     _check_is_file(file)
     if file.exists() and not force:
@@ -144,7 +143,7 @@ def export(
             file,
             chosen,
             bucket,
-            *map(os.fsencode, without_overlaps(prefixes) or [""]),
+            *map(os.fsencode, chosen_prefixes(prefixes) or [""]),
             wait_s=settings.timeout_s or WAIT_S,
             is_snapshot=snapshot,
             on_progress=lambda done: show(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -61,9 +61,15 @@ prefix_option = click.option(
 def _checked_prefixes(
     context: click.Context, option: click.Parameter, values: tuple[str, ...]
 ) -> tuple[str, ...]:
+    return chosen_prefixes([_checked_prefix(context, option, value) for value in values])
+
+
+def chosen_prefixes(values: Sequence[str]) -> tuple[str, ...]:
+    """Return the prefixes that the values of a repeated ``--prefix`` select, without overlaps."""
     from dynamo_py.backup.format import without_overlaps
 
-    return without_overlaps(_checked_prefix(context, option, value) for value in values)
+    # Until release 0.5, only the last value counted, so an empty value before it had no effect.
+    return without_overlaps([*filter(None, values[:-1]), *values[-1:]])
 
 
 prefixes_option = click.option(
