@@ -309,6 +309,8 @@ def fetched(
         # Choose the newest write, or nothing if that write is a delete.
         visible = visible_values(record, now_ms, True) if has_siblings else values
         chosen = (siblings[values.index(visible[0])],) if visible else ()
+        if has_siblings and visible and visible[0].write_id.endswith(CHANGE):
+            check_for_undone_delete(key, record, now_ms)
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings, are_same)
     elif not values and record.vector.number:

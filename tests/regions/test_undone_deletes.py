@@ -166,6 +166,23 @@ def test_a_reader_is_warned_if_deleted_contents_may_have_returned(change, delete
     Simulation(regions=REGIONS, partitions=4).run(main)
 
 
+@pytest.mark.parametrize("is_update_last", [True, False])
+def test_last_write_wins_warns_only_if_an_update_has_beaten_a_delete(is_update_last, warned):
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", resolver="last_write_wins")
+        async with two_regions(sim) as (eu, us):
+            await update(us.bucket("b"))
+            calls = [lambda: eu.bucket("b").delete("k"), lambda: update(us.bucket("b"))]
+            async with link_down(sim):
+                for call in calls if is_update_last else reversed(calls):
+                    await call()
+                    await trio.sleep(1)
+            assert (await eu.bucket("b").get("k")).exists == is_update_last
+            assert warned() == ["update"] * is_update_last
+
+    Simulation(regions=REGIONS, partitions=4).run(main)
+
+
 @pytest.mark.parametrize("races", [True, False])
 def test_a_reader_is_warned_only_if_a_change_has_raced_with_a_restore(races, place, warned):
     async def main(sim):
