@@ -26,10 +26,14 @@ from dynamo_py.causality.visibility import oldest_first
 from dynamo_py.client.problems.undone_deletes import suspect_kind, warn_of_undone_delete
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import UNREADABLE, WrongState
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client.buckets import INITIAL_PROPERTIES, type_of
+from dynamo_py.wire.frames import FRAME_BYTES_MAX
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.locks import LOCKS
 from dynamo_py.wire.peer.membership import AccessEntry
+
+log = get_logger("dynamo_py.backup.format")
 
 FORMAT = 1
 """The format of a plain full backup. Release 0.3 reads it, and ignores fields that are new."""
@@ -380,6 +384,8 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
     held = decode_record(record) if record else EMPTY
     if kind := suspect_kind(held, now_ms=0):
         warn_of_undone_delete(key, kind)
+    if len(record) > FRAME_BYTES_MAX:  # A restore sends all siblings of a key in one frame.
+        log.warning("a key is too large to be restored: merge its siblings", bucket=bucket, key=key)
     # The row has no resets, so apply them now. At time 0, no value has expired.
     saved = oldest_first(msgspec.structs.replace(held, siblings=reconciled(held.siblings)), 0)
     values = [

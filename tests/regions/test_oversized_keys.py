@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from backups import back_up
 from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.wire.levels import LEVEL
 from feeds import cursor_now
@@ -23,6 +24,7 @@ def small_frames():
     bounds = {
         "wire.frames": frames,
         "net.links.handshake": frames,
+        "backup.format": frames,
         "storage.replica.conflicts": {"OVERSIZED_BYTES": 3 * SIBLINGS_BYTES},
     }
     with small_bounds(bounds):
@@ -32,7 +34,7 @@ def small_frames():
 @pytest.mark.parametrize("level", [LEVEL, 5])
 @in_regions(dict.fromkeys(REGIONS, 1), replicas=1, partitions=1)
 async def test_an_oversized_key_blocks_no_other_key_and_can_be_repaired(
-    sim, a, b, c, d, e, level, caplog
+    sim, a, b, c, d, e, level, caplog, place
 ):
     await run_at_level(sim, level)
     buckets = [store.bucket("b") for store in (a, b, c, d, e)]
@@ -59,6 +61,8 @@ async def test_an_oversized_key_blocks_no_other_key_and_can_be_repaired(
     assert await contents(buckets[0]) == {"before": [b"v"], "large": VALUES, "more": [b"v"]}
     changed = {change.key async for change in buckets[0].changes(cursor, follow=False)}
     assert changed == {"before", "large", "more"}
+    await back_up(place, a)
+    assert "too large to be restored" in caplog.text
     found = await buckets[0].get("large")
     await buckets[0].put("large", b"merged", context=found.context)
     await caught_up(sim)
