@@ -32,9 +32,13 @@ STEP_MAX = 2**16
 def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) -> Record:
     """Return ``held`` after a change of its expiry time that was made at ``timestamp``.
 
-    Values that have expired by ``now_ms``, or that have had a later `expire`, are left unchanged.
+    Values that have expired by ``now_ms``, or whose expiry time was set later, are left unchanged.
     """
-    stamp = ExpiryStamp(max(timestamp, _written_stamp(held, now_ms)), is_change=True)
+    # A busy CRDT renews its TTL all the time, and must still become permanent. No other change may
+    # beat a later write, because a delayed attempt could then make that write expire.
+    if not expires_ms:
+        timestamp = max(timestamp, _overtaken_at(held, expires_ms, now_ms))
+    stamp = ExpiryStamp(timestamp, is_change=True)
     alive = {each.write_id for each in live_values(held, now_ms)}
     siblings = tuple(
         with_expiry(each, expires_ms, stamp)
@@ -62,7 +66,9 @@ def with_overlap_at(held: Record, at_ms: int) -> Record:
     return replace(held, siblings=siblings)
 
 
-def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int) -> None:
+def check_expiry_change(
+    held: Record, seen: Context, timestamp: int, expires_ms: int, now_ms: int
+) -> None:
     """Raise `ConditionFailed` unless a client that has read ``seen`` may change the expiry time.
 
     The key must have a value, and must have no plain value that is newer than ``seen``. Otherwise a
@@ -71,8 +77,7 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
 
     A later stamp normally means that a later call has overtaken this change. If that stamp is in
     the future, it comes from a wrong clock instead, and the client must choose a higher timestamp.
-    It must also do so if an unseen change of a CRDT has set the stamp, because that change might
-    not have set a TTL after this `expire`.
+    It must also do so if an unseen write has overtaken the change (`_overtaken_at`).
 
     The error carries the record without its values, so that the client can retry without a read.
     """
@@ -84,7 +89,7 @@ def check_expiry_change(held: Record, seen: Context, timestamp: int, now_ms: int
     latest = max((each.expiry_stamp.timestamp for each in held.values(now_ms)), default=0)
     if any(each.is_value_at(now_ms) and not data_type_of(each) for each in unseen):
         reason = "the key has been written since it was read"
-    elif _written_stamp(held, now_ms) > max(timestamp, seen.timestamp):
+    elif _overtaken_at(held, expires_ms, now_ms) > max(timestamp, seen.timestamp):
         reason = "a write has set the key's expiry time since it was read"
     elif latest > timestamp and milliseconds(latest) > now_ms:
         reason = "the key's expiry time was set by a clock that is ahead"
@@ -151,9 +156,13 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     return with_expiry(new, new.expires_ms, ExpiryStamp(timestamp, is_change=False))
 
 
-def _written_stamp(held: Record, now_ms: int) -> int:
-    """Return the latest time at which a write has set the expiry time of a live CRDT, or 0."""
-    stamps = (each.expiry_stamp for each in held.values(now_ms))
+def _overtaken_at(held: Record, expires_ms: int, now_ms: int) -> int:
+    """Return the latest stamp of a write whose TTL an `expire` might have prevented, or 0.
+
+    A permanent CRDT ignores the bucket's TTL, and a counter keeps any expiry time that it has.
+    """
+    values = held.values(now_ms)
+    stamps = (s.expiry_stamp for s in values if not expires_ms or data_type_of(s) == "counter")
     return max((each.timestamp for each in stamps if not each.is_change), default=0)
 
 

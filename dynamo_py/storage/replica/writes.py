@@ -378,7 +378,7 @@ class RecordMaker:
     def _with_new_expiry(self, held: Record, seen: Context, write: Write) -> Record:
         """Apply a change of the expiry time. The value of ``write`` is the change's timestamp."""
         timestamp, now_ms = timestamp_of(write.value or b""), self._wall_ms()
-        check_expiry_change(held, seen, timestamp, now_ms)
+        check_expiry_change(held, seen, timestamp, write.expires_ms, now_ms)
         return with_new_expiry(held, timestamp, write.expires_ms, now_ms)
 
     def _with_deletion(self, short: bytes, held: Record, seen: Context, write: Write) -> Record:
