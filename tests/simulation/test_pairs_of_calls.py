@@ -395,20 +395,21 @@ def test_a_set_becomes_permanent_although_other_clients_keep_renewing_it():
     Simulation(seed=1, nodes=3, partitions=4).run(main)
 
 
-async def delete_by_http(client):
+async def delete_by_http(client, headers=""):
     """Send a DELETE to the node that the bucket's name selects, so that all nodes take turns."""
     address = f"n{int(client.name[1:]) % 3 + 1}:{HTTP_PORT}"
     connection = await client.sim.network.transport(f"proxy{next(WRITE_IDS)}").connect(address)
-    head = f"DELETE /buckets/{client.name}/keys/{KEY} HTTP/1.1\r\nHost: localhost\r\n\r\n"
-    await connection.send_all(head.encode())
+    head = f"DELETE /buckets/{client.name}/keys/{KEY} HTTP/1.1\r\nHost: localhost\r\n"
+    await connection.send_all(f"{head}{headers}\r\n".encode())
     status = int((await connection.receive_some(4096)).split()[1])
     await connection.aclose()
-    return {204: True, 404: False}[status]
+    return {204: True, 404: False, 412: False}[status]
 
 
+@pytest.mark.parametrize("headers", ["", "If-Match: *\r\n"], ids=["plain", "if-match"])
 @pytest.mark.parametrize("other", ["update", "delete", "HTTP"])
-def test_an_http_delete_is_ordered_with_a_concurrent_call(other):
-    delete = Call(delete_by_http, deleting)
+def test_an_http_delete_is_ordered_with_a_concurrent_call(other, headers):
+    delete = Call(lambda client: delete_by_http(client, headers), deleting)
     calls = [delete, VALUES.get(other, delete)]
 
     async def main(sim):
@@ -419,6 +420,34 @@ def test_an_http_delete_is_ordered_with_a_concurrent_call(other):
                 results = await race(clients, calls, offset_s=(number - 20) / 2000)
                 final = await state_of(clients[0], is_cache=False)
                 assert is_explained(State(START, 1000), calls, results, final), (results, final)
+
+    run_with_http(main, seed=1, nodes=3)
+
+
+def test_an_http_delete_of_a_busy_key_succeeds_while_its_arbiter_hangs():
+    async def main(sim):
+        await sim.wait_converged()
+        view = sim.nodes[1].view
+
+        def arbiter(name):
+            return view.route(view.partition_of(routing_key(name, KEY))).primaries[0]
+
+        # These buckets send their deletes to node 1.
+        name = next(name for n in count() if arbiter(name := f"b{3 * n}") == sim.nodes[2].view.me)
+        client = Client(sim, sim.store, name)
+
+        async def keep_putting():
+            while True:
+                await trio.sleep(0.3)
+                await client.bucket.put(KEY, b"new")
+
+        await WRITTEN.run(client)
+        sim.pause(2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_putting)
+            assert await delete_by_http(client)
+            nursery.cancel_scope.cancel()
+        assert START not in (await client.bucket.get(KEY)).values
 
     run_with_http(main, seed=1, nodes=3)
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -22,7 +23,8 @@ from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.problems.races import log_race
 from dynamo_py.client.routing.everywhere import confirm_key
-from dynamo_py.client.routing.requests import Countdown, Requests, ask_for
+from dynamo_py.client.routing.requests import Countdown, Requests, RequestSender, ask_for
+from dynamo_py.client.routing.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError, ProtocolError, with_final_outcome
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.values import EVERYWHERE, Fetched, Get, Put, Quorum, Stored, repeated
@@ -42,7 +44,17 @@ _MET_OTHERWISE = (0, 1, EVERYWHERE)
 read, because caches do that all the time."""
 
 
-async def delete_if_unchanged(requests: Requests, put: Put, timeout_s: float) -> Stored | None:
+class Deleter(RequestSender, Protocol):
+    """The subset of `Requests` that a conditional delete needs."""
+
+    writes: Writes
+
+    async def pause(self, seconds_max: float) -> None:
+        """Sleep for a random time up to ``seconds_max``."""
+        ...
+
+
+async def delete_if_unchanged(requests: Deleter, put: Put, timeout_s: float) -> Stored | None:
     """Send the conditional delete ``put``. Return None if it has certainly lost a conflict."""
 
     async def ask(message: Message, /, *, timeout_s: float) -> Message:
@@ -60,7 +72,7 @@ async def delete_if_unchanged(requests: Requests, put: Put, timeout_s: float) ->
     return None
 
 
-async def finish_delete(requests: Requests, put: Put, started_s: float, timeout_s: float) -> Stored:
+async def finish_delete(requests: Deleter, put: Put, started_s: float, timeout_s: float) -> Stored:
     """Retry a conditional delete whose outcome is unknown, without its condition.
 
     The retry keeps the write id, so that a delayed attempt cannot hide a later value.
@@ -73,7 +85,7 @@ async def finish_delete(requests: Requests, put: Put, started_s: float, timeout_
 
 
 async def delete_after_conflict(
-    requests: Requests, put: Put, read_quorum: Quorum, left: Callable[[], float]
+    requests: Deleter, put: Put, read_quorum: Quorum, left: Callable[[], float]
 ) -> Stored | Fetched:
     """Finish a delete that has lost a conflict, or return a read that shows the key as deleted.
 

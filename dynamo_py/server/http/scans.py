@@ -53,7 +53,7 @@ CHUNK_BYTES = 64 * 1024
 _FIND_PARAMETERS = ("field", "value", "from", "to", "where")
 
 
-class _LocalRequester:
+class LocalRequester:
     """Sends a scan's requests to the local node, with the rights of the HTTP request's user."""
 
     def __init__(self, node: NodeApi, request: HttpRequest) -> None:
@@ -94,7 +94,7 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     if query.keys().isdisjoint(_FIND_PARAMETERS):
         prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
         within = scan_range(bucket, prefix, start, stop, reverse=reverse)
-        requests = _LocalRequester(node, request)
+        requests = LocalRequester(node, request)
         warning = why_unsorted(within, limit)
         scan = BucketScan(requests, within, show=show, limit=limit, cursor=query.get("cursor"))
     else:
@@ -131,7 +131,7 @@ def finding_for(
     where_texts = query["where"].split(REPEATED) if "where" in query else ()
     where = filters_of(written_where(where_texts))
     return IndexScan(
-        _LocalRequester(node, request),
+        LocalRequester(node, request),
         IndexQuery(message=msgspec.structs.replace(asked, where=where), codec=properties.codec),
         show=show,
         limit=limit,
@@ -163,7 +163,7 @@ async def count_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> 
     if not request.query.keys().isdisjoint(_FIND_PARAMETERS):
         raise HttpError(400, "a count selects keys by prefix, start and stop, not by a field")
     bounds = (key_of(request.query.get(name, "")) for name in ("prefix", "start", "stop"))
-    count = await count_keys(_LocalRequester(node, request), scan_range(bucket, *bounds), None)
+    count = await count_keys(LocalRequester(node, request), scan_range(bucket, *bounds), None)
     return json_response({"count": count})
 
 

@@ -9,7 +9,8 @@ from typing import TypeVar
 
 import trio
 
-from dynamo_py.causality import decode_context
+from dynamo_py.causality import decode_context, decode_outline
+from dynamo_py.causality.data_types import has_data_type
 from dynamo_py.causality.field_changes import with_baseline
 from dynamo_py.client.problems.undone_deletes import log_undone_delete
 from dynamo_py.client.results import plain_context
@@ -20,6 +21,7 @@ from dynamo_py.client.updates.by_field.puts import PreparedPut, prepared_put
 from dynamo_py.client.updates.deletes import must_repeat
 from dynamo_py.client.updates.expiry import has_expired_value
 from dynamo_py.client.values.codecs import RAW
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.config import BY_FIELD
 from dynamo_py.errors import (
     ConditionFailed,
@@ -42,6 +44,7 @@ from dynamo_py.server.http.riak.conditions import (
     unmodified_since_s,
 )
 from dynamo_py.server.http.riak.dates import delay_s
+from dynamo_py.server.http.riak.deletes import delete_found
 from dynamo_py.server.http.riak.found import RiakObject, found_in
 from dynamo_py.server.http.riak.names import key_of, path_of, requested_bucket, view_of
 from dynamo_py.server.http.riak.readable import check_readable
@@ -81,8 +84,6 @@ from dynamo_py.wire.client.values import Fetched, Get, Stored
 from dynamo_py.wire.keys import prefixed_key
 from dynamo_py.wire.messages import Message
 
-CHECKED_DELETES = 4
-"""Number of attempts of a delete that fail if the key has changed since it was read."""
 _PATHS = (
     "/buckets/{bucket}/keys/{key} /types/{type}/buckets/{bucket}/keys/{key} /riak/{bucket}/{key}"
 )
@@ -362,10 +363,10 @@ class Objects(Resource):
                 await self._delete_without_value(request, key, reply, found.context, write)
                 raise await self.not_found(request, key)
             with suppress(ConditionFailed):
-                if is_delete and not (_is_conditional(request) or is_strong(key)):
-                    await self._delete_all(request, key, found.context, conflicts)
-                elif is_delete or is_strong(key):
+                if is_strong(key):
                     await write(found.context)
+                elif is_delete:
+                    await self._delete_found(request, key, reply, found.context)
                 else:  # The put replaces only values that its client has shown to have read.
                     await write(found.vclock if _names_version(request) else b"")
                 return
@@ -376,16 +377,19 @@ class Objects(Resource):
                 await trio.sleep(environment.random.uniform(0, pause_s))
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
 
-    async def _delete_all(
-        self, request: HttpRequest, key: bytes, context: bytes, conflicts: int
+    async def _delete_found(
+        self, request: HttpRequest, key: bytes, reply: Fetched, context: bytes
     ) -> None:
-        """Delete all values at the key's arbiter, so that no concurrent update brings them back.
-
-        The first attempts raise `ConditionFailed` if the key has changed since the read, because
-        only one of two concurrent deletes should find a value. A busy key cannot fail them all.
-        """
-        is_checked = conflicts < CHECKED_DELETES
-        await self.put(request, key, None, context, replaces_all=True, if_unchanged=is_checked)
+        """Delete the values in ``reply``, or raise `ConditionFailed` if the key must be reread."""
+        # A change of a CRDT carries the whole value, so it must not survive as a sibling. Under
+        # last-write-wins, the tombstone would hide any sibling.
+        is_typed = has_data_type(decode_outline(reply.record or b""))
+        hides_siblings = is_last_write_wins(self.node.view.buckets.properties_of_key(key))
+        needs_version = _needs_version(request)
+        replaces_all = (is_typed or hides_siblings) and not needs_version
+        await delete_found(
+            self, request, key, context, replaces_all=replaces_all, is_conditional=needs_version
+        )
 
     async def _delete_without_value(
         self,
@@ -450,6 +454,13 @@ def _vclock_of(request: HttpRequest) -> bytes | None:
 def _names_version(request: HttpRequest) -> bool:
     """Return whether the request's conditions hold only for versions that its client has read."""
     return request.headers.get("if-match", "*").strip() != "*" or UNCHANGED in request.headers
+
+
+def _needs_version(request: HttpRequest) -> bool:
+    """Return whether the request has a condition other than ``If-Match: *``."""
+    headers = request.headers
+    has_others = "if-none-match" in headers or unmodified_since_s(headers) is not None
+    return has_others or _names_version(request)
 
 
 def _is_conditional(request: HttpRequest) -> bool:
