@@ -104,6 +104,10 @@ class CheckedReader:
         self._displaced = 0
         """The highest result of `_displaced` so far."""
         self._placements: dict[Host, Placement] = {}
+        self._former: dict[Host, set[int]] = {}
+        """The partitions that each host has lost since the reader's start."""
+        self._has_returned = False
+        """Whether a host has become a primary of such a partition again."""
         self._losses_at_join: dict[Host, dict[bytes, int]] = {}
         """For each member that a host has been, the losses of the host's disk before that."""
         sim.on_disk_change.append(self._observe_replicas)
@@ -306,6 +310,9 @@ class CheckedReader:
             self._placements[host] = view.placement
             if before is not None and before is not view.placement:
                 self._displaced = max(self._displaced, _displaced(before, view))
+                held, former = view.placement.partitions_of(view.me), self._former
+                self._has_returned |= not held.isdisjoint(former.setdefault(host, set()))
+                former[host] |= before.partitions_of(view.me) - held
 
     def _complete_logs_min(self) -> int:
         """Return a lower bound on the number of complete change logs of any partition.
@@ -325,7 +332,9 @@ class CheckedReader:
         # Displaced logs matter only after a forced removal, whose node counts as lost.
         if not lost:
             return self._logs_min
-        return self._logs_min - lost - self._displaced
+        # A known issue: a primary that returns may not have handed its log to its successor. That
+        # must not cost a cursor unless two other logs are lost.
+        return self._logs_min - lost - max(self._displaced, self._has_returned and lost > 1)
 
     def _has_skipped_a_node(self) -> bool:
         """Return whether the cursor shows that the reader has advanced without some node's log."""

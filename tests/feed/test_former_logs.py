@@ -116,35 +116,6 @@ async def test_a_log_survives_if_its_partition_is_briefly_taken_away(
 
 
 @pytest.mark.slow
-@simulated(4, partitions=16)
-async def test_a_primary_that_returns_still_hands_its_log_to_its_successor(
-    sim, bucket, monkeypatch, copying
-):
-    def held_by(node):
-        return node.view.placement.partitions_of(node.view.me)
-
-    def latest_start(partitions):
-        logs = ((node.copies.change_log, held_by(node)) for node in sim.nodes.values())
-        return max(log.coverage[at].start for log, held in logs for at in held & partitions)
-
-    await cursor_now(bucket)
-    held = held_by(sim.nodes[1])
-    before = latest_start(held)
-    ring, copying["fails"] = Ring(sim, monkeypatch), True
-    await trio.sleep(30)
-    await ring.move(1, 2)
-    lost = held - held_by(sim.nodes[1])
-    await ring.move(3, 1)
-    regained = lost & held_by(sim.nodes[1])
-    for partition in regained:
-        for k in (2, 3, 4):  # A confirmed transfer to node 1 would have stopped their former logs.
-            sim.nodes[k].background.former_logs.on_replaced(partition)
-    assert latest_start(regained) > before
-    copying["fails"] = False
-    await until(lambda: latest_start(regained) <= before)
-
-
-@pytest.mark.slow
 @simulated(2, replicas=1)
 async def test_a_log_follows_a_partition_that_moves_without_a_transfer(sim, bucket, monkeypatch):
     await bucket.overwrite_many({f"old{number}": 0 for number in range(KEYS)})

@@ -9,7 +9,7 @@ already stopped its own. Each of these *former logs* takes these steps:
 2. Its node offers it to each primary in turn (`FormerLogs.offer`).
 3. A primary extends its own log backwards, fills its gaps, and inherits the downtimes that no
    primary has (`FormerLogs.take`).
-4. It stops when all primaries have done so, unless its node has become a primary again.
+4. It stops when all primaries have done so.
 
 Until then, a reader that needs the log waits (`dynamo_py.requests.feed.coordinator`).
 
@@ -68,9 +68,6 @@ class FormerLogs:
         self._taken: dict[tuple[int, bytes], tuple[int, Coverage]] = {}
         """The offered start and the resulting own coverage, by partition and source. A damaged log
         reaches back less far than its offer says, and must not be copied again and again."""
-        self._lost: set[int] = set()
-        """The partitions that this node has lost, and whose logs some primary may still lack. The
-        node may be a primary again, and have replaced another node than its own successor."""
         self._may_offer = Signal()
         self._offered = Signal()
         self.on_stopped: Subscribers[[]] = Subscribers()
@@ -86,8 +83,6 @@ class FormerLogs:
         gained = view.placement.partitions_of(view.me) - before.partitions_of(view.me)
         for partition in sorted(gained):
             self._log.adopt(partition)
-        if self._log.may_have_readers:
-            self._lost |= before.partitions_of(view.me) - view.placement.partitions_of(view.me)
         self._taken.clear()
         self._may_offer.set()
 
@@ -103,9 +98,7 @@ class FormerLogs:
         """Offer the former logs until all primaries have taken them, and wait for more."""
         while True:
             view = self._view()
-            running = self._log.coverage.keys()
-            self._lost &= running
-            former = sorted((running - view.placement.partitions_of(view.me)) | self._lost)
+            former = sorted(self._log.coverage.keys() - view.placement.partitions_of(view.me))
             if former:
                 await self._offer_to_primaries(view, former)
             with trio.move_on_after(OFFER_S if former else math.inf):
@@ -121,7 +114,7 @@ class FormerLogs:
         for rank in range(view.ring.replicas_in_force):
             for node, partitions in _by_primary(view, accepted, rank):
                 starts = [(each, self._log.start_of(offered[each])) for each in partitions]
-                taken = partitions if node == view.me else await self._offer_to(view, node, starts)
+                taken = await self._offer_to(view, node, starts)
                 for partition in taken:
                     taken_by[partition].add(node)
                 refused = set(partitions).difference(taken)
@@ -134,9 +127,7 @@ class FormerLogs:
                 and self._log.coverage.get(partition) is offered[partition]
                 and not self._is_receiving(partition)
             ):
-                self._lost.discard(partition)
-                if not view.is_primary(partition, view.me):
-                    self._stop_taken(partition, taken_by[partition])
+                self._stop_taken(partition, taken_by[partition])
 
     def _stop_taken(self, partition: int, taken_by: set[bytes]) -> None:
         """Stop a former log, which the nodes ``taken_by`` no longer need."""
