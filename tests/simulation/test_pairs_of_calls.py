@@ -395,6 +395,32 @@ def test_a_set_becomes_permanent_although_other_clients_keep_renewing_it():
     Simulation(seed=1, nodes=3, partitions=4).run(main)
 
 
+def test_a_distant_client_expires_a_busy_set_although_one_clock_is_ahead():
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", ttl=60)
+        await sim.wait_converged()
+        view = sim.nodes[1].view
+        second = view.route(view.partition_of(routing_key("b", KEY))).primaries[1]
+        (k,) = (k for k, node in sim.nodes.items() if node.view.me == second)
+        sim.host(k).clock.jump(0.1)
+        await trio.sleep(5)
+
+        async def keep_adding():
+            while True:
+                await sim.store.bucket("b").set_of(KEY).add(1)
+                await trio.sleep(0.01)
+
+        async with sim.client("far") as far, trio.open_nursery() as nursery:
+            sim.network.slow({("far", f"n{each}"): 0.04 for each in sim.nodes})
+            nursery.start_soon(keep_adding)
+            await trio.sleep(1)
+            assert await far.bucket("b").expire(KEY, NEVER)
+            assert await far.bucket("b").ttl(KEY) is None
+            nursery.cancel_scope.cancel()
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
 async def delete_by_http(client, headers=""):
     """Send a DELETE to the node that the bucket's name selects, so that all nodes take turns."""
     address = f"n{int(client.name[1:]) % 3 + 1}:{HTTP_PORT}"

@@ -91,7 +91,7 @@ def check_expiry_change(
         reason = "the key has been written since it was read"
     elif _overtaken_at(held, expires_ms, now_ms) > max(timestamp, seen.timestamp):
         reason = "a write has set the key's expiry time since it was read"
-    elif latest > timestamp and milliseconds(latest) > now_ms:
+    elif latest > max(timestamp, seen.timestamp) and milliseconds(latest) > now_ms:
         reason = "the key's expiry time was set by a clock that is ahead"
     elif not (is_applied or held.values(now_ms)):
         reason = "the key has no value"
