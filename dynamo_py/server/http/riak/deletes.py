@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import trio
 
+from dynamo_py.causality import decode_outline
+from dynamo_py.causality.data_types import has_data_type
 from dynamo_py.client.routing.requests import Countdown
 from dynamo_py.client.updates.deletes import delete_after_conflict, delete_if_unchanged
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.errors import ConditionFailed
 from dynamo_py.server.http.protocol.exchange import HttpRequest
 from dynamo_py.server.http.scans import LocalRequester
 from dynamo_py.server.http.serving.parameters import read_quorum, timeout_s_of, write_quorum
 from dynamo_py.server.http.serving.resource import Resource
-from dynamo_py.wire.client.values import Put, Stored
+from dynamo_py.wire.client.values import Fetched, Put
 from dynamo_py.wire.messages import Message
 
 
@@ -31,26 +34,31 @@ class _Deleter(LocalRequester):
 
 
 async def delete_found(
-    resource: Resource,
-    request: HttpRequest,
-    key: bytes,
-    context: bytes,
-    *,
-    replaces_all: bool,
-    is_conditional: bool,
+    resource: Resource, request: HttpRequest, key: bytes, reply: Fetched, context: bytes
 ) -> None:
-    """Delete the values that ``context`` covers, and the values that are derived from them.
+    """Delete the values in ``reply``, whose context is ``context``, and those derived from them.
 
-    Raises `ConditionFailed` if another client has deleted the key. With ``is_conditional``, it does
-    so after any concurrent write.
+    Raises `ConditionFailed` if another client has deleted the key.
     """
     requests = _Deleter(resource, request)
     left = Countdown(requests, timeout_s_of(request.query))
-    quorum = write_quorum(request.query)
-    # `writes.put` assigns the write id.
-    put = Put(key, None, context, b"", 0, quorum, 0, if_unchanged=True, replaces_all=replaces_all)
-    done: Message | None = await delete_if_unchanged(requests, put, left())
-    if done is None and not is_conditional:
-        done = await delete_after_conflict(requests, put, read_quorum(request.query), left)
-    if not isinstance(done, Stored):
-        raise ConditionFailed("the key has changed since it was read")
+    # A change of a CRDT carries the whole value, so it must not survive as a sibling. Under
+    # last-write-wins, the tombstone would hide any sibling.
+    is_typed = has_data_type(decode_outline(reply.record or b""))
+    replaces_all = is_typed or is_last_write_wins(resource.node.view.buckets.properties_of_key(key))
+    put = Put(
+        key,
+        None,
+        context,
+        write_id=b"",  # `Writes.put` assigns the id.
+        attempt=0,
+        quorum=write_quorum(request.query),
+        ring=0,
+        if_unchanged=True,
+        replaces_all=replaces_all,
+    )
+    if await delete_if_unchanged(requests, put, left()):
+        return
+    done = await delete_after_conflict(requests, put, read_quorum(request.query), left)
+    if isinstance(done, Fetched):
+        raise ConditionFailed("another client has deleted the key")

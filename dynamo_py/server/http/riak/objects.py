@@ -9,8 +9,7 @@ from typing import TypeVar
 
 import trio
 
-from dynamo_py.causality import decode_context, decode_outline
-from dynamo_py.causality.data_types import has_data_type
+from dynamo_py.causality import decode_context
 from dynamo_py.causality.field_changes import with_baseline
 from dynamo_py.client.problems.undone_deletes import log_undone_delete
 from dynamo_py.client.results import plain_context
@@ -21,7 +20,6 @@ from dynamo_py.client.updates.by_field.puts import PreparedPut, prepared_put
 from dynamo_py.client.updates.deletes import must_repeat
 from dynamo_py.client.updates.expiry import has_expired_value
 from dynamo_py.client.values.codecs import RAW
-from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.config import BY_FIELD
 from dynamo_py.errors import (
     ConditionFailed,
@@ -363,10 +361,10 @@ class Objects(Resource):
                 await self._delete_without_value(request, key, reply, found.context, write)
                 raise await self.not_found(request, key)
             with suppress(ConditionFailed):
-                if is_strong(key):
+                if is_strong(key) or (is_delete and _needs_version(request)):
                     await write(found.context)
                 elif is_delete:
-                    await self._delete_found(request, key, reply, found.context)
+                    await delete_found(self, request, key, reply, found.context)
                 else:  # The put replaces only values that its client has shown to have read.
                     await write(found.vclock if _names_version(request) else b"")
                 return
@@ -376,20 +374,6 @@ class Objects(Resource):
                 pause_s = pause_s_max(conflicts, now_s - started_s, max(0.0, end_s - now_s))
                 await trio.sleep(environment.random.uniform(0, pause_s))
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
-
-    async def _delete_found(
-        self, request: HttpRequest, key: bytes, reply: Fetched, context: bytes
-    ) -> None:
-        """Delete the values in ``reply``, or raise `ConditionFailed` if the key must be reread."""
-        # A change of a CRDT carries the whole value, so it must not survive as a sibling. Under
-        # last-write-wins, the tombstone would hide any sibling.
-        is_typed = has_data_type(decode_outline(reply.record or b""))
-        hides_siblings = is_last_write_wins(self.node.view.buckets.properties_of_key(key))
-        needs_version = _needs_version(request)
-        replaces_all = (is_typed or hides_siblings) and not needs_version
-        await delete_found(
-            self, request, key, context, replaces_all=replaces_all, is_conditional=needs_version
-        )
 
     async def _delete_without_value(
         self,
