@@ -32,6 +32,9 @@ def no_gossip(monkeypatch):
 async def commit_while_cut_off(sim, home, region):
     """Commit while ``region`` is cut off, so that it later gets only the finished writes."""
     await caught_up(sim)
+    # The first transaction needs each member's release, which a new member reports by gossip.
+    others = len(sim.nodes) - 1
+    await eventually(lambda: all(len(at.view.last_levels) == others for at in sim.nodes.values()))
     sim.cut(region)
     await trio.sleep(3)
     await write_all(home, home.bucket(BANK, codec="json"), dict.fromkeys("abcdefgh", 1))
