@@ -2,9 +2,9 @@
 
 Each user, credential and right has an entry with a version. The version increases whenever the
 entry is granted or revoked. An odd version means granted, an even version means revoked, and the
-higher version wins a merge. If one side of a network split revokes a right, the right therefore
-stays revoked when the split heals, unless a node that knew of the revocation granted it again. Yu
-and Rostad describe this technique for sets in "A Low-Cost Set CRDT Based on Causal Lengths" (2020).
+higher version wins a merge. Yu and Rostad describe this technique for sets in "A Low-Cost Set CRDT
+Based on Causal Lengths" (2020). Here, a revocation also raises its version to the current time (see
+`dated`), so that it beats every earlier change on the other side of a network split.
 
 Credentials and rights belong to one version of their user. A user who is removed and added again
 starts without any, and the entries for the earlier version are deleted. Revoked entries are
@@ -100,7 +100,7 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         return entry[:4]
 
     def _precedence(self, entry: AccessEntry) -> tuple[int, str]:
-        # If two passwords were set concurrently, either may win, but all nodes must agree.
+        # If two passwords have the same version, either may win, but all nodes must agree.
         return (entry.version, entry.secret)
 
     def _is_deleted(self, entry: AccessEntry) -> bool:
@@ -303,6 +303,17 @@ def first_admin(name: str) -> list[AccessEntry]:
         AccessEntry(name, user_version=0, kind=USER, scope=b"", version=1),
         AccessEntry(name, user_version=1, kind=ADMIN, scope=EVERYTHING, version=1),
     ]
+
+
+def dated(entry: AccessEntry, now_ms: int) -> AccessEntry:
+    """Raise the version of a new revocation or password to the time. Leave a grant unchanged.
+
+    A version only grows, and keeps its parity, so a wrong clock cannot break a sequence of changes.
+    """
+    is_granted = entry.version % 2
+    if is_granted and entry.kind != PASSWORD:
+        return entry
+    return entry._replace(version=max(entry.version, now_ms - now_ms % 2 + is_granted))
 
 
 def _outermost_prefixes(scopes: Iterable[bytes]) -> tuple[bytes, ...]:

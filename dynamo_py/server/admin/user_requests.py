@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from contextlib import nullcontext
 
 import trio
 
-from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER, AccessMap
+from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER, AccessMap, dated
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet, WrongState
 from dynamo_py.runtime.observability.log import get_logger
@@ -43,12 +44,17 @@ class UserRequests:
     """Handles the requests about users, credentials and rights on one node."""
 
     def __init__(
-        self, membership: Membership, access_control: AccessControl | None, copies: UserCopies
+        self,
+        membership: Membership,
+        access_control: AccessControl | None,
+        copies: UserCopies,
+        wall_ms: Callable[[], int],
     ) -> None:
         """``access_control`` is None on a node without security."""
         self._membership = membership
         self._access_control = access_control
         self._copies = copies
+        self._wall_ms = wall_ms
         self._lock = trio.Lock()
         self.handlers: ClientHandlers = {
             GetUsers: self.get,
@@ -173,7 +179,8 @@ class UserRequests:
         async with turn or nullcontext(), self._lock:
             is_done = isinstance(message, ChangeUser) and await self._is_done(message, control)
             known = control.users.now
-            after = known if is_done else known.merged(_entries(known, message, hashed, within))
+            entries = [] if is_done else _entries(known, message, hashed, within)
+            after = known.merged(dated(entry, self._wall_ms()) for entry in entries)
             if known.has_admin and not after.has_admin:
                 raise WrongState(
                     "nobody could administer the cluster any more: first give another user admin"

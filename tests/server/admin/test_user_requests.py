@@ -43,7 +43,8 @@ class Cluster:
             fetch_state=trio.lowlevel.checkpoint,
             agreement=trio.lowlevel.checkpoint,
         )
-        self.requests = UserRequests(membership, control, UserCopies(membership, cast(Any, None)))
+        copies = UserCopies(membership, cast(Any, None))
+        self.requests = UserRequests(membership, control, copies, wall_ms=lambda: 1000)
 
     async def _decide(self, access) -> None:
         self.state.access = self.users.now = self.users.now.merged(access)
