@@ -110,12 +110,17 @@ class Delivery(NamedTuple):
     """Whether each attempt counts towards a quota of the whole cluster."""
     skips_old_nodes: bool = False
     """Whether another node may serve the request after a node of an older release rejected it."""
+    is_probed: bool = False
+    """Whether a node must answer a probe first. The request has no write id, so a node that hangs
+    would apply an abandoned attempt when it resumes, and could undo later changes."""
     if_unknown: str = ""
     """The requirement that the user is told if the nodes do not know the request."""
 
 
 ANY_NODE = Delivery()
 RECENT_NODE = Delivery(skips_old_nodes=True)
+LIVE_NODE = Delivery(is_probed=True)
+LIVE_RECENT_NODE = Delivery(skips_old_nodes=True, is_probed=True)
 
 
 class FieldTest(NamedTuple):

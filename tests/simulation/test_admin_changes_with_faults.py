@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -9,7 +10,7 @@ import trio
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.embedded import EmbeddedRequests
-from dynamo_py.errors import QuorumNotMet, WrongState
+from dynamo_py.errors import DeadlineExceeded, QuorumNotMet, WrongState
 from dynamo_py.server.access import authentication
 from dynamo_py.server.admin import user_copies
 from dynamo_py.server.admin.change_order import TURN_S
@@ -280,5 +281,123 @@ def test_users_get_the_reply_to_their_own_new_password_although_a_member_is_sile
             await admin_on(sim, arbiter_first(sim)[0]).add_user("other")  # It starts a timer too.
             await trio.sleep(0.1)
             await store.admin.set_password("app", "password two")
+
+    secure().run(main)
+
+
+async def on_one_side(change):
+    """Make a change whose node may reach no other machine, and let some time pass."""
+    with suppress(QuorumNotMet):
+        await change
+    await trio.sleep(0.1)
+
+
+async def heal_users(sim):
+    sim.heal()
+    await eventually(lambda: len({node.view.access.digest for node in sim.nodes.values()}) == 1)
+    return sim.nodes[1].view.access
+
+
+@pytest.mark.parametrize(("busy", "later"), [(1, 2), (2, 1)])
+@pytest.mark.parametrize(
+    ("remove", "add"),
+    [
+        (
+            lambda a: a.revoke("app", "read", bucket="b"),
+            lambda a: a.grant("app", "read", bucket="b"),
+        ),
+        (lambda a: a.remove_user("app"), lambda a: a.add_user("app")),
+    ],
+    ids=["right", "user"],
+)
+def test_a_later_revocation_beats_the_other_side_of_a_split(remove, add, busy, later):
+    async def main(sim):
+        await add_reader(sim)
+        sim.split([1], [2, 3])
+        await on_one_side(remove(admin_on(sim, busy)))
+        await on_one_side(add(admin_on(sim, busy)))
+        await on_one_side(admin_on(sim, busy).grant("app", "read", bucket="b"))
+        await on_one_side(remove(admin_on(sim, later)))
+        await heal_users(sim)
+        assert not readers(sim)
+
+    secure().run(main)
+
+
+@pytest.mark.parametrize(("busy", "later"), [(1, 2), (2, 1)])
+def test_the_later_password_wins_after_a_split(busy, later, monkeypatch):
+    monkeypatch.setattr(authentication, "SCRYPT", (1, 1, 1))
+
+    async def main(sim):
+        await sim.store.admin.add_user("app", password="password one")
+        await sim.wait_converged()
+        sim.split([1], [2, 3])
+        for k, password in (busy, "password two"), (busy, "leaked password"), (later, "the newest"):
+            await on_one_side(admin_on(sim, k).set_password("app", password))
+        newest = sim.nodes[later].view.access.password("app")
+        assert (await heal_users(sim)).password("app") == newest
+
+    secure().run(main)
+
+
+CONTRARY_CHANGES = {
+    "grant": (
+        lambda admin: admin.grant("app", "write", bucket="b"),
+        lambda admin: admin.revoke("app", "write", bucket="b"),
+    ),
+    "password": (
+        lambda admin: admin.set_password("app", "password one"),
+        lambda admin: admin.set_password("app", "password two"),
+    ),
+    "bucket": (
+        lambda admin: admin.set_bucket("b", ttl=1),
+        lambda admin: admin.set_bucket("b", ttl=None),
+    ),
+}
+
+
+def settings_of(node):
+    return node.view.access.digest, node.view.buckets.digest
+
+
+@pytest.mark.parametrize("idle_s", [0, 60])
+@pytest.mark.parametrize("kind", CONTRARY_CHANGES)
+def test_a_node_that_has_hung_does_not_replay_a_change(kind, idle_s, monkeypatch):
+    monkeypatch.setattr(authentication, "SCRYPT", (1, 1, 1))
+    first, second = CONTRARY_CHANGES[kind]
+
+    async def main(sim):
+        await add_reader(sim)
+        for hung, other in (1, 2), (2, 3), (3, 1):
+            for _ in sim.nodes:  # Each call starts at another node.
+                await trio.sleep(idle_s)
+                sim.pause(hung)
+                await first(sim.store.admin)
+                await second(admin_on(sim, other))
+                wanted = settings_of(sim.nodes[other])
+                sim.resume(hung)
+                await trio.sleep(3)
+                assert settings_of(sim.nodes[other]) == wanted
+
+    secure().run(main)
+
+
+def test_a_node_that_hangs_while_it_waits_for_its_turn_drops_the_change():
+    async def main(sim):
+        await add_reader(sim)
+        hung = arbiter_first(sim)[-1]
+
+        async def grant():
+            with pytest.raises(DeadlineExceeded):
+                await admin_on(sim, hung).grant("app", "write", bucket="b")
+
+        sim.slow(hung, delay_s=0.1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(grant)
+            await trio.sleep(0.05)
+            sim.pause(hung)
+            await trio.sleep(10)
+            sim.resume(hung)
+        assert not (await heal_users(sim)).rights("app").write
 
     secure().run(main)

@@ -40,6 +40,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.token_bucket import TokenBucket
+from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.client.values import AskRoom, Get, OverwriteMany, Put
 from dynamo_py.wire.key_requests import BULK
 from dynamo_py.wire.keys import SEPARATOR
@@ -122,9 +123,22 @@ class Retrier:
                 address, message, measured, wait_s, deadline - now, until_s, attempt, started
             )
         sent = as_attempt(message, attempt, now - started) if attempt else message
+        # A single node gets all attempts in order.
+        if delivery.is_probed and not self._router.sole_order:
+            return self._after_probe(address, sent, wait_s, deadline, until_s)
         answer = self._runtime.answer()
         self._session.request(address, sent, wait_s, now, measured, answer, until_s)
         return answer.wait()
+
+    async def _after_probe(
+        self, address: str, message: Message, wait_s: float, deadline: float, until_s: float
+    ) -> Message:
+        """Make an `attempt` only after the node has shown that it does not hang."""
+        await self._ask_first(address, GetRing(), wait_s, until_s)
+        now, answer = self._monotonic(), self._runtime.answer()
+        wait_s = min(wait_s, deadline - now)
+        self._session.request(address, message, wait_s, now, None, answer, until_s)
+        return await answer.wait()
 
     async def _upload(
         self,
@@ -138,7 +152,7 @@ class Retrier:
         started: float,
     ) -> Message:
         """Make an `attempt` with a large value, for which the node has to reserve memory first."""
-        await self._reserve_memory(address, _value_bytes(message), wait_s, until_s)
+        await self._ask_first(address, AskRoom(_value_bytes(message)), wait_s, until_s)
         now = self._monotonic()
         answer = self._runtime.answer()
         sent = as_attempt(message, attempt, now - started) if attempt else message
@@ -147,20 +161,16 @@ class Retrier:
         self._session.request(address, sent, wait_s, now, measured, answer, until_s)
         return await answer.wait()
 
-    async def _reserve_memory(
-        self, address: str, size_bytes: int, wait_s: float, until_s: float
-    ) -> None:
-        """Wait until the node has reserved memory for a large value, to avoid a wasted upload."""
+    async def _ask_first(self, address: str, first: Message, wait_s: float, until_s: float) -> None:
+        """Wait until the node has answered ``first``, a request that must precede a write."""
         answer = self._runtime.answer()
-        self._session.links.request(
-            address, AskRoom(size_bytes), wait_s=wait_s, on_reply=answer, until_s=until_s
-        )
+        self._session.links.request(address, first, wait_s=wait_s, on_reply=answer, until_s=until_s)
         try:
             await answer.wait()
         except ProtocolError:
             pass  # Nodes of release 0.1 have no reservations, and accept any upload.
         except DynamoError as error:
-            # The value has not been sent yet, so the write has certainly not been applied.
+            # The write has not been sent yet, so it has certainly not been applied.
             raise with_final_outcome(error, is_write=False) from None
 
     async def retry(

@@ -12,7 +12,7 @@ from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import (
-    RECENT_NODE,
+    LIVE_RECENT_NODE,
     Counter,
     Delivery,
     Message,
@@ -290,7 +290,7 @@ class IndexChange(NamedTuple):
     changes_state=True,
     needs=admin_of("whole_bucket"),
     fields_before=(9, 10, 11, 11, 13, 13),
-    delivery=RECENT_NODE,
+    delivery=LIVE_RECENT_NODE,
 )
 class SetBucket(Request[Buckets], frozen=True):
     """Change the properties of a bucket on all nodes.

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 from dynamo_py.wire.client.cluster import Reason
 from dynamo_py.wire.messages import (
+    LIVE_NODE,
+    LIVE_RECENT_NODE,
     RECENT_NODE,
     Counter,
     Done,
@@ -40,7 +42,7 @@ class Changed(Message, frozen=True):
     is below level 5."""
 
 
-@request(90, changes_state=True, needs=ADMIN_ALL)
+@request(90, changes_state=True, needs=ADMIN_ALL, delivery=LIVE_NODE)
 class ChangeMember(Request[Changed], frozen=True):
     """Add a node to the cluster, or make it leave, or remove or replace it.
 
@@ -64,7 +66,7 @@ class ChangeMember(Request[Changed], frozen=True):
     attempt has already made the change."""
 
 
-@request(107, changes_state=True, needs=ADMIN_ALL, since=5, delivery=RECENT_NODE)
+@request(107, changes_state=True, needs=ADMIN_ALL, since=5, delivery=LIVE_RECENT_NODE)
 class ChangeMachine(Request[Changed], frozen=True):
     """Make all nodes of a machine leave, or remove or replace them, in one change.
 
@@ -85,7 +87,7 @@ class ChangeMachine(Request[Changed], frozen=True):
     """Whether to stage the change, so that it takes effect only with the next `CommitChanges`."""
 
 
-@request(92, changes_state=True, needs=ADMIN_ALL)
+@request(92, changes_state=True, needs=ADMIN_ALL, delivery=LIVE_NODE)
 class CommitChanges(Request[Changed], frozen=True):
     """Apply all staged membership changes.
 
@@ -99,7 +101,7 @@ class CommitChanges(Request[Changed], frozen=True):
     attempt has already made the change."""
 
 
-@request(93, changes_state=True, needs=ADMIN_ALL)
+@request(93, changes_state=True, needs=ADMIN_ALL, delivery=LIVE_NODE)
 class ClearChanges(Request[Changed], frozen=True):
     """Discard all staged membership changes. Nodes waiting to join are rejected and shut down."""
 
@@ -243,7 +245,7 @@ class Drained(Message, frozen=True):
     """The hints that cannot be delivered, with one entry per target."""
 
 
-@request(100, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=1)
+@request(100, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=1, delivery=LIVE_NODE)
 class DrainNode(Request[Drained], frozen=True):
     """Take a node out of service until it is restarted.
 
@@ -296,7 +298,9 @@ class ReplicasPlan(Message, frozen=True):
     """The reasons that the change cannot proceed now, as human-readable lines."""
 
 
-@request(191, changes_state=unless("is_dry_run"), needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
+@request(
+    191, changes_state=unless("is_dry_run"), needs=ADMIN_ALL, since=3, delivery=LIVE_RECENT_NODE
+)
 class SetReplicas(Request[ReplicasPlan], frozen=True):
     """Start changing a region's number of replicas (N).
 

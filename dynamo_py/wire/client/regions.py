@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from dynamo_py.wire.client.members import Changed
 from dynamo_py.wire.messages import (
+    LIVE_RECENT_NODE,
     RECENT_NODE,
     AboutKeys,
     Counter,
@@ -104,7 +105,7 @@ class GetOtherRegions(Request[RegionLags], frozen=True):
     """Request how far the replying node's region is behind each other region."""
 
 
-@request(189, changes_state=True, needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
+@request(189, changes_state=True, needs=ADMIN_ALL, since=3, delivery=LIVE_RECENT_NODE)
 class AddRegion(Request[Changed], frozen=True):
     """Create a region from the nodes that were started with its name, and are waiting to join.
 
@@ -117,7 +118,7 @@ class AddRegion(Request[Changed], frozen=True):
     """The region's number of replicas (N), or 0 for the N of the replying node's region."""
 
 
-@request(190, changes_state=True, needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
+@request(190, changes_state=True, needs=ADMIN_ALL, since=3, delivery=LIVE_RECENT_NODE)
 class RemoveRegion(Request[Changed], frozen=True):
     """Close a region to clients, and remove it once the other regions have all its data."""
 
@@ -127,7 +128,7 @@ class RemoveRegion(Request[Changed], frozen=True):
     """Whether to remove it immediately, and give up the writes that no other region has."""
 
 
-@request(193, changes_state=True, needs=ADMIN_ALL, since=3, delivery=RECENT_NODE)
+@request(193, changes_state=True, needs=ADMIN_ALL, since=3, delivery=LIVE_RECENT_NODE)
 class SetHome(Request[Changed], frozen=True):
     """Start handing the strong buckets over to another region.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_py.wire.messages import Message, Request, message, request
+from dynamo_py.wire.messages import LIVE_NODE, Message, Request, message, request
 from dynamo_py.wire.rights import ADMIN_ALL
 
 
@@ -50,7 +50,7 @@ class GetConfig(Request[Config], frozen=True):
     """The name of the node, or empty for the node that receives the request."""
 
 
-@request(105, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=1)
+@request(105, changes_state=True, needs=ADMIN_ALL, nodes_ask=True, since=1, delivery=LIVE_NODE)
 class SetConfig(Request[Config], frozen=True):
     """Change settings of a running node until it restarts.
 

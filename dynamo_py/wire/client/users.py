@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_py.wire.messages import Counter, Message, Name, Request, message, request
+from dynamo_py.wire.messages import LIVE_NODE, Counter, Message, Name, Request, message, request
 from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, EVERYTHING, ROLE, Rights, admin_of
 
 ADD = "add"
@@ -65,7 +65,9 @@ class GetUsers(Request[Users], frozen=True):
     """
 
 
-@request(114, changes_state=True, needs=ADMIN_ALL, shows=_visible_users, since=1)
+@request(
+    114, changes_state=True, needs=ADMIN_ALL, shows=_visible_users, since=1, delivery=LIVE_NODE
+)
 class ChangeUser(Request[Users], frozen=True):
     """Add or remove a user, or change a user's credentials."""
 
@@ -88,7 +90,14 @@ class ChangeUser(Request[Users], frozen=True):
         return f"ChangeUser({self.kind!r}, {self.user!r})"
 
 
-@request(115, changes_state=True, needs=admin_of("granted_scope"), shows=_visible_users, since=1)
+@request(
+    115,
+    changes_state=True,
+    needs=admin_of("granted_scope"),
+    shows=_visible_users,
+    since=1,
+    delivery=LIVE_NODE,
+)
 class ChangeGrant(Request[Users], frozen=True):
     """Grant a right or a role to a user, or revoke it."""
 
