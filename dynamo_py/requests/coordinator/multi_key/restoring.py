@@ -44,6 +44,7 @@ from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write
 from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
 from dynamo_py.errors import (
     ConditionFailed,
+    DeadlineExceeded,
     DynamoError,
     InvalidRequest,
     without_frames,
@@ -129,6 +130,10 @@ class Restorer:
         quorum = Quorum()
         gets = [Get(each.key, quorum, message.ring) for each in saved.values()]
         found = await self._coordinator.get_all(gets, deadline=deadline)
+        if self._coordinator.monotonic() >= deadline:
+            # A retry may have restored these keys, and clients may have deleted them since.
+            late = DeadlineExceeded("the time was up before the write", outcome="not_applied")
+            return dict.fromkeys(saved, late)
         own_ms = self._wall_ms()
         now = timestamp_at(own_ms)
         outcomes: dict[int, int | DynamoError] = {}

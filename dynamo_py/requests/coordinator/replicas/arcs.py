@@ -102,7 +102,7 @@ class ArcReplies:
         """Wait for the first replies, and get ``wanted`` votes for the partitions in reach."""
         now_s = self._monotonic()
         hedge_s = self._hedging.page_wait_s(self._view, self._first.partition, now_s)
-        with trio.move_on_after(min(hedge_s, (deadline - now_s) / 2)):
+        with trio.move_on_after(min(hedge_s, max(0.0, deadline - now_s) / 2)):
             while self._waiting:
                 await self._changed.wait()
         # Step 2: ask all primaries of the partitions that still have too few votes.

@@ -1,0 +1,105 @@
+"""A node that has hung does not apply a write whose client has long since retried it elsewhere."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+import trio
+
+from dynamo_py.backup.sending import hybrid_time, restore_keys
+from dynamo_py.errors import DeadlineExceeded, QuorumNotMet
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.requests.coordinator.replicas.arcs import ArcReplies
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.backups import SavedKey, SavedValue
+from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
+from dynamo_py.wire.keys import routing_key
+
+pytestmark = pytest.mark.slow
+
+WRITES = {
+    "put": lambda bucket: bucket.put("k", b"code", ttl=5),
+    "overwrite": lambda bucket: bucket.overwrite("k", b"code", ttl=5),
+    "overwrite_many": lambda bucket: bucket.overwrite_many({"k": b"code"}, ttl=5),
+}
+
+
+async def idle(store, idle_s):
+    """Use the connections to all nodes, and then leave them idle."""
+    await trio.sleep(0.3)
+    for key in "pqrstu":
+        await store.bucket("other").get(key)
+    await trio.sleep(idle_s)
+
+
+@pytest.mark.parametrize("hung", [1, 2, 3])
+@pytest.mark.parametrize("write", WRITES)
+def test_an_expired_value_of_an_idle_client_does_not_return(write, hung):
+    async def main(sim):
+        await sim.wait_converged()
+        async with sim.client("app") as store:
+            bucket = store.bucket("b")
+            await idle(store, 120)
+            sim.pause(hung)
+            resume_s = sim.now + 10
+            await WRITES[write](bucket)
+            await trio.sleep_until(resume_s)
+            sim.resume(hung)
+            await trio.sleep(2)
+            assert not (await bucket.get("k")).exists
+
+    Simulation(seed=1, nodes=3, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("rate", [0.92, 0.97, 0.975])
+def test_a_client_whose_clock_was_slowed_while_it_was_idle_can_write(rate, nodes):
+    async def main(sim):
+        await sim.wait_converged()
+        async with sim.client("app") as store:
+            await idle(store, 0)
+            for k in sim.nodes:
+                sim.host(k).clock.drift(1 / rate)
+            await trio.sleep(120)
+            for number in range(6):
+                assert await store.bucket("b").counter(f"k{number}").add(1) == 1
+
+    Simulation(seed=1, nodes=nodes, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("hung", [1, 2, 3])
+@pytest.mark.parametrize("lead_s", [0.0004, 0.0008, 0.0012, 0.0016])
+def test_a_key_that_is_deleted_after_its_restore_does_not_return(hung, lead_s):
+    async def main(sim):
+        requests, bucket = sim.store.low_level.requests, sim.store.bucket("b")
+        await idle(sim.store, 1)
+        key, values = routing_key("b", "k"), [SavedValue(b"backup", 0, {})]
+        saved = [SavedKey(key, await hybrid_time(requests), requests.write_id(), values)]
+        await trio.sleep(0.1)
+        await bucket.overwrite("k", b"newer, so the restore keeps it")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: restore_keys(requests, saved, wait_s=60))
+            await trio.sleep(lead_s)
+            sim.pause(hung)
+        await bucket.delete("k")
+        await trio.sleep(30)
+        sim.resume(hung)
+        await trio.sleep(5)
+        assert not (await bucket.get("k")).exists
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+def test_a_scan_whose_time_is_up_when_it_starts_ends_cleanly(monkeypatch):
+    collect = ArcReplies.collect
+    monkeypatch.setattr(ArcReplies, "collect", lambda self, deadline: collect(self, deadline - 60))
+
+    async def main(sim):
+        await sim.wait_converged()
+        scan, reply = Scan(0, b"b\0", b"", 5, Quorum(), 0, further=3), AwaitedReply()
+        sim.nodes[1].take_request(scan, timeout_s=0.5, user=None, on_reply=reply)
+        with suppress(DeadlineExceeded, QuorumNotMet):
+            assert isinstance(await reply.wait(), ScanPage)
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
