@@ -12,7 +12,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import DeadlineExceeded, QuorumNotMet, WrongState
 from dynamo_py.server.access import authentication
-from dynamo_py.server.admin import user_copies
+from dynamo_py.server.admin import user_copies, user_requests
 from dynamo_py.server.admin.change_order import TURN_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import BucketProperties
@@ -336,6 +336,55 @@ def test_the_later_password_wins_after_a_split(busy, later, monkeypatch):
             await on_one_side(admin_on(sim, k).set_password("app", password))
         newest = sim.nodes[later].view.access.password("app")
         assert (await heal_users(sim)).password("app") == newest
+
+    secure().run(main)
+
+
+def test_a_user_who_is_added_again_after_a_removal_on_both_sides_stays():
+    async def main(sim):
+        await add_reader(sim)
+        sim.split([1], [2, 3])
+        for k in 2, 1:
+            await on_one_side(admin_on(sim, k).remove_user("app"))
+        await admin_on(sim, 2).add_user("app")
+        await admin_on(sim, 2).grant("app", "read", bucket="b")
+        assert (await heal_users(sim)).rights("app").read
+
+    secure().run(main)
+
+
+def test_the_later_of_two_users_with_one_name_wins_after_a_split():
+    async def main(sim):
+        await add_reader(sim)
+        sim.split([1], [2, 3])
+        await on_one_side(admin_on(sim, 1).remove_user("app"))
+        for k, bucket in (1, "earlier"), (2, "later"):
+            await on_one_side(admin_on(sim, k).add_user("bob"))
+            await on_one_side(admin_on(sim, k).grant("bob", "write", bucket=bucket))
+        assert (await heal_users(sim)).rights("bob").write == (b"later\0",)
+
+    secure().run(main)
+
+
+def test_versions_count_changes_while_a_member_runs_an_earlier_release(monkeypatch):
+    monkeypatch.setattr(user_requests, "LEVEL_WITH_ORDERED_CHANGES", LEVEL + 1)
+
+    async def main(sim):
+        await add_reader(sim)
+        assert max(entry.version for entry in sim.nodes[1].view.access.entries) == 5
+
+    secure().run(main)
+
+
+def test_a_grant_needs_no_download_of_the_ring():
+    async def main(sim):
+        await add_reader(sim)
+        for number in range(50):
+            await sim.store.admin.set_bucket(f"{number:0100}", r=1)
+        await sim.wait_converged()
+        async with sim.client("far") as far:
+            sim.network.throttle([(sim.host(k).machine, "far") for k in sim.nodes], 1000)
+            await far.admin.grant("app", "write", bucket="b")
 
     secure().run(main)
 

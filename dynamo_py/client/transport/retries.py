@@ -40,8 +40,8 @@ from dynamo_py.errors import (
 )
 from dynamo_py.runtime.backoff import Backoff
 from dynamo_py.runtime.token_bucket import TokenBucket
-from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.client.values import AskRoom, Get, OverwriteMany, Put
+from dynamo_py.wire.client.vitals import ReportProblems
 from dynamo_py.wire.key_requests import BULK
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import DECLARED, Message
@@ -63,6 +63,8 @@ UPLOAD_S_MAX = 120.0
 SLOW_LINK_S = Patience(600)
 """Replaces a `Patience` while a node reports a slow link to its replicas. Gradual growth would add
 a copy of the records to that link's queue with each attempt."""
+PROBE = ReportProblems([])
+"""A request without any effect. Unlike the ring, its reply is small enough for any link."""
 SHARED_LANE = (
     "a write is retried after a pause and a new connection, and may be applied twice if this"
     " process was restored from a memory image: in that case, open the store after the restore"
@@ -123,18 +125,22 @@ class Retrier:
                 address, message, measured, wait_s, deadline - now, until_s, attempt, started
             )
         sent = as_attempt(message, attempt, now - started) if attempt else message
-        # A single node gets all attempts in order.
-        if delivery.is_probed and not self._router.sole_order:
+        if delivery.is_probed and not self._has_only_one_node():
             return self._after_probe(address, sent, wait_s, deadline, until_s)
         answer = self._runtime.answer()
         self._session.request(address, sent, wait_s, now, measured, answer, until_s)
         return answer.wait()
 
+    def _has_only_one_node(self) -> bool:
+        """Return whether all changes go to one node, which therefore receives them in order."""
+        routing = self._router.routing
+        return routing is not None and routing.is_single_node and not routing.has_other_regions
+
     async def _after_probe(
         self, address: str, message: Message, wait_s: float, deadline: float, until_s: float
     ) -> Message:
         """Make an `attempt` only after the node has shown that it does not hang."""
-        await self._ask_first(address, GetRing(), wait_s, until_s)
+        await self._ask_first(address, PROBE, wait_s, until_s)
         now, answer = self._monotonic(), self._runtime.answer()
         wait_s = min(wait_s, deadline - now)
         self._session.request(address, message, wait_s, now, None, answer, until_s)
@@ -168,7 +174,7 @@ class Retrier:
         try:
             await answer.wait()
         except ProtocolError:
-            pass  # Nodes of release 0.1 have no reservations, and accept any upload.
+            pass  # A node of an older release does not know the request, but accepts the write.
         except DynamoError as error:
             # The write has not been sent yet, so it has certainly not been applied.
             raise with_final_outcome(error, is_write=False) from None

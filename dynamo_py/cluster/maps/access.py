@@ -3,8 +3,8 @@
 Each user, credential and right has an entry with a version. The version increases whenever the
 entry is granted or revoked. An odd version means granted, an even version means revoked, and the
 higher version wins a merge. Yu and Rostad describe this technique for sets in "A Low-Cost Set CRDT
-Based on Causal Lengths" (2020). Here, a revocation also raises its version to the current time (see
-`dated`), so that it beats every earlier change on the other side of a network split.
+Based on Causal Lengths" (2020). Here, a change also raises its version to the current time (see
+`AccessMap.dated`), so that the later change of an entry wins after a network split.
 
 Credentials and rights belong to one version of their user. A user who is removed and added again
 starts without any, and the entries for the earlier version are deleted. Revoked entries are
@@ -259,6 +259,17 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
             raise WrongState(f"{name} was not given that: `dyn-cli security user list` shows what")
         return self._toggled(entry)
 
+    def dated(self, entry: AccessEntry, now_ms: int) -> AccessEntry:
+        """Raise the version of a new entry to the time. Return a stored entry unchanged.
+
+        A version only grows, and keeps its parity, so a wrong clock cannot reorder the changes that
+        this map has seen.
+        """
+        # A restore recognises the cluster's first user by the version 1.
+        if self.stored(entry) == entry or entry.version == 1:
+            return entry
+        return entry._replace(version=max(entry.version, now_ms - now_ms % 2 + entry.version % 2))
+
     def _current_or(self, entry: AccessEntry) -> AccessEntry:
         """Return the stored entry with the same key as ``entry``, or else ``entry`` itself."""
         return self._by_key.get(self._key(entry), entry)
@@ -303,17 +314,6 @@ def first_admin(name: str) -> list[AccessEntry]:
         AccessEntry(name, user_version=0, kind=USER, scope=b"", version=1),
         AccessEntry(name, user_version=1, kind=ADMIN, scope=EVERYTHING, version=1),
     ]
-
-
-def dated(entry: AccessEntry, now_ms: int) -> AccessEntry:
-    """Raise the version of a new revocation or password to the time. Leave a grant unchanged.
-
-    A version only grows, and keeps its parity, so a wrong clock cannot break a sequence of changes.
-    """
-    is_granted = entry.version % 2
-    if is_granted and entry.kind != PASSWORD:
-        return entry
-    return entry._replace(version=max(entry.version, now_ms - now_ms % 2 + is_granted))
 
 
 def _outermost_prefixes(scopes: Iterable[bytes]) -> tuple[bytes, ...]:

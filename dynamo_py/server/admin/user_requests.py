@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import trio
 
-from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER, AccessMap, dated
+from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER, AccessMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet, WrongState
 from dynamo_py.runtime.observability.log import get_logger
@@ -30,7 +30,7 @@ from dynamo_py.wire.client.users import (
     User,
     Users,
 )
-from dynamo_py.wire.levels import LEVEL_WITH_ACCESS
+from dynamo_py.wire.levels import LEVEL_WITH_ACCESS, LEVEL_WITH_ORDERED_CHANGES
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 
@@ -179,8 +179,9 @@ class UserRequests:
         async with turn or nullcontext(), self._lock:
             is_done = isinstance(message, ChangeUser) and await self._is_done(message, control)
             known = control.users.now
-            entries = [] if is_done else _entries(known, message, hashed, within)
-            after = known.merged(dated(entry, self._wall_ms()) for entry in entries)
+            now_ms = self._version_ms()
+            entries = [] if is_done else _entries(known, message, hashed, within, now_ms)
+            after = known.merged(known.dated(entry, now_ms) for entry in entries)
             if known.has_admin and not after.has_admin:
                 raise WrongState(
                     "nobody could administer the cluster any more: first give another user admin"
@@ -192,6 +193,11 @@ class UserRequests:
         users = [_user(after, message.user)] if after.is_user(message.user) else []
         return Users(users, is_on_one_machine=not is_spread)
 
+    def _version_ms(self) -> int:
+        """Return the time for a change, or 0 if it would beat an older member's later changes."""
+        has_older = self._membership.view.members_last_seen_below(LEVEL_WITH_ORDERED_CHANGES)
+        return 0 if has_older else self._wall_ms()
+
     async def _catch_up(
         self, message: ChangeUser | ChangeGrant, hashed: str, within: Scopes
     ) -> None:
@@ -202,7 +208,7 @@ class UserRequests:
         node.
         """
         try:
-            _entries(self._control().users.now, message, hashed, within)  # This stores nothing.
+            _entries(self._control().users.now, message, hashed, within, 0)  # This stores nothing.
         except WrongState:
             with trio.move_on_after(CATCH_UP_S):
                 await self._membership.fetch_state()
@@ -237,7 +243,7 @@ def _revokes(message: ChangeUser | ChangeGrant) -> bool:
 
 
 def _entries(
-    known: AccessMap, message: ChangeUser | ChangeGrant, hashed: str, within: Scopes
+    known: AccessMap, message: ChangeUser | ChangeGrant, hashed: str, within: Scopes, now_ms: int
 ) -> list[AccessEntry]:
     """Return the access entries that apply ``message``. A retried removal may need none.
 
@@ -261,7 +267,8 @@ def _entries(
         raise InvalidRequest(f"{message.kind!r}: use {ADD}, {CHANGE} or {REMOVE}")
     entries = []
     if message.kind == ADD:
-        entries.append(known.added(name))
+        # The credentials refer to the user's final version.
+        entries.append(known.dated(known.added(name), now_ms))
         known = known.merged(entries)
     elif not (hashed or message.token):
         raise InvalidRequest("give a password or a token")

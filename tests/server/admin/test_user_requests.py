@@ -36,7 +36,9 @@ class Cluster:
         self.state = SimpleNamespace(access=NOBODY, decide=self._decide)
         membership: Any = SimpleNamespace(
             view=SimpleNamespace(
-                is_single_node=True, require_support=lambda level, feature, if_unknown: None
+                is_single_node=True,
+                require_support=lambda level, feature, if_unknown: None,
+                members_last_seen_below=lambda level: [],
             ),
             state=self.state,
             purge_deleted=trio.lowlevel.checkpoint,
