@@ -118,7 +118,10 @@ class FakeNode:
             link.reply(frame, self.cluster.ring)
             return
         if isinstance(message, ReportProblems):
-            self.reports.put((frame.request_id, message.problems))
+            if message.problems:
+                self.reports.put((frame.request_id, message.problems))
+            elif frame.request_id:  # The probe before an administrative change.
+                link.reply(frame, Done())
             return
         if isinstance(message, wire.GetCopy) and self.copy is None:
             link.reply(frame, wire.Copy(None, 0, 0, self.name, 0))
