@@ -28,6 +28,9 @@ compute expiry times.
 A clock that has just been set is treated in the same way for a few seconds, with its old and its
 new reading. Another clock may have been corrected just before, without this node knowing yet. Most
 of this node's readings could then be wrong, although most clocks are right.
+
+A process that was paused reads old messages first. After a long silence, it therefore briefly
+ignores the readings that are behind by no more than that silence.
 """
 
 from __future__ import annotations
@@ -125,6 +128,10 @@ class ClusterClock:
         """The earlier median, against which expiry times are checked."""
         self._latest_ms = 0.0
         """The later median, from which expiry times are computed."""
+        self._heard_s: float | None = None
+        """The monotonic time of the latest message."""
+        self._silence = (0.0, 0.0)
+        """The start and the end of the latest long silence."""
         self._wrong_since_s: float | None = None
         self._is_reported = False
         """Whether ``on_change`` has been told that this node's clock is currently wrong."""
@@ -160,6 +167,8 @@ class ClusterClock:
         now_s = self.monotonic()
         self._read_own(now_s)
         sent_ms = milliseconds(timestamp)
+        if self._may_have_waited(sent_ms, now_s):
+            return
         is_wall_time = timestamp == timestamp_at(sent_ms)  # A hybrid timestamp has a counter too.
         is_advancing = is_wall_time or self._is_advancing(node, sent_ms, now_s)
         if is_advancing:
@@ -169,6 +178,16 @@ class ClusterClock:
         self._drop_old_readings(now_s)
         correct_ms = self._find_medians(now_s)
         self._report(self._own_ms - correct_ms, now_s)
+
+    def _may_have_waited(self, sent_ms: int, now_s: float) -> bool:
+        """Note a message's arrival, and return whether it may be as old as a recent silence."""
+        if self._heard_s is not None and (now_s - self._heard_s) * 1000 > TOLERATED_MS:
+            self._silence = self._heard_s, now_s
+        self._heard_s = now_s
+        began_s, ended_s = self._silence
+        if began_s == ended_s or now_s >= ended_s + CONFIRMED_S:
+            return False
+        return TOLERATED_MS < self.wall_ms() - sent_ms <= (now_s - began_s) * 1000 + TOLERATED_MS
 
     def _record_reading(self, node: bytes, reading_ms: float, now_s: float) -> None:
         """Store a reading of the clock of ``node``, as an offset from the monotonic clock."""

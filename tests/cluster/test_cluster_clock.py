@@ -222,3 +222,23 @@ def test_a_machine_with_most_of_the_nodes_has_one_clock(member, me, ahead_ms):
     member.ahead_ms = clocks.pop(me)
     member.hear(**clocks)
     assert member.errors_ms == (0, 0)
+
+
+@pytest.mark.parametrize("pause_s", [25, 120, int(2 * KEPT_S)])
+def test_the_messages_that_have_waited_during_a_pause_do_not_set_the_time_back(member, pause_s):
+    member.hear(a=0, b=0)
+    paused_ms = member.wall_ms()
+    member.true_s += pause_s
+    for second in range(3):
+        for name in b"a", b"b":
+            member.clock.compare(name, timestamp_at(paused_ms + 1000 * second))
+            assert member.errors_ms == (0, 0)
+
+
+def test_a_clock_that_went_ahead_during_a_long_silence_is_still_corrected(member):
+    member.hear(a=0, b=0)
+    member.true_s += 2 * KEPT_S
+    member.ahead_ms = 100_000
+    for _ in range(int(CONFIRMED_S) + 1):
+        member.hear(a=0, b=0)
+    assert member.errors_ms[0] == 0
