@@ -35,14 +35,15 @@ async def idle(store, idle_s):
 
 @pytest.mark.parametrize("hung", [1, 2, 3])
 @pytest.mark.parametrize("write", WRITES)
-def test_an_expired_value_of_an_idle_client_does_not_return(write, hung):
+@pytest.mark.parametrize("hang_s", [10, 40])
+def test_an_expired_value_of_an_idle_client_does_not_return(write, hung, hang_s):
     async def main(sim):
         await sim.wait_converged()
         async with sim.client("app") as store:
             bucket = store.bucket("b")
-            await idle(store, 120)
+            await idle(store, 12 * hang_s)
             sim.pause(hung)
-            resume_s = sim.now + 10
+            resume_s = sim.now + hang_s
             await WRITES[write](bucket)
             await trio.sleep_until(resume_s)
             sim.resume(hung)
@@ -62,8 +63,10 @@ def test_a_client_whose_clock_was_slowed_while_it_was_idle_can_write(rate, nodes
             for k in sim.nodes:
                 sim.host(k).clock.drift(1 / rate)
             await trio.sleep(120)
-            for number in range(6):
-                assert await store.bucket("b").counter(f"k{number}").add(1) == 1
+            async with trio.open_nursery() as nursery:
+                for _ in range(6):
+                    nursery.start_soon(store.bucket("b").counter("k").add, 1)
+            assert await store.bucket("b").counter("k").value() == 6
 
     Simulation(seed=1, nodes=nodes, partitions=8).run(main)
 

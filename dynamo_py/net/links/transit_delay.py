@@ -21,11 +21,7 @@ from typing import NamedTuple
 WINDOW_S = 10.0
 """The length of a measuring window. The minimum offset is taken over the last two windows."""
 DRIFT = 0.1
-"""Maximum drift between two clocks that is tolerated, as a fraction of the elapsed time. Clocks
-drift this fast only while one of them is being corrected."""
-IDLE_DRIFT = 0.0001
-"""Replaces `DRIFT` after two windows without a frame. Otherwise, a request on a connection that has
-been idle for an hour could be minutes late. A sender whose clock drifts faster reconnects."""
+"""Maximum drift between two clocks that is tolerated, as a fraction of the elapsed time."""
 SHORT_MS = 20.0
 """Delays below this value are normal for a busy event loop, and never cause a rejection. They are
 measured without allowing for clock drift, so they may be overestimated."""
@@ -47,9 +43,7 @@ class _WindowMinimum(NamedTuple):
     def at(self, now_s: float) -> float:
         """Return the largest value to which clock drift may have raised this offset by
         ``now_s``."""
-        age_s = now_s - self.measured_s
-        idle_s = max(0.0, age_s - 2 * WINDOW_S)
-        return self.offset_ms + ((age_s - idle_s) * DRIFT + idle_s * IDLE_DRIFT) * 1000
+        return self.offset_ms + (now_s - self.measured_s) * 1000 * DRIFT
 
 
 class TransitDelay:

@@ -125,12 +125,12 @@ class ChangeOrder:
         began_s = trio.current_time()
         async with self._lock:
             try:
-                _check_time(began_s + timeout_s)
+                check_time(began_s + timeout_s)
                 if trio.current_time() >= self._kept_until_s:
                     self._end()
                     await self._take(min(ANSWER_S, timeout_s / 4), began_s + timeout_s * 3 / 4)
                     self._kept_until_s = trio.current_time() + KEEP_S
-                    _check_time(began_s + timeout_s)  # This process may have been paused meanwhile.
+                    check_time(began_s + timeout_s)  # This process may have been paused meanwhile.
                 yield
             finally:
                 if not self._lock.statistics().tasks_waiting:
@@ -209,7 +209,7 @@ class ChangeOrder:
                 self._links.tell(arbiter.peer_address, EndChangeTurn(me))
 
 
-def _check_time(deadline_s: float) -> None:
+def check_time(deadline_s: float) -> None:
     """Reject a change whose client has given up, because it could undo a later change."""
     if trio.current_time() >= deadline_s:
         text = "the time was up before the change got its turn"

@@ -13,7 +13,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet, WrongState
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.server.access.access_control import AccessControl
-from dynamo_py.server.admin.change_order import InTurn
+from dynamo_py.server.admin.change_order import InTurn, check_time
 from dynamo_py.server.admin.restored_users import RestoredUsers, Source
 from dynamo_py.server.admin.user_copies import UserCopies
 from dynamo_py.server.dispatch import ClientHandlers
@@ -178,6 +178,7 @@ class UserRequests:
         # Serialize changes, because only one of two changes with the same version would survive.
         async with turn or nullcontext(), self._lock:
             is_done = isinstance(message, ChangeUser) and await self._is_done(message, control)
+            check_time(deadline_s)
             known = control.users.now
             now_ms = self._version_ms()
             entries = [] if is_done else _entries(known, message, hashed, within, now_ms)

@@ -61,21 +61,8 @@ def test_clocks_that_drift_apart_cause_no_large_delay(rate, seed):
     )
     at_s = 0.0
     for _ in range(300):
-        at_s += generator.choice([0.001, 0.1, 3.0, WINDOW_S - 1])
+        at_s += generator.choice([0.001, 0.1, 3.0, 60.0])
         assert transit_delay.delay_ms(sent(at_s), at_s + generator.uniform(0, 0.05)) < 1100
-
-
-@pytest.mark.parametrize("idle_s", [30, 600, 3600])
-def test_idle_time_hides_little_of_a_delay(idle_s):
-    transit_delay, sent = TransitDelay(), moments()
-    transit_delay.delay_ms(sent(0.0), 0.0)
-    assert 7500 < transit_delay.delay_ms(sent(idle_s), idle_s + 10.0) <= 10_000
-
-
-def test_the_drift_of_ordinary_clocks_causes_no_delay_after_an_idle_week():
-    transit_delay, sent = TransitDelay(), moments(rate=1 - 50e-6)
-    transit_delay.delay_ms(sent(0.0), 0.0)
-    assert transit_delay.delay_ms(sent(7 * 86_400), 7 * 86_400) == 0
 
 
 def test_a_network_that_stays_slower_causes_no_delay_in_the_long_run():

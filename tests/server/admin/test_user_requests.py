@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -11,7 +12,7 @@ import trio
 
 from builders import build_authentication
 from dynamo_py.cluster.maps.access import NOBODY, AccessMap
-from dynamo_py.errors import WrongState
+from dynamo_py.errors import DeadlineExceeded, WrongState
 from dynamo_py.server.admin.user_copies import UserCopies
 from dynamo_py.server.admin.user_requests import UserRequests
 from dynamo_py.wire.client.backups import GetAccess, RestoreAccess
@@ -87,3 +88,15 @@ async def test_restored_users_have_their_passwords_and_rights_and_those_who_are_
     assert await has_password("bob", "old")
     for name in ("ann", "bob"):
         assert now.users.now.rights(name).write == (b"carts\0",)
+
+
+async def test_a_change_whose_time_ends_in_its_turn_is_not_applied(autojump_clock):
+    @asynccontextmanager
+    async def slow_turn():
+        await trio.sleep(10)
+        yield
+
+    cluster = Cluster()
+    with pytest.raises(DeadlineExceeded):
+        await cluster.requests.change(ChangeUser(ADD, "ann"), timeout_s=2, turn=slow_turn())
+    assert not cluster.users.now.users
