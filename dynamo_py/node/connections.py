@@ -230,6 +230,7 @@ class Connections:
             handle=handle,
             refusal=refusal,
             on_unexpected=self._on_unexpected,
+            has_resumed=self._timers.has_just_resumed,
         )
 
     async def serve(self, listening: Listening, handle: Handle) -> None:

@@ -89,13 +89,6 @@ def is_repeatable(message: Message) -> bool:
     return not (isinstance(message, Put) and message.data_type and not is_strong(message.key))
 
 
-def is_write(message: Message) -> bool:
-    """Return whether ``message`` is a client's request that writes keys."""
-    if isinstance(message, Traced):
-        message = decode_body(message.number, message.body)
-    return isinstance(message, WRITES)
-
-
 def scope_of(message: Message) -> bytes:
     """Return the request's first routing key or prefix, which starts with its bucket's name."""
     if isinstance(message, OF_ONE_KEY):

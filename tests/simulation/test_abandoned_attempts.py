@@ -18,7 +18,17 @@ from dynamo_py.wire.keys import routing_key
 
 pytestmark = pytest.mark.slow
 
+
+async def overwrite_beside_reads(bucket):
+    async with trio.open_nursery() as nursery:
+        for key in "abcdef":
+            nursery.start_soon(bucket.get, key)
+        await trio.sleep(0.001)
+        await bucket.overwrite("k", b"code", ttl=5)
+
+
 WRITES = {
+    "beside reads": overwrite_beside_reads,
     "put": lambda bucket: bucket.put("k", b"code", ttl=5),
     "overwrite": lambda bucket: bucket.overwrite("k", b"code", ttl=5),
     "overwrite_many": lambda bucket: bucket.overwrite_many({"k": b"code"}, ttl=5),
@@ -41,7 +51,7 @@ def test_an_expired_value_of_an_idle_client_does_not_return(write, hung, hang_s)
         await sim.wait_converged()
         async with sim.client("app") as store:
             bucket = store.bucket("b")
-            await idle(store, 12 * hang_s)
+            await idle(store, 120)
             sim.pause(hung)
             resume_s = sim.now + hang_s
             await WRITES[write](bucket)

@@ -41,8 +41,7 @@ On a slow link, a reply can be late only because bytes are still on their way. T
 the id 0, which the other side sends while a request arrives slowly. See `due_s`.
 
 A NAT may have forgotten an idle connection. A request that cannot be repeated therefore waits
-unsent until such a link has answered a probe, if its timeout allows that. After `LONG_IDLE_S`,
-every write waits in this way.
+unsent until such a link has answered a probe, if its timeout allows that.
 
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
@@ -92,7 +91,7 @@ from dynamo_py.wire.frames import (
     encode_replies,
     encode_requests,
 )
-from dynamo_py.wire.key_requests import is_repeatable, is_write
+from dynamo_py.wire.key_requests import is_repeatable
 from dynamo_py.wire.messages import DECLARED, Done, Failure, Message
 from dynamo_py.wire.reasons.compat import has_cause
 from dynamo_py.wire.reasons.kinds import Cause
@@ -136,9 +135,6 @@ STALL_S_MIN = 2 * RECEIPT_S
 """Minimum time without progress after which a transfer counts as stalled."""
 IDLE_S = 5.0
 """A link counts as idle if it has answered no request that was sent within this time."""
-LONG_IDLE_S = 20.0
-"""Idle time after which every write waits for a probe. The receiver's tolerance for clock drift
-grows with the idle time, so a node that hangs could otherwise apply the write much too late."""
 HELD_ROUND_TRIPS_MIN = 3
 """A request waits for a probe only if it has time for this many round trips, including a spare."""
 TOO_LATE = "the request arrived too late"
@@ -271,6 +267,8 @@ class LinkOwner(NamedTuple):
     """Returns the factor by which a link may stay silent for longer, because nodes are slow."""
     on_slow_input: Callable[[Any], None] = ignore
     """Called with a link every `RECEIPT_S`, while its frames arrive slowly."""
+    has_resumed: Callable[[], bool] | None = None
+    """Returns whether a hang of this process has just ended."""
 
 
 class LinkCore:
@@ -367,7 +365,7 @@ class LinkCore:
         """
         now_s = self._monotonic()
         is_held = False
-        if now_s - self._answered_s > IDLE_S and self._needs_probe(message, now_s):
+        if now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
             self.probe()  # Even if the request cannot wait, the probe measures the round trip.
             has_time = max(wait_s, until_s - now_s) >= HELD_ROUND_TRIPS_MIN * self._round_trip_s
             is_held = self.is_probing and has_time
@@ -405,15 +403,6 @@ class LinkCore:
             if not frame:
                 return
         self._send(frame)
-
-    def _needs_probe(self, message: Message, now_s: float) -> bool:
-        """Return whether a request has to wait until this idle link has answered a probe."""
-        if not self._owner.probe:
-            return False
-        # A link whose requests are slow is not idle.
-        is_unused = self.is_probing or not self._pending
-        is_long_idle = is_unused and now_s - self._answered_s > LONG_IDLE_S
-        return is_write(message) if is_long_idle else not is_repeatable(message)
 
     def _on_held_reply(
         self, request_id: int, on_reply: OnReply, reply: Message | DynamoError
@@ -820,7 +809,8 @@ class LinkCore:
             if frame.sent_ms != sent_ms:  # Requests that were sent together share their delay.
                 sent_ms = frame.sent_ms
                 if sent_ms:
-                    delay_ms = int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
+                    now_s, has_resumed = self._monotonic(), self._owner.has_resumed
+                    delay_ms = int(self._transit_delay.delay_ms(sent_ms, now_s, has_resumed))
                 else:
                     delay_ms = 0
             # A request without a delay or without a timeout cannot be late.
