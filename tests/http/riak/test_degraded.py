@@ -62,6 +62,34 @@ def test_a_degraded_write_is_marked_and_logged(ask, lines, path):
     assert "HTTP write" in lines
 
 
+STREAMS = {
+    "/buckets/b/keys?keys=stream": "keys",
+    "/buckets?buckets=stream": "buckets",
+    "/buckets/b/index/city_bin/Oslo?stream=true": "keys",
+    "/buckets/b/index/$bucket/b?stream=true&max_results=1": "keys",
+    "/buckets/b/index/city_bin/A/Z?stream=true&return_terms=true": "results",
+}
+
+
+@pytest.mark.parametrize(("path", "field"), STREAMS.items())
+def test_a_degraded_stream_has_an_empty_page_that_says_so(ask, lines, path, field):
+    assert ask("GET", path)[1].count(b'{"%b":[],"degraded":true}' % field.encode()) == 1
+
+
+@pytest.mark.parametrize("path", STREAMS)
+def test_a_healthy_stream_is_not_marked(ask, path):
+    response, body = ask("GET", path)
+    assert response.status == 200
+    assert b"degraded" not in body
+
+
+def test_a_degraded_stream_still_ends_with_its_continuation(ask, lines):
+    ask("PUT", "/buckets/paged/keys/k", b"1", Content_Type="text/plain")
+    _, body = ask("GET", "/buckets/paged/index/$bucket/paged?stream=true&max_results=1")
+    parts = [json.loads(line) for line in body.splitlines() if line.startswith(b"{")]
+    assert [list(part) for part in parts] == [["keys"], ["keys", "degraded"], ["continuation"]]
+
+
 def test_a_healthy_response_is_not_marked(ask):
     for path in ("/buckets/b/keys/k", "/buckets/b/keys?keys=true", "/buckets/b/count"):
         assert ask("GET", path)[0].getheader(HEADER) is None

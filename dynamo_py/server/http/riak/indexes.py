@@ -122,7 +122,7 @@ class Indexes(Lists):
             # Check the rights with a sample request now, while an error can still set the status.
             check_as(search.message(partition=0, start=b""), self.node, request)
             kind = f"multipart/mixed; boundary={_BOUNDARY}"
-            return HttpResponse(200, _streamed(search, pages), {"Content-Type": kind})
+            return HttpResponse(200, _streamed(request, search, pages), {"Content-Type": kind})
         results = await _all_results(search, pages)
         if not results:
             self._warn_of_field_index(bucket_prefix(bucket), query.field)
@@ -458,12 +458,16 @@ def _continuation(query: Query, results: list[Entry]) -> dict[str, str]:
     return {"continuation": base64.urlsafe_b64encode(packed).decode()}
 
 
-async def _streamed(search: _Search, pages: AsyncIterator[list[Entry]]) -> AsyncIterator[bytes]:
+async def _streamed(
+    request: HttpRequest, search: _Search, pages: AsyncIterator[list[Entry]]
+) -> AsyncIterator[bytes]:
     """Yield the results as a multipart body, with one part for each page as it arrives.
 
-    With ``max_results``, all results are sorted and sent in a single part.
+    With ``max_results``, all results are sorted and sent in a single part. If the results are
+    degraded, an empty page after them says so.
     """
     query = search.query
+    continuation = {}
     try:
         if query.results_max is None:
             async for page in pages:
@@ -472,8 +476,11 @@ async def _streamed(search: _Search, pages: AsyncIterator[list[Entry]]) -> Async
         else:
             results = await _all_results(search, pages)
             yield _part(_results(query, results))
-            if continuation := _continuation(query, results):
-                yield _part(continuation)
+            continuation = _continuation(query, results)
+        if request.is_degraded:
+            yield _part(_results(query, []) | {"degraded": True})
+        if continuation:
+            yield _part(continuation)
     except DynamoError as error:
         yield _part({"error": error.message})
     yield f"\r\n--{_BOUNDARY}--\r\n".encode()

@@ -69,7 +69,7 @@ class Lists(Resource):
             return _of_type(new, bucket_type, types), page.next_start
 
         pages = self.pages(request, lambda p, start: CountKeys(p, start, names_only=True), names_in)
-        return await _listed("buckets", _list_mode(request, "buckets"), pages)
+        return await _listed(request, "buckets", _list_mode(request, "buckets"), pages)
 
     @route(
         "GET",
@@ -100,7 +100,7 @@ class Lists(Resource):
         # Check the rights before the stream starts, because later errors can only be reported
         # inside it. Some clients hang if a stream's status is not 200.
         check_as(scan(0, b""), self.node, request)
-        return await _listed("keys", wanted, self.pages(request, scan, keys_in))
+        return await _listed(request, "keys", wanted, self.pages(request, scan, keys_in))
 
     @route(
         "GET",
@@ -177,23 +177,32 @@ def _list_mode(request: HttpRequest, field: str) -> str | None:
     return wanted
 
 
-async def _listed(field: str, wanted: str | None, pages: AsyncIterator[list[str]]) -> HttpResponse:
+async def _listed(
+    request: HttpRequest, field: str, wanted: str | None, pages: AsyncIterator[list[str]]
+) -> HttpResponse:
     """Return the names under ``field``, as ``wanted`` (a result of `_list_mode`) asks for them."""
     if wanted == "stream":
-        return HttpResponse(200, _streamed(field, pages), {"Content-Type": JSON})
+        return HttpResponse(200, _streamed(request, field, pages), {"Content-Type": JSON})
     if wanted != "true":
         return json_response({field: []})
     return json_response({field: [name async for page in pages for name in page]})
 
 
-async def _streamed(field: str, pages: AsyncIterator[list[str]]) -> AsyncIterator[bytes]:
-    """Yield one JSON object for each non-empty page. An error is sent as the final object."""
+async def _streamed(
+    request: HttpRequest, field: str, pages: AsyncIterator[list[str]]
+) -> AsyncIterator[bytes]:
+    """Yield one JSON object for each non-empty page.
+
+    A final object reports an error or a degraded result, because the headers have been sent.
+    """
     try:
         async for page in pages:
             if page:
                 text = msgspec.json.encode({field: page})
                 # Escape braces in names, because clients treat any `}` as the end of the object.
                 yield text[:-1].replace(b"}", rb"\u007d") + b"}"
+        if request.is_degraded:  # Riak's clients need the field in every object.
+            yield msgspec.json.encode({field: [], "degraded": True})
     except DynamoError as error:
         yield msgspec.json.encode({"error": error.message})
 
