@@ -467,16 +467,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def values(self, now_ms: int) -> tuple[Sibling, ...]:
         """Return the siblings that are neither deleted nor expired at ``now_ms``, oldest first.
 
-        A write that was stored more than once because of a retry appears only once. Values that are
-        merged by field expire together.
+        A write that was stored more than once because of a retry appears only once, and expires
+        with its first attempt. Values that are merged by field expire together.
         """
         if len(self.siblings) == 1:
             return self.siblings if self.siblings[0].is_value_at(now_ms) else ()
-        firsts: dict[bytes, Sibling] = {}
-        for sibling in _with_shared_expiry(sorted(self.siblings, key=_by_age)):
-            if sibling.is_value_at(now_ms):
-                firsts.setdefault(sibling.write_id, sibling)
-        return tuple(firsts.values())
+        # A delayed attempt counts its TTL from its arrival, and must not revive the value.
+        firsts = _with_shared_expiry(self.first_attempts())
+        return tuple(each for each in firsts if each.is_value_at(now_ms))
 
     def has_expired_value(self, now_ms: int) -> bool:
         """Return whether any sibling is a value that has expired at ``now_ms``."""

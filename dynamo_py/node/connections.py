@@ -230,7 +230,6 @@ class Connections:
             handle=handle,
             refusal=refusal,
             on_unexpected=self._on_unexpected,
-            has_resumed=self._timers.has_just_resumed,
         )
 
     async def serve(self, listening: Listening, handle: Handle) -> None:

@@ -14,8 +14,10 @@ from dynamo_py.causality import (
     encode_record,
     merge_all,
     vector_of,
+    with_fields,
 )
 from dynamo_py.causality.attempts import ATTEMPTS_MAX, attempt_of
+from dynamo_py.causality.siblings import TIMES_FIELD
 
 NOW_MS = 1_700_000_000_000
 
@@ -161,6 +163,15 @@ def test_two_attempts_of_one_write_are_one_value():
     assert merged.writes() == 1
     assert merged.has_write(b"milk")
     assert merged.sibling_of(b"milk") == FIRST
+
+
+@pytest.mark.parametrize("fields", [{}, {TIMES_FIELD: b"times"}])
+def test_a_write_expires_with_its_first_attempt(fields):
+    first = with_fields(write(1, write_id=b"milk", timestamp=1, expires_ms=100), fields)
+    delayed = with_fields(write(2, write_id=b"milk", timestamp=2, expires_ms=900), fields)
+    merged = record_of(delayed).merge(record_of(first))
+    assert merged.values(99) == (first,)
+    assert (merged.values(100), merged.winner(100)) == ((), None)
 
 
 def test_a_client_that_saw_one_attempt_supersedes_the_other_too():

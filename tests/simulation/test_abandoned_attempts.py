@@ -1,4 +1,4 @@
-"""A node that has hung does not apply a write whose client has long since retried it elsewhere."""
+"""A write that was abandoned at a hung node, and retried elsewhere, brings no value back."""
 
 from __future__ import annotations
 
@@ -45,13 +45,15 @@ async def idle(store, idle_s):
 
 @pytest.mark.parametrize("hung", [1, 2, 3])
 @pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize("hang_s", [10, 40])
-def test_an_expired_value_of_an_idle_client_does_not_return(write, hung, hang_s):
+@pytest.mark.parametrize(("hang_s", "resolver"), [(10, ""), (10, "last_write_wins"), (40, "")])
+def test_an_expired_value_of_an_idle_client_does_not_return(write, hung, hang_s, resolver):
     async def main(sim):
+        if resolver:
+            await sim.store.admin.set_bucket("b", resolver=resolver)
         await sim.wait_converged()
         async with sim.client("app") as store:
             bucket = store.bucket("b")
-            await idle(store, 120)
+            await idle(store, 12 * hang_s)  # The tolerance for clock drift then exceeds the hang.
             sim.pause(hung)
             resume_s = sim.now + hang_s
             await WRITES[write](bucket)
@@ -61,6 +63,19 @@ def test_an_expired_value_of_an_idle_client_does_not_return(write, hung, hang_s)
             assert not (await bucket.get("k")).exists
 
     Simulation(seed=1, nodes=3, partitions=8).run(main)
+
+
+def test_an_addition_survives_a_stall_that_is_slightly_longer_than_its_attempt():
+    async def main(sim):
+        async with sim.client("app") as store, trio.open_nursery() as nursery:
+            await idle(store, 4)
+            sim.pause(1)
+            nursery.start_soon(store.bucket("b").counter("k").add, 1)
+            await trio.sleep(2.2)
+            sim.resume(1)
+        assert await sim.store.bucket("b").counter("k").value() == 1
+
+    Simulation(seed=1, nodes=1, partitions=8).run(main)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

@@ -267,8 +267,6 @@ class LinkOwner(NamedTuple):
     """Returns the factor by which a link may stay silent for longer, because nodes are slow."""
     on_slow_input: Callable[[Any], None] = ignore
     """Called with a link every `RECEIPT_S`, while its frames arrive slowly."""
-    has_resumed: Callable[[], bool] | None = None
-    """Returns whether a hang of this process has just ended."""
 
 
 class LinkCore:
@@ -809,8 +807,7 @@ class LinkCore:
             if frame.sent_ms != sent_ms:  # Requests that were sent together share their delay.
                 sent_ms = frame.sent_ms
                 if sent_ms:
-                    now_s, has_resumed = self._monotonic(), self._owner.has_resumed
-                    delay_ms = int(self._transit_delay.delay_ms(sent_ms, now_s, has_resumed))
+                    delay_ms = int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
                 else:
                     delay_ms = 0
             # A request without a delay or without a timeout cannot be late.

@@ -16,7 +16,6 @@ direction.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import NamedTuple
 
 WINDOW_S = 10.0
@@ -69,14 +68,10 @@ class TransitDelay:
         """Whether the other side includes send times in its frames."""
         return self._first is not None
 
-    def delay_ms(
-        self, sent_ms: int, now_s: float, has_resumed: Callable[[], bool] | None = None
-    ) -> float:
+    def delay_ms(self, sent_ms: int, now_s: float) -> float:
         """Return the transit delay, in milliseconds, of a frame that arrives at ``now_s``.
 
-        ``sent_ms`` is the frame's send time on the sender's clock, modulo 2^32. If the receiver
-        ``has_resumed`` from a hang, that hang explains the delay, and no drift is tolerated. The
-        tolerance grows with a connection's idle time, and would let long abandoned writes pass.
+        ``sent_ms`` is the frame's send time on the sender's clock, modulo 2^32.
         """
         offset = now_s * 1000 - sent_ms
         if self._first is None:
@@ -90,8 +85,7 @@ class TransitDelay:
         # `at` raises each minimum by the possible clock drift, so that drift is not taken for
         # delay.
         minimums = [minimum.at(now_s) for minimum in self._windows]
-        is_exact = minimums and has_resumed is not None and has_resumed()
-        delay_ms = offset - (self._offset_ms_min if is_exact else min(minimums, default=offset))
+        delay_ms = offset - min(minimums, default=offset)
         if now_s - self._window_start_s > WINDOW_S:
             # Start a new window, and keep only the previous one.
             self._windows = [*self._windows[-1:], _WindowMinimum(offset, now_s)]

@@ -37,8 +37,6 @@ LAG_KEPT_S_MAX = LAG_KEPT_S + _LAG_SPAN_S
 """Maximum time for which a lag is reported."""
 PAUSE_S = 0.1
 """A lag of at least this length counts as a pause."""
-HANG_S = 1.0
-"""A lag of at least this length counts as a hang, whose backlog may take as long to read."""
 PAUSE_SPANS_MAX = 19
 """Maximum number of intervals of `_LAG_SPAN_S` whose pauses are kept. They cover three minutes."""
 
@@ -129,13 +127,6 @@ class Timers:
         """Wakes `run` when a new timer is due well before `_wakes_at`."""
         self._wakes_at = math.inf
         """The time at which `run` will next check the heap."""
-        self._resumed_s = -math.inf
-        """The end of the latest hang."""
-
-    def has_just_resumed(self) -> bool:
-        """Return whether a hang of this process has just ended, even if `run` has yet to wake."""
-        now = self._monotonic()
-        return now - self._wakes_at >= HANG_S or now - self._resumed_s < HANG_S
 
     def set(self, delay_s: float, call: Callable[[], None]) -> Timer:
         """Schedule ``call`` to run once, between ``delay_s`` and ``delay_s + TICK_S`` from now."""
@@ -181,8 +172,6 @@ class Timers:
                     await self._wake_sooner.wait()
                 now = self._monotonic()
                 self.lag.record(now - self._wakes_at, now)
-                if now - self._wakes_at >= HANG_S:
-                    self._resumed_s = now
                 self._call_due(now)
 
     def _drop_cancelled(self) -> None:

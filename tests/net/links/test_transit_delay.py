@@ -65,15 +65,6 @@ def test_clocks_that_drift_apart_cause_no_large_delay(rate, seed):
         assert transit_delay.delay_ms(sent(at_s), at_s + generator.uniform(0, 0.05)) < 1100
 
 
-@pytest.mark.parametrize("idle_s", [0, 30, 3600])
-def test_idle_time_hides_none_of_the_delay_of_a_hang(idle_s):
-    transit_delay, sent = TransitDelay(), moments()
-    transit_delay.delay_ms(sent(0.0), 0.0)
-    for waited_s in 12, 11, 3:
-        held = transit_delay.delay_ms(sent(idle_s + 12 - waited_s), idle_s + 12, lambda: True)
-        assert held == waited_s * 1000
-
-
 def test_a_network_that_stays_slower_causes_no_delay_in_the_long_run():
     transit_delay, sent = TransitDelay(), moments()
     transit_delay.delay_ms(sent(0.0), 0.0)
