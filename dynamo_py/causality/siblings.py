@@ -467,14 +467,16 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def values(self, now_ms: int) -> tuple[Sibling, ...]:
         """Return the siblings that are neither deleted nor expired at ``now_ms``, oldest first.
 
-        A write that was stored more than once because of a retry appears only once, and expires
-        with its first attempt. Values that are merged by field expire together.
+        A write that was stored more than once because of a retry appears only once. Values that are
+        merged by field expire together.
         """
         if len(self.siblings) == 1:
             return self.siblings if self.siblings[0].is_value_at(now_ms) else ()
-        # A delayed attempt counts its TTL from its arrival, and must not revive the value.
-        firsts = _with_shared_expiry(self.first_attempts())
-        return tuple(each for each in firsts if each.is_value_at(now_ms))
+        firsts: dict[bytes, Sibling] = {}
+        for sibling in _with_shared_expiry(_without_overtaken(sorted(self.siblings, key=_by_age))):
+            if sibling.is_value_at(now_ms):
+                firsts.setdefault(sibling.write_id, sibling)
+        return tuple(firsts.values())
 
     def has_expired_value(self, now_ms: int) -> bool:
         """Return whether any sibling is a value that has expired at ``now_ms``."""
@@ -561,6 +563,22 @@ def with_dormant_stamp(sibling: Sibling) -> Sibling:
 def without_stamp(sibling: Sibling) -> Sibling:
     """Return ``sibling`` without its expiry stamp."""
     return with_field(sibling, EXPIRY_FIELD, b"")
+
+
+def _without_overtaken(by_age: list[Sibling]) -> list[Sibling]:
+    """Leave out each first attempt that has a TTL, and was stored after its own retry.
+
+    The client had abandoned such an attempt, for example at a node that hung. Its TTL counts from
+    its late arrival, so it would revive the value. A retry always counts, because it may have been
+    acknowledged with a later expiry time than an earlier attempt.
+    """
+    kept, retried_ids = [], set()
+    for sibling in by_age:
+        if sibling.retried:
+            retried_ids.add(sibling.write_id)
+        if sibling.retried or not sibling.expires_ms or sibling.write_id not in retried_ids:
+            kept.append(sibling)
+    return kept
 
 
 def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:
