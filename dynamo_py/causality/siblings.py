@@ -473,7 +473,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if len(self.siblings) == 1:
             return self.siblings if self.siblings[0].is_value_at(now_ms) else ()
         firsts: dict[bytes, Sibling] = {}
-        for sibling in _with_shared_expiry(_without_overtaken(sorted(self.siblings, key=_by_age))):
+        for sibling in _with_shared_expiry(sorted(self.siblings, key=_by_age)):
             if sibling.is_value_at(now_ms):
                 firsts.setdefault(sibling.write_id, sibling)
         return tuple(firsts.values())
@@ -563,22 +563,6 @@ def with_dormant_stamp(sibling: Sibling) -> Sibling:
 def without_stamp(sibling: Sibling) -> Sibling:
     """Return ``sibling`` without its expiry stamp."""
     return with_field(sibling, EXPIRY_FIELD, b"")
-
-
-def _without_overtaken(by_age: list[Sibling]) -> list[Sibling]:
-    """Leave out each first attempt that has a TTL, and was stored after its own retry.
-
-    The client had abandoned such an attempt, for example at a node that hung. Its TTL counts from
-    its late arrival, so it would revive the value. A retry always counts, because it may have been
-    acknowledged with a later expiry time than an earlier attempt.
-    """
-    kept, retried_ids = [], set()
-    for sibling in by_age:
-        if sibling.retried:
-            retried_ids.add(sibling.write_id)
-        if sibling.retried or not sibling.expires_ms or sibling.write_id not in retried_ids:
-            kept.append(sibling)
-    return kept
 
 
 def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:

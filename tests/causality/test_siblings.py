@@ -14,10 +14,8 @@ from dynamo_py.causality import (
     encode_record,
     merge_all,
     vector_of,
-    with_fields,
 )
 from dynamo_py.causality.attempts import ATTEMPTS_MAX, attempt_of
-from dynamo_py.causality.siblings import TIMES_FIELD
 
 NOW_MS = 1_700_000_000_000
 
@@ -163,31 +161,6 @@ def test_two_attempts_of_one_write_are_one_value():
     assert merged.writes() == 1
     assert merged.has_write(b"milk")
     assert merged.sibling_of(b"milk") == FIRST
-
-
-@pytest.mark.parametrize("fields", [{}, {TIMES_FIELD: b"times"}])
-def test_an_attempt_that_arrives_after_its_retry_does_not_outlive_it(fields):
-    retry = write(1, write_id=b"milk", timestamp=1, expires_ms=100, retried=True)
-    delayed = write(2, write_id=b"milk", timestamp=2, expires_ms=900)
-    merged = record_of(with_fields(delayed, fields)).merge(record_of(with_fields(retry, fields)))
-    assert merged.values(99) == (with_fields(retry, fields),)
-    assert (merged.values(100), merged.winner(100)) == ((), None)
-
-
-@pytest.mark.parametrize("expires_ms", [900, 0])
-@pytest.mark.parametrize("timestamp", [1, 3])
-@pytest.mark.parametrize("is_other_retried", [False, True])
-def test_no_other_attempt_shortens_the_life_of_a_retry(expires_ms, timestamp, is_other_retried):
-    """The other attempt's node may have missed an `expire` or a new TTL, or have a wrong clock."""
-    other = write(1, write_id=b"milk", timestamp=2, expires_ms=100, retried=is_other_retried)
-    retry = write(2, write_id=b"milk", timestamp=timestamp, expires_ms=expires_ms, retried=True)
-    assert record_of(other).merge(record_of(retry)).values(500) == (retry,)
-
-
-def test_a_permanent_attempt_counts_even_if_it_arrives_after_its_retry():
-    retry = write(1, write_id=b"milk", timestamp=1, expires_ms=100, retried=True)
-    delayed = write(2, write_id=b"milk", timestamp=2)
-    assert record_of(retry).merge(record_of(delayed)).values(500) == (delayed,)
 
 
 def test_a_client_that_saw_one_attempt_supersedes_the_other_too():

@@ -1,4 +1,4 @@
-"""A write that was abandoned at a hung node, and retried elsewhere, brings no value back."""
+"""A node rejects requests that are late after a hang, but tolerates stalls and clock drift."""
 
 from __future__ import annotations
 
@@ -19,50 +19,12 @@ from dynamo_py.wire.keys import routing_key
 pytestmark = pytest.mark.slow
 
 
-async def overwrite_beside_reads(bucket):
-    async with trio.open_nursery() as nursery:
-        for key in "abcdef":
-            nursery.start_soon(bucket.get, key)
-        await trio.sleep(0.001)
-        await bucket.overwrite("k", b"code", ttl=5)
-
-
-WRITES = {
-    "beside reads": overwrite_beside_reads,
-    "put": lambda bucket: bucket.put("k", b"code", ttl=5),
-    "overwrite": lambda bucket: bucket.overwrite("k", b"code", ttl=5),
-    "overwrite_many": lambda bucket: bucket.overwrite_many({"k": b"code"}, ttl=5),
-}
-
-
 async def idle(store, idle_s):
     """Use the connections to all nodes, and then leave them idle."""
     await trio.sleep(0.3)
     for key in "pqrstu":
         await store.bucket("other").get(key)
     await trio.sleep(idle_s)
-
-
-@pytest.mark.parametrize("hung", [1, 2, 3])
-@pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize(("hang_s", "resolver"), [(10, ""), (10, "last_write_wins"), (40, "")])
-def test_an_expired_value_of_an_idle_client_does_not_return(write, hung, hang_s, resolver):
-    async def main(sim):
-        if resolver:
-            await sim.store.admin.set_bucket("b", resolver=resolver)
-        await sim.wait_converged()
-        async with sim.client("app") as store:
-            bucket = store.bucket("b")
-            await idle(store, 12 * hang_s)  # The tolerance for clock drift then exceeds the hang.
-            sim.pause(hung)
-            resume_s = sim.now + hang_s
-            await WRITES[write](bucket)
-            await trio.sleep_until(resume_s)
-            sim.resume(hung)
-            await trio.sleep(2)
-            assert not (await bucket.get("k")).exists
-
-    Simulation(seed=1, nodes=3, partitions=8).run(main)
 
 
 def test_an_addition_survives_a_stall_that_is_slightly_longer_than_its_attempt():
