@@ -1,4 +1,4 @@
-"""A node rejects requests that are late after a hang, but tolerates stalls and clock drift."""
+"""A node abandons a restore or scan whose time is up, but tolerates stalls and clock drift."""
 
 from __future__ import annotations
 
