@@ -145,6 +145,11 @@ class Connection(Protocol):
         """
         ...
 
+    def has_ended(self) -> bool:
+        """Return whether the other side has closed or lost the connection, even if some of its
+        bytes are still unread."""
+        ...
+
     def end_sending(self) -> None:
         """Half-close the connection: signal the end of the outgoing stream, but keep receiving.
 

@@ -120,6 +120,20 @@ def test_data_sent_before_a_close_arrives_and_then_the_stream_ends(run):
     run(check)
 
 
+def test_a_close_is_visible_before_the_data_is_read(run):
+    async def check(transport, own):
+        _, ours, theirs = await connected(transport, own)
+        await ours.send_all(b"last words")
+        assert await theirs.receive_some(4) == b"last"
+        assert not theirs.has_ended()
+        await ours.aclose()
+        await trio.sleep(ARRIVED_S)
+        assert theirs.has_ended()
+        assert await read_until(theirs, 6) == b" words"
+
+    run(check)
+
+
 def test_sending_to_a_closed_side_loses_the_connection(run):
     async def check(transport, own):
         _, ours, theirs = await connected(transport, own)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import math
 import random
+import select
 import socket
 import sys
 import threading
@@ -230,6 +231,15 @@ class TcpConnection:
             return True
         # If the peek is full, more bytes may follow, and ``text`` may be among those.
         return text in unread or len(unread) == PEEKED_BYTES
+
+    def has_ended(self) -> bool:
+        """See `dynamo_py.runtime.environment.Connection.has_ended`."""
+        if self._socket.fileno() == -1:
+            return True
+        poll = select.poll()
+        # Only Linux has a separate event for a half-closed connection.
+        poll.register(self._socket, getattr(select, "POLLRDHUP", select.POLLHUP))
+        return bool(poll.poll(0))
 
     def receive_now(self, max_bytes: int) -> bytes:
         """See `dynamo_py.runtime.environment.Connection.receive_now`."""

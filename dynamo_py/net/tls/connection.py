@@ -305,6 +305,10 @@ class TlsConnection:
         """Return True, because encrypted bytes cannot be searched for ``text``."""
         return True
 
+    def has_ended(self) -> bool:
+        """See `dynamo_py.runtime.environment.Connection.has_ended`."""
+        return self._carrier.has_ended()
+
     def receive_now(self, max_bytes: int) -> bytes:
         """Return no bytes. This method only applies to connections that were just accepted."""
         return b""
@@ -420,6 +424,10 @@ class AcceptedConnection:
     def may_contain(self, text: bytes) -> bool:
         """See `dynamo_py.runtime.environment.Connection.may_contain`."""
         return self._actual.may_contain(text)
+
+    def has_ended(self) -> bool:
+        """See `dynamo_py.runtime.environment.Connection.has_ended`."""
+        return self._carrier.has_ended()
 
     def receive_now(self, max_bytes: int) -> bytes:
         """See `dynamo_py.runtime.environment.Connection.receive_now`.

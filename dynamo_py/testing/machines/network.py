@@ -809,6 +809,10 @@ class SimulatedConnection:
         """Return True, which means that the unread input may or may not contain ``text``."""
         return True
 
+    def has_ended(self) -> bool:
+        """Return whether the end of the stream has arrived, or the connection is lost."""
+        return self._has_ended or not self._is_open
+
     def end_sending(self) -> None:
         """Do nothing. The other side sees the end of the stream only when this side closes."""
 

@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from dynamo_py.errors import DynamoError, NodeUnavailable, after_earlier_step
+from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, after_earlier_step
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload, Phases
 from dynamo_py.runtime.observability.deferred_log import deferring_logger
@@ -50,6 +50,10 @@ SWEEP_S = 1.0
 """Interval at which each connection is checked for timeouts."""
 SWEEP_BATCH_SIZE = 32
 """Number of connections that are checked for timeouts in one batch."""
+PAUSE_S = 0.25
+"""The process counts as having hung if a sweep is this late."""
+AFTER_PAUSE_S = 5.0
+"""How long requests that have arrived during a hang may take to reach their handlers."""
 INLINE_COMPRESSION_BYTES_MAX = 64 * 1024
 """Maximum size of a body that is compressed on the event loop, which takes about a millisecond.
 Larger bodies are compressed in a thread."""
@@ -79,6 +83,9 @@ class HttpServer:
     _start: Callable[..., None]
     """Starts a task in the server's nursery."""
     _shedding: Shedding
+    _sweep_due_s = math.inf
+    _resumed_s = -math.inf
+    """The time at which the latest hang has ended."""
 
     def __init__(
         self,
@@ -258,8 +265,11 @@ class HttpServer:
             batches = [connections[start : start + SWEEP_BATCH_SIZE] for start in starts]
             # Spread the work, so that thousands of slow clients cause no stall.
             for batch in batches:
+                self._sweep_due_s = self._clock.monotonic() + SWEEP_S / len(batches)
                 await trio.sleep(SWEEP_S / len(batches))
                 now_s = self._clock.monotonic()
+                if now_s > self._sweep_due_s + PAUSE_S:
+                    self._resumed_s = now_s
                 for http in batch:
                     if now_s >= http.sweep_at_s:
                         http.sweep(now_s)
@@ -308,6 +318,14 @@ class HttpServer:
             raise HttpError(
                 400, "ttl has no effect here: only writes of a value, counter, set or map take it"
             )
+        # The client may have retried elsewhere, so that this write would undo its later changes.
+        if (
+            request.method not in ("GET", "HEAD")
+            and self._has_hung()
+            and http.connection.has_ended()
+        ):
+            text = "this node has hung, and the client has closed its connection meanwhile"
+            raise DeadlineExceeded(text, outcome="not_applied")
         # A plain handler is synchronous, and needs no task. `REMOTE` gives the audit log and the
         # statistics the client's address.
         if route.plain is not None:
@@ -315,6 +333,11 @@ class HttpServer:
             route.plain(request, partial(self._respond, http, request))
         elif route.handler is not None:
             self._workers.start(_Job(http, request, route.handler))
+
+    def _has_hung(self) -> bool:
+        """Return whether this process has just resumed, even if `_sweep` has not noticed it yet."""
+        now_s = self._clock.monotonic()
+        return now_s > self._sweep_due_s + PAUSE_S or now_s < self._resumed_s + AFTER_PAUSE_S
 
     async def _run_job(self, job: _Job) -> None:
         """Run an asynchronous handler, and send its response whole or as a stream."""
