@@ -99,6 +99,8 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
     """For a reply, the ids of the additional requests that it answers."""
     delay_ms: int = 0
     """How long the frame was delayed in transit. The receiver measures this; it is not sent."""
+    overdue_ms: int = 0
+    """The delay without any tolerance for clock drift, if the sender may have given up, or 0."""
 
 
 class Skipped(NamedTuple):

@@ -431,6 +431,28 @@ def test_a_node_that_has_hung_does_not_replay_a_change(kind, idle_s, monkeypatch
     secure().run(main)
 
 
+@pytest.mark.parametrize("lead_s", [0.01, 0.03], ids=["unread", "awaiting its turn"])
+def test_a_node_that_hangs_just_after_the_probe_does_not_replay_a_change(lead_s):
+    async def main(sim):
+        await add_reader(sim)
+        other, _, hung = arbiter_first(sim)
+        async with sim.client("app") as store:
+            others = ["app", *(host.machine for host in sim.hosts)]
+            sim.network.slow({(sim.host(hung).machine, each): 0.02 for each in others})
+            for _ in sim.nodes:  # Each call starts at another node.
+                await trio.sleep(3)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(partial(store.admin.set_bucket, "b", ttl=1, timeout=120))
+                    await trio.sleep(lead_s)
+                    sim.pause(hung)
+                await admin_on(sim, other).set_bucket("b", ttl=None)
+                sim.resume(hung)
+                await trio.sleep(1)
+                assert not sim.nodes[other].view.buckets.properties_of("b").ttl_ms
+
+    secure().run(main)
+
+
 def test_a_node_that_hangs_while_it_waits_for_its_turn_drops_the_change():
     async def main(sim):
         await add_reader(sim)

@@ -797,7 +797,7 @@ class LinkCore:
     def _receive_frames(self, frames: Iterable[Frame]) -> None:
         """Deliver each reply, and then pass all requests that are still in time to the owner."""
         requests = []
-        sent_ms = delay_ms = 0
+        sent_ms = delay_ms = delay_ms_max = 0
         for frame in frames:
             if frame.timestamp:
                 self._timestamps.observe(frame.timestamp)
@@ -808,18 +808,23 @@ class LinkCore:
                 sent_ms = frame.sent_ms
                 if sent_ms:
                     delay_ms = int(self._transit_delay.delay_ms(sent_ms, self._monotonic()))
+                    delay_ms_max = int(self._transit_delay.delay_ms_max)
                 else:
-                    delay_ms = 0
+                    delay_ms = delay_ms_max = 0
             # A request without a delay or without a timeout cannot be late.
-            if not delay_ms or not frame.wait_ms:
+            if not delay_ms_max or not frame.wait_ms:
                 requests.append(frame)
-            elif delayed := self._with_delay(frame, delay_ms):
+            elif delayed := self._with_delay(frame, delay_ms, delay_ms_max):
                 requests.append(delayed)
         if requests:
             self._handle(self, requests)
 
-    def _with_delay(self, frame: Frame, delay_ms: int) -> Frame | None:
+    def _with_delay(self, frame: Frame, delay_ms: int, delay_ms_max: int) -> Frame | None:
         """Return a request with its transit delay filled in, or reject it and return None."""
+        # A sender gives up after its timeout, or earlier by closing a silent link.
+        is_closed = delay_ms_max >= 1000 * SUSPECT_AFTER_S and self.has_ended()
+        if is_closed or delay_ms_max >= max(frame.wait_ms, SHORT_MS):
+            frame = replace(frame, overdue_ms=delay_ms_max)
         # A short delay is normal for a busy event loop, and does not count towards the timeout.
         if delay_ms < SHORT_MS:
             return replace(frame, delay_ms=delay_ms)
@@ -1000,6 +1005,10 @@ class LinkCore:
         return Overloaded(f"too many requests or bytes are waiting for {remote}")
 
     # --- hooks for subclasses ---------------------------------------------------------------------
+
+    def has_ended(self) -> bool:
+        """Return whether the other side has closed the connection, even if bytes are unread."""
+        return False
 
     def _end(self) -> None:
         """Called once, when the link is closed."""

@@ -62,6 +62,8 @@ class TransitDelay:
         """The minimum of the previous window, if there is one, followed by the current window's."""
         self._window_start_s = -math.inf
         """The start time of the current window."""
+        self.delay_ms_max = 0.0
+        """The delay of the most recent frame if the clocks have not drifted at all."""
 
     @property
     def has_send_times(self) -> bool:
@@ -78,9 +80,11 @@ class TransitDelay:
             self._first = offset
         delay_ms = offset - self._first - self._offset_ms_min
         if 0.0 <= delay_ms < SHORT_MS and now_s - self._window_start_s <= WINDOW_S:
+            self.delay_ms_max = delay_ms
             return delay_ms  # The common case, in which no window would change.
         # Wrap to within half a cycle of the first frame's offset, whatever the clocks' epochs are.
         offset = (offset - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
+        self.delay_ms_max = max(0.0, offset - self._offset_ms_min) if self._windows else 0.0
         # A frame's delay is its offset above the smallest offset of the last two windows.
         # `at` raises each minimum by the possible clock drift, so that drift is not taken for
         # delay.

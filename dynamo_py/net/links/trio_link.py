@@ -52,6 +52,10 @@ class Link(LinkCore):
             self.close(NodeUnavailable(f"the link to {self.connection.remote} was closed"))
             await self.connection.aclose()
 
+    def has_ended(self) -> bool:
+        """See `LinkCore.has_ended`."""
+        return self.connection.has_ended()
+
     async def _read(self) -> None:
         """Pass received bytes to `receive` until the connection ends, and then close the link."""
         try:

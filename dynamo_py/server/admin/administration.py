@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import InvalidRequest, PermissionDenied, WrongState
+from dynamo_py.errors import InvalidRequest, NodeUnavailable, PermissionDenied, WrongState
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.requests.coordinator.replicas.peers import Peers
 from dynamo_py.requests.coordinator.slow_requests import SlowRequests
 from dynamo_py.runtime.environment import Clock
@@ -42,7 +43,6 @@ from dynamo_py.wire.client.regions import AddRegion, RemoveRegion, SetHome
 from dynamo_py.wire.client.scrub import Scrub, ScrubReport
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
 from dynamo_py.wire.client.vitals import GetVitals, RecordBackup, ReportProblems, Vitals
-from dynamo_py.wire.handshake import Login
 from dynamo_py.wire.key_requests import ABOUT_KEYS
 from dynamo_py.wire.levels import LEVEL_WITH_SCRUBS
 from dynamo_py.wire.messages import Done, Message, Request, changes_state
@@ -107,12 +107,12 @@ class Administration:
         self._handlers = one_table(own, handlers, of=OF_CLIENTS - {*ABOUT_KEYS, ReportProblems})
 
     async def answer(
-        self, message: Message, deadline: float, user: str | None = None, login: Login | None = None
+        self, message: Message, deadline: float, user: str | None = None, link: Link | None = None
     ) -> Message:
         """Handle a client request that is not about keys, and return the reply.
 
         ``user`` is the authenticated user. It is None for an anonymous client, and for requests
-        from this process. ``login`` is the login of the client's link, if it has one.
+        from this process. ``link`` is the client's link, if it has one.
         """
         handler = self._handlers.get(type(message))
         if handler is None:
@@ -121,11 +121,11 @@ class Administration:
             control = self._access_control
             # The handler restricts the change to the buckets that this user administers.
             within = ADMIN_OF_ALL if control is None else control.administers(user)
-            turn = self._turn(message, deadline, user, login)
+            turn = self._turn(message, deadline, user, link)
             # It also needs the time that is left, to reply before the client gives up.
             return await handler(message, within, deadline - self._monotonic(), turn)
         if isinstance(message, _IN_TURN) and changes_state(message):
-            async with self._turn(message, deadline, user, login):
+            async with self._turn(message, deadline, user, link):
                 return await handler(message)
         if isinstance(message, OpenSnapshot):
             return await handler(message, user or "", deadline - self._monotonic())
@@ -136,12 +136,14 @@ class Administration:
 
     @asynccontextmanager
     async def _turn(
-        self, message: Message, deadline: float, user: str | None, login: Login | None
+        self, message: Message, deadline: float, user: str | None, link: Link | None
     ) -> AsyncIterator[None]:
-        """Wait for a change's turn, and reject it if an earlier change has revoked its right."""
-        control = self._access_control
+        """Wait for a change's turn, and reject it if it has lost its right or its client."""
+        control, login = self._access_control, None if link is None else link.login
         was_valid = control is not None and login is not None and control.is_valid(login)
         async with self._order.turn(deadline - self._monotonic()):
+            if link is not None and link.has_ended():  # It could undo the client's later changes.
+                raise NodeUnavailable("the client has closed its connection", outcome="not_applied")
             if control is not None and user is not None:
                 if was_valid and not control.is_valid(login):
                     raise PermissionDenied(f"the credential of {user} has just been revoked")

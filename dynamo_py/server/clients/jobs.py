@@ -47,6 +47,8 @@ class ServingNode(NamedTuple):
     in_flight: InFlight
     committed_reads: CommittedReads | None
     """None if the node may have peers."""
+    forget_after_ms: Callable[[], int]
+    """Returns the minimum age at which a record is trimmed or purged."""
 
 
 class ClientJob(msgspec.Struct, gc=False):
@@ -73,6 +75,8 @@ class ClientJob(msgspec.Struct, gc=False):
     is_owners: bool = False
     """Whether the request has arrived on a link from the store of an embedded node."""
     is_forwarded: bool = False
+    overdue_ms: int = 0
+    """See `Frame.overdue_ms`."""
     was_started: bool = False
     """Whether this put may already have been stored by a batch that ended with a `Retry`."""
     unanswered: Sequence[bytes] = ()
