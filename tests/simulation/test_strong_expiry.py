@@ -242,7 +242,8 @@ def test_a_new_write_does_not_revive_the_expired_value_in_a_page(listed, monkeyp
         assert sold
 
     sold = []
-    Simulation(nodes=3, partitions=1).run(main)
+    # Simulated minutes can pass while the backup writes real files, and must not purge the value.
+    Simulation(nodes=3, partitions=1, forget_after_s=86_400).run(main)
 
 
 @pytest.mark.slow
