@@ -627,8 +627,8 @@ class Admin:
             raise InvalidRequest(f"right: read, write or admin, not {excerpt(message.right)}")
         if isinstance(message, ChangeGrant) and message.right == ROLE and not message.scope:
             raise InvalidRequest("role: it is empty")
-        if (await self._ask(message, timeout_s)).is_on_one_machine:
-            log.warning("the change is in force, but only one machine has stored it so far")
+        for warning in (await self._ask(message, timeout_s)).warnings:
+            log.warning(warning, user=message.user)
 
     async def grant(
         self,

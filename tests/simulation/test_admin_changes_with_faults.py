@@ -366,6 +366,35 @@ def test_the_later_of_two_users_with_one_name_wins_after_a_split():
     secure().run(main)
 
 
+UNCONFIRMED = "some members have not confirmed this change"
+
+
+@pytest.mark.parametrize("is_detected", [False, True])
+def test_each_side_of_a_split_is_warned_that_its_change_may_be_overridden(is_detected, caplog):
+    async def main(sim):
+        await add_reader(sim)
+        sim.split([1, 2], [3, 4])
+        if is_detected:
+            await eventually(lambda: all(len(node.view.up) == 2 for node in sim.nodes.values()))
+        await admin_on(sim, 1).add_user("bob")
+        await admin_on(sim, 2).grant("app", "read", bucket="b")  # It changes nothing here.
+        await admin_on(sim, 3).remove_user("app")
+        assert caplog.text.count(UNCONFIRMED) == 3
+
+    secure(nodes=4).run(main)
+
+
+def test_a_distant_member_causes_no_warning_about_a_grant(caplog):
+    async def main(sim):
+        sim.slow(3, delay_s=0.3)
+        await admin_on(sim, 1).add_user("app")
+        await admin_on(sim, 1).grant("app", "read", bucket="b")
+        await admin_on(sim, 1).revoke("app", "read", bucket="b")
+        assert UNCONFIRMED not in caplog.text
+
+    secure().run(main)
+
+
 def test_versions_count_changes_while_a_member_runs_an_earlier_release(monkeypatch):
     monkeypatch.setattr(user_requests, "LEVEL_WITH_ORDERED_CHANGES", LEVEL + 1)
 

@@ -26,8 +26,10 @@ from dynamo_py.wire.peer.membership import AccessEntry, SaveUsers
 
 SAVE_S = 2.0
 """Maximum time to wait for the first confirmation from another machine."""
-OTHERS_S = 0.25
-"""Maximum time to wait for the remaining members. Users who change their own password must get the
+OTHERS_S = 1.0
+"""Maximum time to wait for the remaining members."""
+URGENT_S = 0.25
+"""Replaces `OTHERS_S` if a credential is revoked. Users who change their own password must get the
 reply before their connection is closed, which happens after half a second."""
 
 
@@ -38,15 +40,18 @@ class UserCopies:
         self._membership = membership
         self._links = links
 
-    async def spread(self, entries: list[AccessEntry], timeout_s: float) -> None:
+    async def spread(
+        self, entries: list[AccessEntry], timeout_s: float, *, is_urgent: bool
+    ) -> bool:
         """Wait until another machine has ``entries`` on disk, if the cluster has such a machine.
+        Return False if any member is down or silent.
 
         Without ``entries``, send all users, because the request may be the retry of a change that
         no other machine has yet. Raises `QuorumNotMet` if no other machine confirms in time.
         """
         view, state = self._membership.view, self._membership.state
         if view.is_single_node:
-            return
+            return True
         if not entries:
             entries = state.access.whole
             await state.save()  # Entries from other nodes are applied before they are stored.
@@ -58,16 +63,19 @@ class UserCopies:
         }
         # A spare machine that is switched off must not make changes fail.
         is_safe = all(seen.membership == JOINING for seen in apart.values())
-        others_until_s = trio.current_time() + min(OTHERS_S, timeout_s / 2)
+        others_s = URGENT_S if is_urgent else OTHERS_S
+        others_until_s = trio.current_time() + min(others_s, timeout_s / 2)
+        unconfirmed = view.nodes.keys() - {view.me}
 
         async def save_on(member: NodeView) -> None:
             nonlocal is_safe
             with suppress(DynamoError):
                 await self._save_on(member, entries)
+                unconfirmed.discard(member.node)
                 if member.node in apart:
                     is_safe, waiting.deadline = True, others_until_s
 
-        with trio.move_on_after(min(OTHERS_S if is_safe else SAVE_S, timeout_s / 2)) as waiting:
+        with trio.move_on_after(min(others_s if is_safe else SAVE_S, timeout_s / 2)) as waiting:
             await fan_out(save_on, view.others_up)
         if not is_safe:
             name = view.name_of(view.me)
@@ -80,6 +88,7 @@ class UserCopies:
                 acked=(name,),
                 down=tuple(sorted(seen.name for seen in apart.values())) if are_down else (),
             )
+        return not unconfirmed
 
     async def _save_on(self, member: NodeView, entries: list[AccessEntry]) -> None:
         asked: Message = SaveUsers(entries)

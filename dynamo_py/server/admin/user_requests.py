@@ -36,6 +36,11 @@ from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 
 CATCH_UP_S = 0.25
 """Maximum time to wait for the other nodes' users before a change is rejected."""
+_UNCONFIRMED = (
+    "some members have not confirmed this change, and a change that they have accepted may override"
+    " it: check the users and passwords when all members are reachable"
+)
+_ON_ONE_MACHINE = "the change is in force, but only one machine has stored it so far"
 
 log = get_logger("dynamo_py.server.admin.user_requests")
 
@@ -125,20 +130,23 @@ class UserRequests:
         await self._membership.state.decide(access=new)
         return new
 
-    async def _spread(self, new: list[AccessEntry], timeout_s: float, *, revokes: bool) -> bool:
-        """Store a change on other machines too, and return whether that has succeeded.
+    async def _spread(
+        self, new: list[AccessEntry], timeout_s: float, *, revokes: bool, is_urgent: bool = False
+    ) -> list[str]:
+        """Store a change on other machines too, and return the warnings for the client.
 
         A lost revocation would give access back unnoticed, so it raises `QuorumNotMet` instead. A
         lost addition only denies access, and an operator may need a new token during an outage.
         """
         try:
-            await self._copies.spread(new, timeout_s)
+            if await self._copies.spread(new, timeout_s, is_urgent=is_urgent):
+                return []
         except QuorumNotMet:
             log.warning("a change of users or rights is stored on only this machine")
             if revokes:
                 raise
-            return False
-        return True
+            return [_ON_ONE_MACHINE, _UNCONFIRMED]
+        return [_UNCONFIRMED]
 
     def _refuse_older_nodes(self) -> None:
         # Ignore nodes that are down, so that rights can still be revoked. They may miss the change.
@@ -190,9 +198,11 @@ class UserRequests:
                 )
             new = [] if after is known else await self._store(after)
         left_s = max(0.0, deadline_s - trio.current_time())
-        is_spread = await self._spread(new, left_s, revokes=_revokes(message))
+        revokes = _revokes(message)
+        is_urgent = revokes and isinstance(message, ChangeUser)  # It revokes a credential.
+        warnings = await self._spread(new, left_s, revokes=revokes, is_urgent=is_urgent)
         users = [_user(after, message.user)] if after.is_user(message.user) else []
-        return Users(users, is_on_one_machine=not is_spread)
+        return Users(users, warnings)
 
     def _version_ms(self) -> int:
         """Return the time for a change, or 0 if it would beat an older member's later changes."""

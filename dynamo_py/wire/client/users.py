@@ -45,15 +45,14 @@ class Users(Message, frozen=True):
     users: list[User]
     """The requested users. After a change, the list has only the changed user, or is empty if that
     user was removed."""
-    is_on_one_machine: bool = False
-    """Whether a change that only adds access has reached no second machine, although the cluster
-    has one. Any other change fails with ``QuorumNotMet`` then, but is in force on this node."""
+    warnings: list[str] = []
+    """The risks of a change, which the client should log."""
 
 
 def _visible_users(user: str, rights: Rights, asked: Message, answer: Users) -> Users:
     if EVERYTHING in rights.admin:
         return answer
-    return Users([each for each in answer.users if each.name == user], answer.is_on_one_machine)
+    return Users([each for each in answer.users if each.name == user], answer.warnings)
 
 
 @request(112, changes_state=False, needs=ANY_USER, shows=_visible_users, since=1)
