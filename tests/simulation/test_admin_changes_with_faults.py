@@ -395,6 +395,25 @@ def test_a_distant_member_causes_no_warning_about_a_grant(caplog):
     secure().run(main)
 
 
+def test_a_new_user_is_not_the_role_that_was_assigned_during_its_removal():
+    async def main(sim):
+        await add_reader(sim)
+        await sim.store.admin.add_user("editors")
+        await sim.wait_converged()
+        sim.split([1], [2, 3])
+        await on_one_side(admin_on(sim, 1).give_role("app", "editors"))
+        await on_one_side(admin_on(sim, 2).remove_user("editors"))
+        await heal_users(sim)
+        admin = admin_on(sim, 2)
+        await admin.add_user("editors")
+        await admin.grant("editors", "write", bucket="pages")
+        assert not (await heal_users(sim)).rights("app").write
+        await admin.give_role("app", "editors")
+        assert (await heal_users(sim)).rights("app").write
+
+    secure().run(main)
+
+
 def test_versions_count_changes_while_a_member_runs_an_earlier_release(monkeypatch):
     monkeypatch.setattr(user_requests, "LEVEL_WITH_ORDERED_CHANGES", LEVEL + 1)
 

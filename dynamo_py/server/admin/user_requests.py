@@ -273,7 +273,7 @@ def _entries(
             return [known.withdrawn(name, TOKEN, _token(known, name, message.token))]
         if message.attempt and known.revoked(name, USER):
             return []  # This is a retry, and an earlier attempt has removed the user.
-        return _removal(known, name)
+        return [known.removed(name), *_role_withdrawals(known, name)]
     if message.kind not in (ADD, CHANGE):
         raise InvalidRequest(f"{message.kind!r}: use {ADD}, {CHANGE} or {REMOVE}")
     entries = []
@@ -281,6 +281,8 @@ def _entries(
         # The credentials refer to the user's final version.
         entries.append(known.dated(known.added(name), now_ms))
         known = known.merged(entries)
+        # The removal of an earlier user has missed any assignment on the other side of a split.
+        entries += _role_withdrawals(known, name)
     elif not (hashed or message.token):
         raise InvalidRequest("give a password or a token")
     if hashed:
@@ -296,8 +298,8 @@ def _entries(
     return entries
 
 
-def _removal(known: AccessMap, name: str) -> list[AccessEntry]:
-    """Return the entries that remove a user, and revoke that user as a role from all other users.
+def _role_withdrawals(known: AccessMap, name: str) -> list[AccessEntry]:
+    """Return the entries that revoke the role ``name`` from all users, for its removal or creation.
 
     A new user with the same name is a different user, whose rights must not be inherited by
     accident.
@@ -305,7 +307,7 @@ def _removal(known: AccessMap, name: str) -> list[AccessEntry]:
     role = name.encode()
     others = [other for other in known.users if other != name]
     holders = [o for o in others if any(held.scope == role for held in known.given(o, ROLE))]
-    return [known.removed(name), *(known.withdrawn(other, ROLE, role) for other in holders)]
+    return [known.withdrawn(other, ROLE, role) for other in holders]
 
 
 def _grant(known: AccessMap, message: ChangeGrant, within: Scopes) -> list[AccessEntry]:
