@@ -19,6 +19,7 @@ from dyn_cli.framework.failures import Refused
 from fuzzers.riak_answers import BOUNDARY, SentValue, check, header_lines, multipart
 
 PLAIN = [(b"Content-Type", b"text/plain")]
+DEGRADED = [(b"X-Dynamo-Degraded", b"true")]
 
 
 def response(status, body=b"", headers=()):
@@ -166,7 +167,11 @@ def test_a_compressed_object_is_stored_as_it_is_and_no_other_is_compressed(riak)
 
 @pytest.mark.parametrize(
     ("end", "last_chunk", "reason"),
-    [(b'{"error":"timeout"}', b"0\r\n\r\n", "timeout"), (b"", b"", "cut off")],
+    [
+        (b'{"error":"timeout"}', b"0\r\n\r\n", "timeout"),
+        (b'{"keys":[],"degraded":true}', b"0\r\n\r\n", "degraded, and may lack keys"),
+        (b"", b"", "cut off"),
+    ],
 )
 def test_an_incomplete_listing_is_reported_before_its_keys(riak, end, last_chunk, reason):
     riak.objects = {"k": response(200, b"x", PLAIN)}
@@ -202,6 +207,25 @@ def test_an_index_that_fails_halfway_is_replaced_by_a_listing(riak):
     riak.objects = dict.fromkeys("ab", response(200, b"x", PLAIN))
     riak.index = {"": response(200, b'{"keys":["a"],"continuation":"c"}'), "c": response(500)}.get
     assert [row.text for row in riak.rows()] == [b"a", b"a", b"b"]
+
+
+@pytest.mark.parametrize("first", [DEGRADED, []])
+def test_a_degraded_index_is_replaced_by_a_listing(riak, first):
+    riak.objects = dict.fromkeys("ab", response(200, b"x", PLAIN))
+    riak.index = {
+        "": response(200, b'{"keys":[],"continuation":"c"}', first),
+        "c": response(200, b'{"keys":["a"]}', DEGRADED),
+    }.get
+    assert [row.text for row in riak.rows()] == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("headers", [DEGRADED, []])
+def test_a_degraded_list_of_buckets_is_used_with_a_warning(riak, monkeypatch, capsys, headers):
+    head = Head(200, "OK", [(name.decode().lower(), text.decode()) for name, text in headers])
+    monkeypatch.setattr(riak_server.RiakLink, "get", lambda *_: (head, b'{"buckets":["b"]}'))
+    with closing(RiakServer(riak.url(""), "b")) as source:
+        assert source.buckets() == {"b"}
+    assert ("may lack buckets" in capsys.readouterr().err) == bool(headers)
 
 
 def test_each_listed_key_is_read_rejected_or_really_gone(riak, monkeypatch):

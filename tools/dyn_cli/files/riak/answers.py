@@ -57,6 +57,7 @@ _LISTING = {
     ("next", b"]"): "end",
     ("next", b","): "key",
     ("end", b"}"): "start",
+    ("end", b","): "flag",
 }
 """The state machine that parses a streamed key listing. It maps a state and a token to the next
 state. Tokens that are keys are handled separately."""
@@ -91,6 +92,11 @@ class Head(NamedTuple):
         """Whether the body has a length or chunked encoding, so that a complete body can be
         distinguished from a broken connection."""
         return bool(self.get("transfer-encoding") or self.get("content-length"))
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether a dynamo-py node says that its result may be incomplete."""
+        return self.get("x-dynamo-degraded") == "true"
 
 
 class RiakSibling(NamedTuple):
@@ -178,7 +184,8 @@ def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
 
     Riak reports a timeout with a final ``{"error":…}`` object, even though the status is 200. A
     complete listing ends with an object that has no keys. If ``is_framed`` is false, that object is
-    required, because nothing else shows that the body is complete.
+    required, because nothing else shows that the body is complete. dynamo-py's own nodes add
+    ``"degraded":true`` to that object if keys may be missing.
     """
     state, has_ended = "start", False
     tokens = _tokens(pieces)
@@ -198,6 +205,8 @@ def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
         elif token == b'"error"' and next(tokens, b"") == b":":
             error = next(tokens, b"")[:200].decode(errors="replace")
             raise BadResponse(f"it ends with the error {error}")
+        elif (state, token) == ("flag", b'"degraded"'):
+            raise BadResponse("the source's listing is degraded, and may lack keys")
         else:
             raise BadResponse("it is not a list of keys")
     if state != "start" or not (is_framed or has_ended):

@@ -228,6 +228,10 @@ class RiakServer:
         answer = self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
         if answer[0].status == 404 and bucket_type != DEFAULT_TYPE:
             return set()  # There is no such type.
+        if answer[0].is_degraded:
+            note(
+                f"the source's listing of the type {bucket_type} is degraded, and may lack buckets"
+            )
         return set(self._decoded(answer, _Buckets).buckets)
 
     def _decoded(self, answer: tuple[Head, bytes], kind: type[T]) -> T:
@@ -247,7 +251,10 @@ class RiakServer:
 
     def _index(self, bucket: _Bucket, query: dict[str, Any]) -> tuple[Head, bytes]:
         path = f"{bucket.path('index')}/$bucket/_?{urlencode(query)}"
-        return self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
+        head, body = self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
+        if head.is_degraded:  # A listing replaces the index, and reports whether it is complete.
+            raise BadResponse("the index is degraded")
+        return head, body
 
     def _list(self, bucket: _Bucket, saved: SavedListings) -> None:
         path = f"{bucket.path('keys')}?keys=stream&timeout={LISTING_TIMEOUT_MS}"
