@@ -71,3 +71,16 @@ def test_only_w_can_be_everywhere(document):
         for schema in (QUERY[name]["schema"], schemas["Properties"]["properties"][name]):
             choices = schemas[schema["$ref"].rpartition("/")[2]]["anyOf"]
             assert any("everywhere" in each.get("enum", ()) for each in choices) == (name == "w")
+
+
+def test_responses_about_keys_describe_the_degraded_header(document):
+    def has_header(path, method, status):
+        response = document["paths"][path][method]["responses"][status]
+        return "X-Dynamo-Degraded" in response.get("headers", {})
+
+    key = "/buckets/{bucket}/keys/{key}"
+    assert all(has_header(key, "get", status) for status in ("200", "300", "404"))
+    assert has_header(key, "put", "204")
+    assert has_header("/buckets/{bucket}/keys", "get", "200")
+    assert not has_header("/ping", "get", "200")
+    assert "ETag" in document["paths"][key]["get"]["responses"]["200"]["headers"]

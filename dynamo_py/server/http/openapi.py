@@ -10,6 +10,7 @@ import msgspec
 
 from dynamo_py.server.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.server.http.serving.descriptions import (
+    DEGRADED,
     DOCUMENT,
     ERRORS,
     HEADERS,
@@ -101,13 +102,17 @@ def _operation_of(path: str, method: str, handler: Any) -> dict[str, Any]:
     parameters += [
         _parameter("header", each, HEADERS[each]) for each in declaration.headers.split()
     ]
+    answers = {str(status): answer for status, answer in declaration.answers.items()}
+    if handler.__self__.tag in ("objects", "data types", "lists"):
+        for status, answer in answers.items():
+            answers[status] = answer | {"headers": answer.get("headers", {}) | DEGRADED}
     described: dict[str, Any] = {
         "operationId": name,
         "summary": summary,
         "tags": [handler.__self__.tag],
         "parameters": parameters,
         "responses": {
-            **{str(status): answer for status, answer in declaration.answers.items()},
+            **answers,
             "4XX": {"$ref": "#/components/responses/Refused"},
             "5XX": {"$ref": "#/components/responses/Failed"},
         },

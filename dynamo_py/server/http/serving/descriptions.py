@@ -97,6 +97,12 @@ NOT_COMMITTED = answer(
     " may still commit.",
     **_RETRY,
 )
+DEGRADED: Described = answer(
+    "",
+    X_Dynamo_Degraded="`true` if a read may be stale or incomplete, or if reads may miss a write."
+    " Transactions and streams do not report this here.",
+)["headers"]
+"""The header that any response about keys may have."""
 _NAMES: Described = {"type": "array", "items": _TEXT}
 
 ERRORS: Described = {
