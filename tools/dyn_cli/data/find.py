@@ -81,7 +81,10 @@ def _may_need_parse(asked: list[Any], typed: tuple[str | None, ...], warning: st
 @command(
     "find",
     context_settings={"ignore_unknown_options": True},
-    rules={"--from": CONTENT},
+    rules={
+        "--from": CONTENT,
+        "--prefix": CONTENT._replace(warning_if_empty="it matches every text, but no other value"),
+    },
 )
 @click.argument("field")
 @click.argument("value", required=False)

@@ -16,7 +16,7 @@ import click
 
 from dyn_cli.framework.options import PathText
 from dyn_cli.framework.output import note
-from dyn_cli.framework.rules import FOLDER, Rule
+from dyn_cli.framework.rules import OPTIONAL, Rule
 
 _GIVEN, _RULES = "dyn_cli.given_options", "dyn_cli.rules"
 _NEGATIVE_NUMBER = re.compile(r"-(\.?\d[\d_.eE+-]*|Infinity)")
@@ -46,10 +46,13 @@ def check_words(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Ru
     # `meta` is shared with the groups, so this also has the options before the command's name.
     given = ctx.meta.setdefault(_GIVEN, {})
     ctx.meta[_RULES] = rules  # The command is checked last, so its rules replace its group's.
+    last_values = dict(options)
     for option, values in options:
         name = option.opts[0]
+        # An empty value is ignored if another follows, even if the option may be repeated.
+        is_ignored = rules[name].warning_if_empty and values != last_values[option]
         for value in values:
-            _check_not_empty(ctx, name, value, rules[name])
+            _check_not_empty(ctx, name, value, OPTIONAL if is_ignored else rules[name])
         meant = tuple(_canonical(option, value) for value in values)
         if not option.multiple and given.get(name, meant) != meant:
             _report_repetition(ctx, name, rules[name])
@@ -213,8 +216,7 @@ def _check_not_empty(ctx: click.Context, label: str, value: str, rule: Rule) -> 
         state = "blank" if value else "empty"
         raise click.UsageError(f"{label} is {state}, and must have a value if it is given", ctx)
     if not value and rule.warning_if_empty:
-        advice = "write ." if rule.warning_if_empty == FOLDER.warning_if_empty else "omit it"
-        note(f"{label} is empty, so {rule.warning_if_empty}: {advice} if you mean that")
+        note(f"{label} is empty, so {rule.warning_if_empty}")
 
 
 def _report_repetition(ctx: click.Context, name: str, rule: Rule) -> None:

@@ -49,11 +49,13 @@ LITERAL = SETS._replace(may_be_blank=True)
 """Like `SETS`, for a text such as a key, in which a space is an ordinary character."""
 CONTENT = LITERAL._replace(may_be_empty=True)
 """The value is data to store, compare or pass on, so an empty value has no special meaning."""
-FILTERS = CONTENT._replace(warning_if_empty="it excludes no key")
+FILTERS = CONTENT._replace(warning_if_empty="it excludes no key: omit it if you mean that")
 """Like `LITERAL`, for a value that narrows a set of keys. Scripts use an empty filter for all."""
-OPTIONAL = CONTENT._replace(warning_if_empty="it has no effect")
+OPTIONAL = CONTENT._replace(warning_if_empty="it has no effect: omit it if you mean that")
 """Like `FILTERS`, for any other value whose absence is harmless."""
-FOLDER = CONTENT._replace(warning_if_empty="it names the working directory")
+FOLDER = CONTENT._replace(
+    warning_if_empty="it names the working directory: write . if you mean that"
+)
 """Like `LITERAL`, for the path of a directory."""
 
 

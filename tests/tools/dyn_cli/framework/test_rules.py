@@ -170,8 +170,10 @@ def test_an_unknown_option_is_never_taken_as_the_end_of_a_range():
     ("line", "values", "warning"),
     [
         ("backup d --prefix ''", {"prefix": ""}, "--prefix is empty"),
-        ("restore d --prefix '' --prefix a", {"prefixes": ("a",)}, "--prefix is empty"),
-        ("restore d --prefix a --prefix ''", {"prefixes": ("",)}, "--prefix is empty"),
+        ("restore d --prefix '' --prefix a", {"prefixes": ("a",)}, "it has no effect"),
+        ("restore d --prefix a --prefix ''", {"prefixes": ("",)}, "it excludes no key"),
+        ("scan --prefix '' --prefix a", {"prefix": "a"}, "it has no effect"),
+        ("find name --prefix ''", {"prefix": ""}, "every text, but no other value"),
         ("backup d --prefix --x", {"prefix": "--x"}, "--x is taken as the value of --prefix"),
         ("incr --x", {"key": b"--x"}, "--x is taken as an argument"),
         ("find name -x", {"value": "-x"}, "-x is taken as an argument"),
