@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
@@ -20,6 +21,19 @@ from dyn_cli.framework.rules import CONTENT
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.client.scans.finding import IndexScan
+
+_BARE_FRACTION = re.compile(r"-?\.[0-9]+([eE][+-]?[0-9]+)?")
+
+
+def _note_bare_fractions(*arguments: str | None) -> None:
+    """Warn of an argument such as ``.05``, which a CSV import would store as a number.
+
+    The argument stays a text, because scripts may search for such texts, which the imports of
+    release 0.6 have stored.
+    """
+    for typed in filter(_BARE_FRACTION.fullmatch, filter(None, arguments)):
+        number = typed.replace(".", "0.")
+        note(f"{typed} is taken as a text: write {number} for the number, or '\"{typed}\"'")
 
 
 def _value(typed: str) -> object:
@@ -122,7 +136,7 @@ def find(
     Keys are listed in the order of the field's values. With VALUE, list only the keys whose field
     equals VALUE. With VALUE and TO, list that range, including both ends.
 
-    An argument that looks like a number is a number. To search for the string 30, write '"30"'.
+    An argument that is a JSON number is a number. To search for the string 30, write '"30"'.
     FIELD must be listed in the bucket's index property. For a compound index, VALUE and TO are JSON
     arrays with the values of the leading fields, and imply --parse.
 
@@ -140,6 +154,7 @@ def find(
         raise click.UsageError("give either TO or --to, not both")
     if value is start is to is end is None and not where:
         without_effect("--parse", reason="without a value to compare")
+    _note_bare_fractions(value, to, start, end, *(each.partition("=")[2] for each in where))
     asked = _range(field, value, start, end if to is None else to, parse=parse)
     options["where"] = _where(where, parse=parse)
 

@@ -348,6 +348,7 @@ def test_scan_prints_one_key_per_line(bucket, capsysbinary):
         ([], ()),
         (["Paris"], ("Paris",)),
         (['"30"'], ("30",)),
+        ([".22"], (".22",)),
         (["-3", "4.5"], (-3, 4.5)),
         (["-Infinity", "0", "--reverse"], (float("-inf"), 0)),
     ],
@@ -373,6 +374,22 @@ def test_find_suggests_parse(bucket, capsys, monkeypatch, typed, warning, is_sug
     monkeypatch.setattr(FakeScan, "warning", warning)
     assert run(["find", "price", *typed]) == 0
     assert ("add --parse" in capsys.readouterr().err) == is_suggested
+
+
+@pytest.mark.parametrize(
+    ("line", "number"),
+    [
+        (".05", "0.05"),
+        ("--to -.5e3", "-0.5e3"),
+        ("--from .05 --parse", "0.05"),
+        ("--where rate=.05", "0.05"),
+        *((line, None) for line in ("0.05", '".05"', ".5.1", "--prefix .05")),
+    ],
+)
+def test_find_says_that_a_fraction_without_its_zero_is_a_text(bucket, capsys, line, number):
+    assert run(["find", "price", *line.split()]) == 0
+    said = capsys.readouterr().err
+    assert f"write {number} for the number" in said if number else "for the number" not in said
 
 
 def test_find_takes_no_mistyped_option_for_a_value(bucket, capsys):
