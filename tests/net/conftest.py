@@ -88,6 +88,9 @@ class MemoryConnection:
     def unacknowledged_bytes(self) -> int:
         return 0
 
+    def has_ended(self) -> bool:
+        return self.is_closed or self._incoming.is_cut
+
     def receive_now(self, max_bytes: int) -> bytes:
         """Nothing, so that the caller waits."""
         return b""

@@ -87,6 +87,9 @@ class Sink:
     def tolerate_stalls(self):
         self.tolerates_stalls = True
 
+    def has_ended(self) -> bool:
+        return False
+
     def unacknowledged_bytes(self) -> int:
         return 0
 
