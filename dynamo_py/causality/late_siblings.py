@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
 from dynamo_py.causality.siblings import Record, Sibling, last_expire
+from dynamo_py.causality.visibility import has_one_winner
 from dynamo_py.causality.write_ids import original_timestamp_of
 
 Identity = tuple[bytes, int]
@@ -22,6 +23,7 @@ def has_late_sibling(
     identify: Callable[[Sibling], Identity],
     saved: Iterable[Identity],
     saved_times: tuple[int, int],
+    resolver: str,
 ) -> bool:
     """Return whether a merge must keep ``record``, although none of its live ``values`` is newer.
 
@@ -32,6 +34,9 @@ def has_late_sibling(
         return False
     # The backup's newest write may since have expired, or have been deleted or restored over.
     if record.timestamp() < saved_at:
+        return False
+    # Under last-write-wins, the backup's value beats all older values, however late they arrive.
+    if has_one_winner(values, resolver) and all(v.original_timestamp < saved_at for v in values):
         return False
     # After an `expire`, another expiry time is no sign of another write.
     has_expire = saved_expire or last_expire(each.original_stamp for each in values)

@@ -159,8 +159,9 @@ async def test_a_restored_value_loses_to_a_newer_concurrent_value_but_not_to_an_
     await back_up(place.child("old"), eu)
     await caught_up(sim)
     sim.cut("us")
-    await (us.bucket("b").overwrite("k", late) if late else us.bucket("b").delete("k"))
     await eu.bucket("b").delete("k")
+    await trio.sleep(1)
+    await (us.bucket("b").overwrite("k", late) if late else us.bucket("b").delete("k"))
     await trio.sleep(1)
     await restore(place.child("old"), eu)
     await heal(sim)
@@ -185,3 +186,53 @@ async def test_a_value_that_had_expired_does_not_hide_a_restored_one(sim, eu, us
     await restore(place, eu)
     await heal(sim)
     assert (await us.bucket("b").get("k")).values == (b"saved",)
+
+
+async def number_in(store):
+    return (await store.bucket("b", codec="json").get("k")).one()["n"]
+
+
+@pytest.mark.parametrize("is_delete_seen", [False, True])
+@pytest.mark.parametrize(("resolver", "read"), [("last_write_wins", 1), ("fields", 3)])
+@in_regions({"eu": 1, "us": 1, "ap": 1}, replicas=1)
+async def test_backups_and_merges_use_the_value_that_readers_see_after_a_race_with_a_restore(
+    sim, eu, us, ap, place, resolver, read, is_delete_seen
+):
+    await eu.admin.set_bucket("b", resolver=resolver)
+    for number in (1, 2):
+        await eu.bucket("b").overwrite("k", b'{"n":%d}' % number)
+        await back_up(place.child(str(number)), eu)
+    await caught_up(sim)
+    sim.cut("us"), sim.cut("ap")
+    await us.bucket("b").overwrite("k", b'{"n":3}')
+    await trio.sleep(1)
+    await (eu if is_delete_seen else ap).bucket("b").delete("k")
+    await trio.sleep(1)
+    await restore(place.child("1"), eu, replaces=True)
+    await heal(sim)
+    assert await number_in(eu) == await number_in(us) == read
+    await back_up(place.child("raced"), eu)
+    assert await survey(place.child("raced"), eu) == {comparing.KeyStatus.SAME: 1}
+    await restore(place.child("2"), eu)
+    assert await number_in(eu) == max(read, 2)
+    await restore(place.child("raced"), eu)
+    assert await number_in(eu) == max(read, 2)
+    await eu.bucket("b").delete("k")
+    await restore(place.child("raced"), eu)
+    assert await number_in(eu) == read
+
+
+@in_two_regions
+async def test_a_loser_of_last_write_wins_does_not_keep_a_newer_backup_out(sim, eu, us, place):
+    await eu.admin.set_bucket("b", resolver="last_write_wins")
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b").put("k", b"loser")
+    for name in ("old", "new"):
+        await trio.sleep(1)
+        await eu.bucket("b").overwrite("k", name.encode())
+        await back_up(place.child(name), eu)
+    await restore(place.child("old"), eu, replaces=True)
+    await heal(sim)
+    await restore(place.child("new"), eu)
+    assert (await eu.bucket("b").get("k")).values == (b"new",)

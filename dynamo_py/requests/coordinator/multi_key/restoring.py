@@ -39,9 +39,10 @@ from dynamo_py.causality import (
 from dynamo_py.causality.field_merge import with_explicit_times
 from dynamo_py.causality.late_siblings import has_late_sibling
 from dynamo_py.causality.siblings import EXPIRY_FIELD, ExpiryStamp, is_expire_after, last_expire
-from dynamo_py.causality.visibility import live_values, visible_values
+from dynamo_py.causality.visibility import live_values, restorable, visible_values
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
-from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
+from dynamo_py.cluster.maps.buckets import apply_write_defaults
+from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -145,14 +146,15 @@ class Restorer:
             record = EMPTY if fetched.record is None else decode_record(fetched.record)
             # Only the clock of its coordinator decides whether a strong value has expired.
             now_ms = fetched.now_ms if is_strong(each.key) else own_ms
-            values = self._values_in(each.key, record, now_ms)
+            resolver = self._coordinator.view.buckets.properties_of_key(each.key).resolver
+            values = _values_in(record, now_ms, resolver)
             # Without `since`, the backup is merged with the current data, and the newer side wins.
             # That needs a saved timestamp that is small enough to be stored in a write id.
             is_merge = not message.since and each.timestamp < ORIGINAL_TIMESTAMP_END
             target = _merged(each, values, now_ms) if is_merge else each
             wanted = _unexpired(target.values, now_ms)
             status = _status_if_kept(target, wanted, record, values, message)
-            if status is None and is_merge and _has_late_sibling(each, record, values):
+            if status is None and is_merge and _has_late_sibling(each, record, values, resolver):
                 status = YOUNGER
             if status is None:
                 write = _write(target, wanted, record, message, now)
@@ -227,11 +229,12 @@ class Restorer:
         except DynamoError as error:
             return without_frames(error)
 
-    def _values_in(self, key: bytes, held: Record, now_ms: int) -> Sequence[Sibling]:
-        """Return the live values of ``held``, or none if a later delete hides them from readers."""
-        bucket = self._coordinator.view.buckets.properties_of_key(key)
-        is_visible = visible_values(held, now_ms, is_last_write_wins(bucket))
-        return with_explicit_times(live_values(held, now_ms)) if is_visible else ()
+
+def _values_in(held: Record, now_ms: int, resolver: str) -> Sequence[Sibling]:
+    """Return the live values of ``held``, or none if a later delete hides them from readers."""
+    if not visible_values(held, now_ms, resolver == LAST_WRITE_WINS):
+        return ()
+    return with_explicit_times(restorable(live_values(held, now_ms), resolver))
 
 
 def _status_if_kept(
@@ -277,10 +280,12 @@ def _status_if_kept(
     return OLDER if message.is_trial else None
 
 
-def _has_late_sibling(saved: SavedKey, held: Record, values: Sequence[Sibling]) -> bool:
+def _has_late_sibling(
+    saved: SavedKey, held: Record, values: Sequence[Sibling], resolver: str
+) -> bool:
     identify = attrgetter("value", "expires_ms")
     times = saved.timestamp, last_saved_expire(saved.values)
-    return has_late_sibling(held, values, identify, map(identify, saved.values), times)
+    return has_late_sibling(held, values, identify, map(identify, saved.values), times, resolver)
 
 
 def _write(
