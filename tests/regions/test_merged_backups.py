@@ -236,3 +236,21 @@ async def test_a_loser_of_last_write_wins_does_not_keep_a_newer_backup_out(sim, 
     await heal(sim)
     await restore(place.child("new"), eu)
     assert (await eu.bucket("b").get("k")).values == (b"new",)
+
+
+@in_two_regions
+async def test_a_loser_stays_hidden_if_the_winner_expires_during_a_restore(sim, eu, us, place):
+    await eu.admin.set_bucket("b", resolver="last_write_wins")
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b").put("k", b"loser")
+    await trio.sleep(1)
+    await eu.bucket("b").put("k", b"winner", ttl=30)
+    await heal(sim)
+    await back_up(place, eu)
+    await eu.bucket("b").delete("k")
+    async with restoration(place, eu) as run:
+        await run.survey()
+        await trio.sleep(30)
+        await run.write()
+    assert (await eu.bucket("b").get("k")).values == ()

@@ -38,7 +38,13 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.field_merge import with_explicit_times
 from dynamo_py.causality.late_siblings import has_late_sibling
-from dynamo_py.causality.siblings import EXPIRY_FIELD, ExpiryStamp, is_expire_after, last_expire
+from dynamo_py.causality.siblings import (
+    EXPIRY_FIELD,
+    TYPE_FIELD,
+    ExpiryStamp,
+    is_expire_after,
+    last_expire,
+)
 from dynamo_py.causality.visibility import live_values, restorable, visible_values
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
 from dynamo_py.cluster.maps.buckets import apply_write_defaults
@@ -148,6 +154,9 @@ class Restorer:
             now_ms = fetched.now_ms if is_strong(each.key) else own_ms
             resolver = self._coordinator.view.buckets.properties_of_key(each.key).resolver
             values = _values_in(record, now_ms, resolver)
+            if resolver == LAST_WRITE_WINS and _has_expired_winner(each.values, now_ms):
+                outcomes[number] = EXPIRED  # The other values must stay hidden.
+                continue
             # Without `since`, the backup is merged with the current data, and the newer side wins.
             # That needs a saved timestamp that is small enough to be stored in a write id.
             is_merge = not message.since and each.timestamp < ORIGINAL_TIMESTAMP_END
@@ -367,6 +376,11 @@ def _replacing_context(held: Record, since: int) -> Context:
 
 def _unexpired(values: list[SavedValue], now_ms: int) -> list[SavedValue]:
     return [value for value in values if not 0 < value.expires_ms <= now_ms]
+
+
+def _has_expired_winner(values: list[SavedValue], now_ms: int) -> bool:
+    is_crdt = any(TYPE_FIELD in each.fields for each in values)
+    return not (is_crdt or _unexpired(values[-1:], now_ms))
 
 
 def _write_id(seed: bytes, timestamp: int, number: int) -> bytes:
