@@ -174,10 +174,13 @@ def with_explicit_times(values: Sequence[Sibling]) -> Sequence[Sibling]:
     """
     if len(values) < 2 or not any(map(valid_times_in, values)):
         return values
-    return [each if data_type_of(each) else _with_explicit_times(each) for each in values]
+    return list(map(with_own_times, values))
 
 
-def _with_explicit_times(sibling: Sibling) -> Sibling:
+def with_own_times(sibling: Sibling) -> Sibling:
+    """Return ``sibling`` with the field times that its timestamp implies, unless it is a CRDT."""
+    if data_type_of(sibling):
+        return sibling
     timestamp, value = sibling.original_timestamp, sibling.value or b""
     content = valid_times_in(sibling) or encode_times(all_changed_at(timestamp), value, ())
     fields = dict(sibling.fields) if type(sibling) is SiblingWithFields else {}

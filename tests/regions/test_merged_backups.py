@@ -254,3 +254,27 @@ async def test_a_loser_stays_hidden_if_the_winner_expires_during_a_restore(sim, 
         await trio.sleep(30)
         await run.write()
     assert (await eu.bucket("b").get("k")).values == ()
+
+
+@pytest.mark.parametrize("is_raced", [False, True])
+@in_two_regions
+async def test_an_object_with_an_expired_sibling_equals_its_backup(sim, eu, us, place, is_raced):
+    await eu.admin.set_bucket("b", resolver="fields")
+    await caught_up(sim)
+    sim.cut("us")
+    if is_raced:
+        await eu.bucket("b").put("k", b'{"n":1}')
+        await back_up(place.child("old"), eu)
+        await eu.bucket("b").delete("k")
+        await trio.sleep(1)
+    await us.bucket("b", codec="json", resolver="fields").update("k", lambda _: {"n": 2}, ttl=2)
+    await trio.sleep(5)
+    if is_raced:
+        await restore(place.child("old"), eu)
+    else:
+        await eu.bucket("b").put("k", b'{"n":1}')
+    await heal(sim)
+    await back_up(place.child("new"), eu)
+    assert await survey(place.child("new"), eu) == {comparing.KeyStatus.SAME: 1}
+    await eu.bucket("b").delete("k")
+    assert await restore(place.child("new"), eu) == 1

@@ -64,6 +64,8 @@ class ValueChooser:
         live = [
             replace(each, timestamp=row.values[each.dot.counter].timestamp)
             for each in live_values(record, self._now_ms)
+            # Siblings that expire together already have the same expiry time in the row.
+            if record.siblings[each.dot.counter].is_value_at(self._now_ms)
         ]
         return [
             replace(row.values[each.dot.counter], value=Base64(each.value or b""))
